@@ -218,7 +218,7 @@ def _convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
         if key and "invalid enum value" in message:
             message = (
                 f"invalid value {settings.get(key)!r}. Choose from: "
-                f"{', '.join(get_args(get_type_hints(recipe_type)[key]))}."
+                f"{', '.join(filter(None, get_args(get_type_hints(recipe_type)[key])))}."
             )
             raise setting_error(key, message) from error
         raise (setting_error(key, f"{message}, got {settings.get(key)!r}") if key else RecipeError(message)) from error

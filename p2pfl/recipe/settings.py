@@ -502,6 +502,16 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     device: Annotated[
         str, SettingInfo("Device for the matrix engine: cpu, cuda, mps or auto.", SIMULATOR, changeable=("simulated",))
     ] = "cpu"
+    mixed_precision: Annotated[
+        Literal["", "bfloat16", "float16"],
+        SettingInfo(
+            "Train with automatic mixed precision: bfloat16 or float16. This saves time and memory on most GPUs. The "
+            "weights remain float32.",
+            SIMULATOR,
+            changeable=("simulated",),
+            since="0.2.0",
+        ),
+    ] = ""
     workers: Annotated[
         _Count,
         SettingInfo(

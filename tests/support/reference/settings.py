@@ -86,7 +86,7 @@ def _describe_setting(setting: SettingDefinition) -> list[str]:
 
 def _describe_type(setting: SettingDefinition) -> str:
     if choices := get_args(setting.kind):
-        return f"one of {code_list(choices)}"
+        return f"one of {code_list([choice or json.dumps(choice) for choice in choices])}"
     if setting.about.listed:
         return "string of comma-separated values"
     field = next(field for field in msgspec.structs.fields(RunSettings) if field.name == setting.name)
