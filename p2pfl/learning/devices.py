@@ -1,5 +1,7 @@
 """Selects the compute device and handles device differences in dtypes and random number generators."""
 
+import math
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeAlias
@@ -9,6 +11,7 @@ import torch
 from p2pfl.errors import ModelError, UsageError
 
 _DEVICES_WITHOUT_FLOAT64 = frozenset({"mps"})  # Apple's GPUs
+_SINGLE_THREADED_DEVICES = frozenset({"mps"})  # these crash if two threads of a process use them at once
 
 # The (get_state, set_state, manual_seed) functions of a default random number generator.
 _GeneratorFunctions: TypeAlias = tuple[
@@ -25,20 +28,51 @@ def choose_device(device: str) -> str:
     Raises:
         UsageError: The device is not available on this machine.
     """
+    gpus = {kind: count for kind, count in _gpu_counts().items() if count}
     if device == "auto":
-        if torch.cuda.is_available():
-            return "cuda"
-        return "mps" if torch.backends.mps.is_available() else "cpu"
-    available = {"cpu": True, "cuda": torch.cuda.is_available(), "mps": torch.backends.mps.is_available()}
-    if not available.get(device.partition(":")[0], False):
-        available_names = ", ".join(name for name, is_available in available.items() if is_available)
-        raise UsageError(f"device {device!r} is not available on this machine. Available devices: {available_names}.")
+        return next(iter(gpus), "cpu")
+    kind, separator, index = device.partition(":")
+    count = math.inf if kind == "cpu" else gpus.get(kind, 0)
+    if not count or (separator and not (re.fullmatch(r"0|[1-9][0-9]{0,2}", index) and int(index) < count)):
+        names = [name if number == 1 else f"{name}:0 to {name}:{number - 1}" for name, number in gpus.items()]
+        raise UsageError(
+            f"device {device!r} is not available on this machine. Available devices: {', '.join(['cpu', *names])}."
+        )
     return device
+
+
+def choose_device_for_dtype(device: str, dtype_name: str) -> torch.device:
+    """Choose a device like `choose_device`, but use the CPU for `auto` if the GPU does not support the dtype.
+
+    Raises:
+        UsageError: The requested device is not available or does not support the dtype.
+    """
+    chosen = torch.device(choose_device(device))
+    if dtype_name != "float64" or widest_float_dtype(chosen) == torch.float64:
+        return chosen
+    if device != "auto":
+        raise UsageError(
+            f"dtype is float64, which device {device} does not support. Use --dtype float32 or --device cpu."
+        )
+    return torch.device("cpu")
+
+
+def _gpu_counts() -> dict[str, int]:
+    """Return the number of usable GPUs of each device type, with the preferred type first."""
+    return {
+        "cuda": torch.cuda.device_count() if torch.cuda.is_available() else 0,
+        "mps": int(torch.backends.mps.is_available()),
+    }
 
 
 def widest_float_dtype(device: torch.device) -> torch.dtype:
     """Return the most precise floating-point dtype that the device supports."""
     return torch.float32 if device.type in _DEVICES_WITHOUT_FLOAT64 else torch.float64
+
+
+def is_thread_safe(device: torch.device) -> bool:
+    """Return whether several threads may use the device at the same time."""
+    return device.type not in _SINGLE_THREADED_DEVICES
 
 
 def check_dtype_supported(dtype: torch.dtype, device: torch.device) -> None:
@@ -79,9 +113,11 @@ def _cpu_generator() -> _GeneratorFunctions:
 
 
 def _device_generators(device: torch.device) -> list[_GeneratorFunctions]:
-    if device.type == "cuda":
-        generator = torch.cuda.default_generators[device.index or torch.cuda.current_device()]
+    if device.type == "cpu":
+        return []
+    module = torch.get_device_module(device)
+    if device.type == "cuda":  # `torch.cuda.manual_seed` seeds the current GPU, which may be another one
+        current_index = module.current_device()  # also initializes CUDA, which creates the generators
+        generator = module.default_generators[current_index if device.index is None else device.index]
         return [(generator.get_state, generator.set_state, generator.manual_seed)]
-    if device.type == "mps":
-        return [(torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed)]
-    return []
+    return [(module.get_rng_state, module.set_rng_state, module.manual_seed)]

@@ -23,7 +23,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.access.discovery import DiscoveryService
 from p2pfl.live.driver.attacker import make_attacker
-from p2pfl.live.driver.computation import WorkerHooks
+from p2pfl.live.driver.computation import WorkerHooks, device_lock
 from p2pfl.live.driver.cores import threads_per_peer
 from p2pfl.live.driver.data_messages import DataMessageLogger
 from p2pfl.live.driver.driver import PeerDriver, RunOutcome
@@ -159,12 +159,16 @@ class LivePeerRun:
         async def on_start(driver: PeerDriver) -> None:
             await self._join_network(driver, warnings)
 
+        def build_result(outcome: RunOutcome) -> Result:
+            with device_lock(self.driver.learner if self.driver.is_idle else None):  # a hanging step keeps the lock
+                return self._build_result(outcome)
+
         async def on_finish(outcome: RunOutcome) -> None:
             if outcome.exception is None:
                 self._raise_if_failed(outcome)
             elif not outcome.round or self.driver.learner is None:
                 return  # no completed round to save
-            result = await asyncio.to_thread(self._build_result, outcome)
+            result = await asyncio.to_thread(build_result, outcome)
             results.append(result)
             if on_result is not None:
                 on_result(result)
@@ -319,7 +323,10 @@ class LivePeerRun:
             )
         if peer.attack:
             assert prepared.averaging is not None  # always set by `build`
-            self._attacker = make_attacker(peer.attack, self.recipe, learner, prepared.averaging, peer.training.seat)
+            with device_lock(learner):
+                self._attacker = make_attacker(
+                    peer.attack, self.recipe, learner, prepared.averaging, peer.training.seat
+                )
         if peer.release.uses_gate:
             self._close_gate()  # the gate of an earlier recipe, if any
             prepared, self._gate = open_release_gate(
@@ -421,9 +428,10 @@ class LivePeerRun:
         saved = CheckpointContents(checkpoint, vector, state, algorithm, facts)
 
         def write() -> bool:
-            while self._pending_writes:
-                self._pending_writes.popleft()()
-            return files.save_checkpoint(saved, layout)
+            with device_lock(learner if layout.frozen or layout.rest else None):  # these are read from the device
+                while self._pending_writes:
+                    self._pending_writes.popleft()()
+                return files.save_checkpoint(saved, layout)
 
         return write
 

@@ -21,7 +21,7 @@ class AttackContext:
     models: Tensor  # [n, size] true models of all n peers, including Byzantine peers
     is_byzantine: Tensor  # [n] boolean mask of the Byzantine peers
     neighbor_indices: Tensor  # [n, 1 + k] index of each peer, then of its senders, padded with -1
-    weights: Tensor  # [n, 1 + k] mixing weights that correspond to `neighbor_indices`
+    weights: Tensor  # [n, 1 + k] mixing weights that correspond to `neighbor_indices`, as float64 on the CPU
     round: int
     seed: int
     seats: tuple[int, ...]  # seats of the n peers, used to seed random draws

@@ -141,6 +141,8 @@ def aggregate_rows(
 ) -> None:
     """Apply a Byzantine-robust aggregation rule for n peers at once and write the results to `out`.
 
+    `vectors` and `out` may be on a GPU. The indices, the weights and the rule's coefficients stay on the CPU.
+
     Args:
         vectors: All models, of shape [models, size].
         neighbor_indices: Rows of `vectors` that each peer aggregates, of shape [n, 1 + k]. The peer's own row comes
@@ -191,7 +193,7 @@ def _aggregate_batch(
 
     `indices` holds the row indices into `vectors` and has shape [p, m]. The result has shape [p, size].
     """
-    values = vectors.index_select(0, indices.flatten()).view(*indices.shape, -1)  # [p, m, size]
+    values = vectors.index_select(0, indices.flatten().to(vectors.device)).view(*indices.shape, -1)  # [p, m, size]
 
     def evaluate_losses(combinations: Tensor) -> Tensor:
         assert losses is not None, f"rule {rule.name} needs a loss function"

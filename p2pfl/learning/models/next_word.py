@@ -64,7 +64,7 @@ def next_word_probabilities(outputs: torch.Tensor) -> torch.Tensor:
 
 def top3_accuracy(outputs: torch.Tensor, targets: torch.Tensor) -> float:
     """Return the fraction of samples whose target is among the three most likely words, as shown on a keyboard."""
-    return float(is_in_top3(next_word_probabilities(outputs), targets).double().mean())
+    return float(is_in_top3(next_word_probabilities(outputs), targets).cpu().double().mean())
 
 
 def is_in_top3(probabilities: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -50,10 +50,21 @@ class Scattering(nn.Module):
         images = inputs.flatten(0, 1).unsqueeze(1)
         responses = functional.conv2d(images, self.filters, padding=_FILTER_SIZE // 2, stride=2)
         magnitude = (responses[:, ::2].square() + responses[:, 1::2].square() + 1e-12).sqrt()
-        cells = [functional.adaptive_avg_pool2d(maps, self._cells) for maps in (images, magnitude)]
+        cells = [_average_cells(maps, self._cells) for maps in (images, magnitude)]
         # Use shape[0], because torch.export would turn len() into a constant and fix the batch size of the graph.
         feature_maps = torch.cat(cells, 1).reshape(inputs.shape[0], self._kinds, -1)
         return functional.group_norm(feature_maps, self._kinds).flatten(1)
+
+
+def _average_cells(maps: torch.Tensor, cells: tuple[int, int]) -> torch.Tensor:
+    """Compute `adaptive_avg_pool2d`, also on GPUs whose kernel requires the cells to divide the size evenly."""
+    if maps.device.type == "cpu":
+        return functional.adaptive_avg_pool2d(maps, cells)
+    rows, columns = (
+        functional.adaptive_avg_pool1d(torch.eye(size, dtype=maps.dtype), count).to(maps.device)
+        for size, count in zip(maps.shape[-2:], cells, strict=True)
+    )
+    return rows.T @ maps @ columns
 
 
 def _gabor_filters() -> torch.Tensor:

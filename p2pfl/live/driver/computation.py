@@ -4,7 +4,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -15,7 +15,8 @@ from p2pfl.averaging.method import make_method
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.share import ModelShare
 from p2pfl.errors import BudgetError, ModelError, TrainingError
-from p2pfl.learning.learner import Evaluation, HasOptimizerState, Learner, Training
+from p2pfl.learning.devices import is_thread_safe
+from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Evaluation, HasOptimizerState, Learner, Training
 from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.neighbor_loss import make_neighbor_loss
 from p2pfl.live.driver.model_transfer import payload_digest
@@ -45,6 +46,16 @@ from p2pfl.vectors.state import State, Stateful
 
 SHUTDOWN_TIMEOUT_S = 30.0  # time to wait at shutdown for a training step or model build, before abandoning it
 _T = TypeVar("_T")
+
+
+def device_lock(learner: Learner | None) -> AbstractContextManager[object]:
+    """Return the lock that a thread must hold to use a learner, which is a no-op if its device is thread-safe.
+
+    It is the same lock that building and training a model hold on every device.
+    """
+    model = getattr(learner, "model", None)
+    parameter = next(model.parameters(), None) if isinstance(model, torch.nn.Module) else None
+    return nullcontext() if parameter is None or is_thread_safe(parameter.device) else DEFAULT_RNG_LOCK
 
 
 @dataclass(frozen=True)
@@ -340,7 +351,11 @@ class ComputeWorker:
             return None
 
     async def _run_in_worker(self, function: Callable[..., _T], *arguments: object) -> _T:
-        return await asyncio.get_running_loop().run_in_executor(self._worker, function, *arguments)
+        def work() -> _T:
+            with device_lock(self.learner):
+                return function(*arguments)
+
+        return await asyncio.get_running_loop().run_in_executor(self._worker, work)
 
     def _learner(self) -> Learner:
         assert self.learner is not None  # the protocol always builds the model before training

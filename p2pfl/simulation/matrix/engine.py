@@ -20,7 +20,7 @@ from p2pfl.averaging.mixing.divergence import parameter_element_count
 from p2pfl.averaging.shares.shared_tensors import SharedTensors, select_shared_tensors
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import cache_per_topology
-from p2pfl.learning.devices import choose_device
+from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK
 from p2pfl.runtime.processes import can_fork
 from p2pfl.runtime.worker_pool import Task, TaskResult, WorkerPool, available_cores, shared_zeros, single_threaded
@@ -113,7 +113,7 @@ class MatrixEngine:
         if empty_peer is not None:
             return f"peer {empty_peer} has no training samples. Give every peer at least one sample."
         try:
-            choose_device(recipe.device)
+            choose_device_for_dtype(recipe.device, recipe.dtype)
         except UsageError as error:
             return str(error)
         return ""
@@ -130,7 +130,7 @@ class MatrixEngine:
 
     def _run(self, problem: Problem, recorder: Recorder, begin: InitialState) -> FinalState:
         recipe = problem.recipe
-        device = torch.device(choose_device(recipe.device))
+        device = choose_device_for_dtype(recipe.device, recipe.dtype)
         dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         steps, cpu = steps_per_peer(problem), torch.device("cpu")
         # Building a module draws random numbers. Also, a lock that another thread holds during a fork stays locked
@@ -286,8 +286,8 @@ class LocalBackend:
     def evaluate(self) -> EvaluationMetrics:
         tasks: list[Task] = [("evaluate_mean", ()), *(("evaluate", rows) for rows in self._row_ranges)]
         loss, accuracy = self.workers.run_tasks(tasks)[0]
-        # Measuring the distance to a known optimum at full precision requires float64.
-        average = self._mean if self._problem.objective is None else self._rows.models.mean(dim=0, dtype=torch.float64)
+        # Measuring the distance to a known optimum at full precision requires float64, which some GPUs lack.
+        average = self._mean if self._problem.objective is None else self.vectors().mean(dim=0, dtype=torch.float64)
         return EvaluationMetrics(
             self._copy_metric("test_loss"), self._copy_metric("test_accuracy"), loss, accuracy, average
         )

@@ -63,8 +63,10 @@ class Attackers:
         Depending on the attack, the rows are indexed by Byzantine peer or by receiver. See `forged_row`.
         """
         rows, weights = self._neighbor_index(round)
-        context = AttackContext(shares, self.is_byzantine, rows, weights, round, self._seed, tuple(range(len(shares))))
-        forged, memory = self._attack.forge(context, self.memory)
+        is_byzantine, rows = self.is_byzantine.to(shares.device), rows.to(shares.device)
+        context = AttackContext(shares, is_byzantine, rows, weights, round, self._seed, tuple(range(len(shares))))
+        previous = {name: value.to(shares.device) for name, value in self.memory.items()}  # checkpoints load on the CPU
+        forged, memory = self._attack.forge(context, previous)
         self.memory = dict(memory)
         return forged
 
@@ -87,7 +89,7 @@ class Attackers:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the attack state of the Byzantine peers for a checkpoint."""
-        return {f"{_STATE_PREFIX}{name}": value.clone() for name, value in self.memory.items()}
+        return {f"{_STATE_PREFIX}{name}": value.to("cpu", copy=True) for name, value in self.memory.items()}
 
     def restore(self, memory: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Restore the attack state from a checkpoint, and return the remaining checkpoint entries."""

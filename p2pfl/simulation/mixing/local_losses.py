@@ -7,6 +7,7 @@ import torch
 from torch.func import functional_call, vmap
 from torch.nn.functional import cross_entropy
 
+from p2pfl.learning.devices import to_device
 from p2pfl.learning.learner import default_loss, is_classification
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
 from p2pfl.simulation.setup.problem import Problem
@@ -40,7 +41,7 @@ class LocalLossEvaluator:
         losses = []
         for chunk in torch.split(torch.arange(len(peers)), max(1, _BATCH_ELEMENTS // self._layout.size)):
             inputs, targets = self._samples.batch(self._sample_indices[peers[chunk]].flatten())
-            batch = [inputs.to(self._device, self._dtype), targets.to(self._device)]
+            batch = [inputs.to(self._device, self._dtype), to_device(targets, self._device)]
             full_models = self._merge_with_private(peers[chunk], models[chunk])
             losses.append(
                 self._batch_losses(

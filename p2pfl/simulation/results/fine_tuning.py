@@ -7,7 +7,7 @@ from functools import cached_property
 import torch
 
 from p2pfl.averaging.shares.frozen_weights import complete_vector
-from p2pfl.learning.devices import choose_device
+from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.fine_tuning import fine_tune
 from p2pfl.learning.training.learner_builder import task_metrics
@@ -60,7 +60,7 @@ def _fine_tune_peer(problem: Problem, peer: int, vector: Vector, layout: ModelLa
         loss=problem.loss,
         metrics=task_metrics(problem.data),
         seat=str(peer),
-        device=choose_device(recipe.device),
+        device=choose_device_for_dtype(recipe.device, recipe.dtype),
         **recipe.learner_kwargs,
     )
     learner.leave_out_frozen(layout.whole is not None)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from p2pfl.learning.devices import choose_device
+from p2pfl.learning.devices import choose_device_for_dtype, to_device
 from p2pfl.learning.dry_run import preserve_rng_state
 from p2pfl.learning.learner import default_loss
 from p2pfl.simulation.results.convex_solver import RegressionMinimum
@@ -109,10 +109,13 @@ class _FullGradient:
     def __init__(self, problem: Problem, decay: float) -> None:
         recipe = problem.recipe
         self._decay = decay
-        self._device = torch.device(choose_device(recipe.device))
+        self._device = choose_device_for_dtype(recipe.device, recipe.dtype)
         self._dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         with preserve_rng_state(self._device):
             self._module = problem.build().to(self._dtype).to(self._device).eval()
+        for layer in self._module.modules():
+            if isinstance(layer, torch.nn.RNNBase):  # cuDNN computes their gradients only in training mode
+                layer.train().dropout = 0.0
         self._layout = recipe.model_layout(self._module)
         self._trainable = [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         self._examples = problem.data.train
@@ -133,7 +136,9 @@ class _FullGradient:
         for indices, group_weight in self._groups:
             for batch_indices in torch.split(indices, self._batch_size):
                 inputs, targets = self._examples.batch(batch_indices)
-                loss = self._loss(self._module(inputs.to(self._dtype).to(self._device)), targets.to(self._device))
+                loss = self._loss(
+                    self._module(inputs.to(self._dtype).to(self._device)), to_device(targets, self._device)
+                )
                 gradients = torch.autograd.grad(loss, self._trainable, allow_unused=True)
                 for sum_, gradient in zip(total, gradients, strict=True):
                     if gradient is not None:
