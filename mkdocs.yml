@@ -62,6 +62,7 @@ nav:
           - guides/custom_model.md
           - guides/data_files.md
           - guides/text.md
+          - guides/gpu.md
           - guides/tracking.md
           - guides/use_model.md
       - Train on several machines:

@@ -1,78 +1,106 @@
-"""Tests for devices that differ from a CPU, such as Apple GPUs. They are emulated, because no test machine has one."""
+"""Tests for choosing a device, and for the emulated GPU on which other tests run."""
 
-from collections.abc import Iterator
-from typing import Any
+import copy
+import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils.data import TensorDataset
 
-from p2pfl.errors import ModelError
+from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning import devices
-from p2pfl.learning.devices import choose_device, fork_default_rng
+from p2pfl.learning.devices import choose_device, choose_device_for_dtype, fork_default_rng
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.simulation.simulate import simulate
+from tests.support import emulated_gpu
+from tests.support.emulated_gpu import on_gpu
 from tests.support.messages import naming
 
 
-class WithoutFloat64(TorchDispatchMode):
-    """Rejects conversions to float64 unless the tensor was first copied to the CPU with `cpu()`."""
+@on_gpu
+def test_emulated_gpu_rejects_what_real_gpus_reject() -> None:
+    on_cpu, on_device = torch.ones(2, 3), torch.ones(2, 3, device="gpu")
+    recurrent = nn.GRU(3, 3).to("gpu").eval()
+    rejected_by_cuda = [
+        ("same device", lambda: on_device + on_cpu),
+        ("same device", lambda: on_device.index_select(0, torch.tensor([0]))),
+        ("same device", lambda: torch.where(on_cpu > 0, on_device, on_device)),
+        ("same device", lambda: nn.Conv1d(2, 1, 1)(on_device)),
+        ("same device", lambda: recurrent(on_cpu)),
+        ("generator", lambda: on_device.normal_(generator=torch.Generator())),
+        ("numpy", on_device.numpy),
+        ("training mode", lambda: recurrent(on_device)[0].sum().backward()),
+    ]
+    rejected_by_mps = [
+        ("float64", on_device.double),
+        ("float64", lambda: on_device.mean(dtype=torch.float64)),
+        ("float64", lambda: on_cpu.double().to("gpu")),
+        ("divisible", lambda: nn.functional.adaptive_avg_pool2d(on_device[None], 2)),
+    ]
+    for message, operation in rejected_by_cuda + rejected_by_mps:
+        with pytest.raises((RuntimeError, TypeError), match=message):
+            operation()
+    emulated_gpu.install(like_mps=False)
+    for message, operation in rejected_by_cuda:
+        with pytest.raises((RuntimeError, TypeError), match=message):
+            operation()
+    for _, operation in rejected_by_mps:
+        assert operation().device.type == "gpu"
+    assert (on_device[torch.tensor([1])] * torch.tensor(2.0)).tolist() == [[2, 2, 2]]  # CUDA accepts both
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.copied: list[torch.Tensor] = []  # retained so that their ids are not reused
-
-    def cpu(self, tensor: torch.Tensor) -> torch.Tensor:
-        self.copied.append(tensor.clone())
-        return self.copied[-1]
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        tensors = [tensor for tensor in args if isinstance(tensor, torch.Tensor)]
-        ids = {id(tensor) for tensor in self.copied}
-        on_cpu = any(tensor.dtype == torch.float64 or id(tensor) in ids for tensor in tensors)
-        if tensors and not on_cpu and isinstance(result, torch.Tensor) and result.dtype == torch.float64:
-            raise TypeError(f"{func} makes float64 on a device that has none")
-        return result
-
-
-@pytest.fixture
-def without_float64(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    mode = WithoutFloat64()
-    monkeypatch.setattr(devices, "_DEVICES_WITHOUT_FLOAT64", {"cpu"})
-    monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: mode.cpu(tensor))
-    with mode:
-        yield
-
-
-def test_emulated_device_rejects_float64(without_float64: None) -> None:
-    with pytest.raises(TypeError, match="makes float64 on a device that has none"):
-        torch.ones(2).double()
-    assert torch.ones(2).cpu().double().sum() == 2
-
-
-def test_learner_trains_and_evaluates_without_float64(without_float64: None) -> None:
-    inputs = torch.arange(24.0).view(12, 2) / 24
-    classifier = TorchLearner(nn.Linear(2, 2), (inputs, (inputs[:, 0] > 0.5).long()), (inputs, torch.ones(12).long()))
-    assert classifier.train(0, None, lambda: False).loss is not None
-    assert classifier.evaluate().accuracy is not None
-    with torch._C._DisableTorchDispatch():
-        float64_data = TensorDataset(inputs, torch.ones(12, 1, dtype=torch.float64))  # the default dtype of pandas
-    regressor = TorchLearner(nn.Linear(2, 1), float64_data, float64_data, loss=nn.functional.mse_loss)
-    assert regressor.train(0, None, lambda: False).loss is not None
-    assert regressor.evaluate().loss is not None
+    emulated_gpu.install()
+    other_thread = threading.Thread(target=emulated_gpu._in_use.acquire)
+    other_thread.start()
+    other_thread.join()
+    with pytest.raises(RuntimeError, match="Two threads"):
+        on_device.sum()
 
 
-@pytest.mark.sampled(3)
-@pytest.mark.parametrize(
-    "settings", [{}, {"robust": "geometric-median", "topology": "complete"}, {"topology": "complete"}]
-)
-@pytest.mark.parametrize("model", ["logistic", "cnn"])
-def test_matrix_engine_runs_without_float64(model: str, settings: dict[str, Any], without_float64: None) -> None:
-    recipe = {"peers": 4, "rounds": 1, "steps": 1, "data": "digits", "model": model, "engine": "matrix", "workers": 1}
-    assert simulate({**recipe, **settings}).summary["accuracy"]["mean"] > 0
+@on_gpu
+def test_emulated_gpu_trains_like_cpu_and_has_own_generator() -> None:
+    models = [nn.Sequential(nn.Conv1d(1, 2, 2), nn.BatchNorm1d(2), nn.Flatten(), nn.Linear(4, 1))]
+    models.append(copy.deepcopy(models[0]).to("gpu"))
+    for model, device in zip(models, ("cpu", "gpu"), strict=True):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        model(torch.arange(6.0, device=device).view(2, 1, 3)).square().mean().backward()
+        optimizer.step()
+    torch.testing.assert_close(models[1].state_dict(), models[0].state_dict(), check_device=False)
+
+    states, draws = (torch.get_rng_state(), torch.gpu.get_rng_state()), []
+    for seed in (1, 1, 2):
+        with fork_default_rng(torch.device("gpu"), seed):
+            draws.append(nn.functional.dropout(torch.ones(64, device="gpu")).tolist())
+    assert draws[0] == draws[1] != draws[2]
+    torch.testing.assert_close((torch.get_rng_state(), torch.gpu.get_rng_state()), states)
+
+
+def test_emulated_gpu_does_not_exist_in_test_process() -> None:
+    assert torch._C._get_privateuse1_backend_name() != "gpu"
+
+
+def test_device_index_is_checked_against_number_of_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    assert [choose_device(name) for name in ("auto", "cuda", "cuda:1", "cpu:0")] == ["cuda", "cuda", "cuda:1", "cpu:0"]
+    for name in ("cuda:2", "cuda:-1", "cuda:", "cuda:01", "cuda:first", "cpu:first"):
+        with pytest.raises(UsageError, match=naming(repr(name), "cpu", "cuda:0 to cuda:1")):
+            choose_device(name)
+
+
+def test_float64_avoids_gpu_without_float64(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(devices, "_gpu_counts", lambda: {"mps": 1})
+    assert [choose_device_for_dtype("auto", name).type for name in ("float32", "float64")] == ["mps", "cpu"]
+    with pytest.raises(UsageError, match=naming("float64", "mps", "--dtype float32")):
+        choose_device_for_dtype("mps", "float64")
+
+
+def test_generator_of_requested_cuda_device_is_seeded(monkeypatch: pytest.MonkeyPatch) -> None:
+    generators = [torch.Generator().manual_seed(5) for _ in range(2)]
+    cuda = SimpleNamespace(current_device=lambda: 1, default_generators=generators)
+    monkeypatch.setattr(torch, "get_device_module", lambda device: cuda)
+    for device, seeds in (("cuda:0", [7, 5]), ("cuda", [5, 7])):
+        with fork_default_rng(torch.device(device), 7):
+            assert [generator.initial_seed() for generator in generators] == seeds
 
 
 def test_float64_model_is_rejected_with_hint(monkeypatch: pytest.MonkeyPatch) -> None:

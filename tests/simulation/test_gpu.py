@@ -1,0 +1,125 @@
+"""Tests that simulations on the emulated GPU give the same results as on the CPU."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from p2pfl.simulation.results.simulated_run import SimulatedRun
+from p2pfl.simulation.simulate import simulate
+from tests.support import emulated_gpu
+from tests.support.emulated_gpu import on_gpu
+
+SMALL: dict[str, Any] = {
+    "peers": 6,
+    "topology": "complete",
+    "rounds": 2,
+    "steps": 1,
+    "batch_size": 8,
+    "workers": 1,
+    "data": "digits",
+    "model": "logistic",
+    "samples": 16,
+    "test_samples": 20,
+}
+RULES = ("trimmed-mean", "median", "krum", "multi-krum", "geometric-median", "clip", "balance", "ubar", "nnm+ubar")
+ATTACKS = ("sign-flip", "scaled-reverse", "gaussian", "alie", "inner-product", "dissensus", "replay", "label-flip")
+ALGORITHMS = ("gradient-tracking", "d2", "exact-diffusion", "quasi-global-momentum", "momentum-tracking", "push-sum")
+
+
+class Recurrent(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.gru, self.head = nn.GRU(16, 4, batch_first=True), nn.Linear(4, 10)
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        return self.head(self.gru(images.view(-1, 4, 16))[0][:, -1])
+
+
+def assert_same_results(on_device: SimulatedRun, on_cpu: SimulatedRun, case: object) -> None:
+    def results(run: SimulatedRun) -> dict[str, Any]:
+        values = {name: value for name, value in run.summary["mean_model"].items() if value is not None}
+        return {"vectors": run.vectors, "tuned": run.own and run.own.vectors, **values, **run.summary["metrics"]}
+
+    torch.testing.assert_close(
+        results(on_device), results(on_cpu), atol=1e-4, rtol=1e-4, msg=lambda text: f"{case}: {text}"
+    )
+
+
+def assert_matches_cpu(*cases: dict[str, Any]) -> None:
+    for case in cases:
+        on_cpu, count = simulate(**{**SMALL, **case}), emulated_gpu.operation_count
+        on_device = simulate(**{**SMALL, **case}, device="auto")
+        assert emulated_gpu.operation_count > count, case
+        assert_same_results(on_device, on_cpu, case)
+
+
+@on_gpu
+def test_robust_rules_and_attacks_match_cpu() -> None:
+    assert_matches_cpu({"robust": "ubar", "attack": "dissensus"}, {"robust": "median", "attack": "alie"})
+
+
+@on_gpu
+def test_quadratic_needs_no_float64_on_device() -> None:
+    quadratic = {"data": "quadratic", "model": "point", "samples": 0, "test_samples": 0, "rounds": 1}
+    assert_matches_cpu(quadratic)
+    assert simulate(**{**SMALL, **quadratic}, device="auto", dtype="float64").summary["facts"]["device"] == "cpu"
+
+
+@on_gpu
+def test_gradient_norm_of_recurrent_model_matches_cpu() -> None:
+    assert_matches_cpu({"model": Recurrent(), "peers": 2, "rounds": 1})
+
+
+@pytest.mark.exhaustive
+@on_gpu
+def test_every_rule_matches_cpu_under_every_attack() -> None:
+    assert_matches_cpu(*({"robust": rule, "attack": attack} for rule in ("mean", *RULES) for attack in ATTACKS))
+
+
+@pytest.mark.exhaustive
+@on_gpu
+def test_algorithms_and_options_match_cpu() -> None:
+    metrics = {
+        "norm": lambda model: sum(parameter.norm() for parameter in model.parameters()),
+        "mean output": lambda outputs, targets: outputs.numpy().mean(),
+    }
+    assert_matches_cpu(
+        *({"algorithm": name, "lr_schedule": "cosine"} for name in (*ALGORITHMS, "fedavg")),
+        *({"algorithm": name, "topology": "chain"} for name in ("relay", "chebyshev")),
+        *({"optimizer": name, "model": "mlp:hidden=4"} for name in ("adam", "sgd:momentum=.9")),
+        {"algorithm": "pairwise"},
+        {"algorithm": "choco", "compressor": "top-k"},
+        {"algorithm": "push-sum", "weighting": "examples"},
+        {"overlap": True, "prox": 0.1},
+        {"algorithm": "d2", "lr": 1e12},
+        {"robust": "ubar", "model": "mlp:hidden=4", "share": "*bias", "tune": 2},
+        {"validation": 0.3, "metrics": metrics, "references": ["alone", "pooled", "fedavg"]},
+        {"epsilon": 3.0},
+    )
+
+
+@pytest.mark.exhaustive
+@on_gpu
+def test_built_in_models_match_cpu() -> None:
+    images = torch.rand(24, 1, 32, 20), torch.arange(24) % 3  # 7 pooling cells divide neither side
+    text_models = ("log-bilinear:width=4", "gru:hidden=4", "transformer:hidden=4,layers=1")
+    cases = [
+        {"model": "cnn:channels=2,hidden=4"},
+        {"model": "scattering", "train": images, "test": images},
+        *({"model": name, "data": "chats:writers=2"} for name in text_models),
+    ]
+    assert_matches_cpu(*({**case, "peers": 2, "rounds": 1} for case in cases))
+
+
+@pytest.mark.exhaustive
+@on_gpu
+def test_resumed_run_matches_cpu_and_may_change_device(tmp_path: Path) -> None:
+    cases = [{"attack": "replay"}, {"attack": "inner-product"}, {"algorithm": "d2"}, {"optimizer": "adam"}]
+    for index, case in enumerate(cases):
+        for rounds, device in ((1, "gpu"), (2, "gpu"), (3, "cpu")):
+            settings = {**SMALL, **case, "rounds": rounds}
+            resumed = simulate(**settings, device=device, out=tmp_path / str(index), resume=rounds > 1)
+        assert_same_results(resumed, simulate(**settings), case)
