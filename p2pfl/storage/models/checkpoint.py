@@ -23,7 +23,9 @@ from p2pfl.storage.models.model_files import (
     MODEL_METADATA_KEY,
     CheckpointMetadata,
     ModelMetadata,
+    allocate_tensors,
     check_tensors_match,
+    constant_buffers,
     constant_tensors,
     decode_metadata,
     encode_metadata,
@@ -200,11 +202,17 @@ def _read_contents(path: Path, layout: ModelLayout) -> CheckpointContents:
             for name, span in file.spans.items()
             if name.startswith(EXTRA_TENSOR_PREFIX) and span.dtype in DTYPES
         }
+        buffers = constant_buffers(layout)
+        constants = allocate_tensors({name: span for name, span in file.spans.items() if name in buffers})
         with load_frozen_parameters(layout) as frozen:
-            _read_and_verify(path, file, {**layout.views(vector), **frozen, **state_tensors})
+            _read_and_verify(path, file, {**layout.views(vector), **frozen, **constants, **state_tensors})
         metadata = file.framing.metadata
+        checkpoint = decode_metadata(path, metadata, CheckpointMetadata)
+        for name, values in constants.items():
+            if checkpoint.pretrained and values.shape == buffers[name].shape:  # they came from the --init file
+                buffers[name].copy_(values)
         return CheckpointContents(
-            decode_metadata(path, metadata, CheckpointMetadata),
+            checkpoint,
             vector,
             _decode_state("learner", metadata, state_tensors),
             _decode_state("algorithm", metadata, state_tensors),

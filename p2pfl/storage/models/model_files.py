@@ -126,6 +126,14 @@ def constant_tensors(layout: ModelLayout) -> dict[str, torch.Tensor]:
     return {name: tensor.cpu().contiguous() for name, tensor in constants.items() if tensor.dtype in DTYPE_CODES}
 
 
+def constant_buffers(layout: ModelLayout) -> dict[str, torch.Tensor]:
+    """Return the module's buffers that are not in the flat vector, without BatchNorm counters and without copying."""
+    constants = {
+        name: value for name, value in (layout.whole or layout).rest.items() if isinstance(value, torch.Tensor)
+    }
+    return {name: tensor for name, tensor in constants.items() if not name.endswith("num_batches_tracked")}
+
+
 def _tied_weights(layout: ModelLayout, vector: Vector) -> dict[str, torch.Tensor]:
     tied = {name: other for name, other in (layout.whole or layout).rest.items() if isinstance(other, str)}
     if not tied:
@@ -176,7 +184,7 @@ def read_layout(path: Path) -> ModelLayout:
     """
     with open_tensor_file(path) as file:
         spans, names = vector_spans(file), _decode_non_vector_names(file)
-        constants = _allocate_tensors(
+        constants = allocate_tensors(
             {name: file.spans[name] for name, tied in names.items() if not tied and name in file.spans}
         )
         file.read(constants)
@@ -220,7 +228,7 @@ def load_frozen_parameters(layout: ModelLayout) -> Iterator[dict[str, torch.Tens
 def read_extra_tensors(path: Path) -> dict[str, torch.Tensor]:
     """Read the extra tensors that were saved alongside a model, keyed by name. Raises ModelError on failure."""
     with open_tensor_file(path) as file:
-        tensors = _allocate_tensors(
+        tensors = allocate_tensors(
             {name: span for name, span in file.spans.items() if name.startswith(EXTRA_TENSOR_PREFIX)}
         )
         file.read(tensors)
@@ -243,7 +251,7 @@ def _decode_non_vector_names(file: TensorFile) -> dict[str, str]:
         raise ModelError(f"the list of constant tensors in the metadata is malformed: {error}") from error
 
 
-def _allocate_tensors(spans: Mapping[str, Span]) -> dict[str, torch.Tensor]:
+def allocate_tensors(spans: Mapping[str, Span]) -> dict[str, torch.Tensor]:
     """Allocate an uninitialized tensor for each header entry, skipping entries with an unknown dtype."""
     known = {name: span for name, span in spans.items() if span.dtype in DTYPES}
     return {name: torch.empty(span.shape, dtype=DTYPES[span.dtype]) for name, span in known.items()}
