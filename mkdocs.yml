@@ -60,6 +60,7 @@ nav:
       - Use your own model and data:
           - guides/project.md
           - guides/custom_model.md
+          - guides/initial_weights.md
           - guides/data_files.md
           - guides/text.md
           - guides/gpu.md

@@ -86,6 +86,7 @@ IMPURE_MODULES = {
     "zeroconf",
 }
 PICKLE_MODULES = {"cloudpickle", "dill", "joblib", "marshal", "pickle", "shelve"}
+WEIGHTS_READER = "p2pfl.storage.models.weight_files"  # may call `torch.load`, for the user's own --init file
 FORBIDDEN_CALLS = {
     "torch.load",
     "torch.jit.load",
@@ -154,6 +155,8 @@ def violations(module: str, tree: ast.Module) -> list[str]:
         if top in PICKLE_MODULES:
             messages.append(f"{module} imports {name}")
     for name in calls(tree):
+        if (module, name) == (WEIGHTS_READER, "torch.load"):
+            continue
         if name in FORBIDDEN_CALLS and (name != "open" or layer <= MAX_PURE_LAYER):
             messages.append(f"{module} calls {name}")
     return messages
@@ -195,6 +198,13 @@ def import_graph() -> dict[str, set[str]]:
 def topological_order(graph: Mapping[str, Collection[str]]) -> list[str]:
     """Return the modules in dependency order, or raise `CycleError` with the modules of a cycle."""
     return list(TopologicalSorter(graph).static_order())
+
+
+def test_torch_load_reads_only_weights_of_init_file() -> None:
+    importers = [module for module, imported in import_graph().items() if WEIGHTS_READER in imported]
+    assert importers == ["p2pfl.live.driver.initial_weights"]
+    source = ast.unparse(modules()[WEIGHTS_READER])
+    assert source.count("torch.load(") == source.count("weights_only=True)") == 1
 
 
 def test_modules_have_no_import_cycle() -> None:

@@ -120,6 +120,7 @@ class Peer:
         out: Path | str | None = None,
         resume: bool = False,
         init: Path | str | None = None,
+        share_init: bool = False,
         sinks: tuple[Sink, ...] = (),
         transport: Transport | None = None,
         discovery: DiscoveryFactory | None = None,
@@ -179,7 +180,10 @@ class Peer:
             out: The folder in which models/ and checkpoints/ are written. With None, neither is written.
             resume: Whether to resume from the checkpoint in `out`, with the same id and seat. A new run is started if
                 the folder contains no run yet.
-            init: A model file to start from, instead of weights initialized from the seed.
+            init: A file with the weights that the run starts from: a p2pfl model, or a `state_dict` saved with
+                safetensors or `torch.save`. Only one peer needs the file, and it sends the weights to the others.
+            share_init: Whether `init` may be sent to other peers, without masking or noise, in a run with secure
+                aggregation or differential privacy. Otherwise such a run only uses `init` if all peers have it.
             sinks: Callbacks that receive the events of the run.
             transport: A custom transport to use instead of HTTP.
             discovery: A factory for a custom discovery service to use instead of mDNS.
@@ -294,6 +298,8 @@ class Peer:
             },
             seat=self.seat,
             init=Path(init) if init is not None else None,
+            share_init=share_init,
+            warn=self._warn,
             resumed=(checkpoint, files.generations) if checkpoint and files else None,
             encrypted=not insecure,
             has_real_data=counted,

@@ -38,12 +38,22 @@ from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import ModelSaveResult, other_member_addresses
 from p2pfl.live.state.releases import open_release_gate
 from p2pfl.network.transport import Transport
+from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.masks import KEY_BYTES, KeyExchange
 from p2pfl.protocol.membership.detector import SWIM_IN_SHARED_PROCESS, SwimConfig
 from p2pfl.protocol.membership.identity_conflicts import DUPLICATE_IDENTITY_ERROR
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import MemberRecord, Settings
-from p2pfl.protocol.participant import LocalKeyChange, PeerDiscovered, Prepare, Stop, Terminated, Tick
+from p2pfl.protocol.participant import (
+    LoadInitialWeights,
+    LocalKeyChange,
+    PeerDiscovered,
+    Prepare,
+    PrepareDeferred,
+    Stop,
+    Terminated,
+    Tick,
+)
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.protocol.prepared import Prepared
@@ -136,6 +146,8 @@ class LivePeerRun:
                 lambda: self._gate,
                 lambda: self._attacker,
                 lambda: self._threads,
+                self._defer_build_error,
+                self._release_initial_weights,
             ),
             sink=tee(self._on_event, *config.output.sinks),
             status=self._status_json,
@@ -333,6 +345,19 @@ class LivePeerRun:
                 peer, self._access, prepared, learner, lambda: self._other_members, self._warn
             )
         return prepared, learner
+
+    def _defer_build_error(self, effect: Prepare, error: UsageError) -> PrepareDeferred | None:
+        """Return the event that postpones a build error if the network's settings may still fix it, or else None."""
+        if effect.is_final or not self._config.training.may_be_fixed_by_network(error, effect.settings):
+            return None
+        return PrepareDeferred(
+            effect.settings, f"{without_period(error)}.", build_network_recipe(effect.settings).min_peers
+        )
+
+    def _release_initial_weights(self, effect: LoadInitialWeights) -> None:
+        """Pass the initial weights through the release gate if other peers receive them. Runs in the worker thread."""
+        if self._gate is not None and effect.recipients:
+            self._gate.release("init", dict.fromkeys(effect.recipients, ""), content=effect.prepared.init, public=True)
 
     def _compute_masked_scales(self, effect: MaskScales) -> ScalesMasked:
         """Compute this peer's masked column sums for the common scales, or decline if they could reveal its data.

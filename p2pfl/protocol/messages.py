@@ -143,6 +143,9 @@ class RunDescriptor(msgspec.Struct, frozen=True):
             where a sum needs all of its senders.
         frozen: Digest of the frozen parameters if they are omitted from exchanged models, otherwise empty.
         code: Digests of the custom functions that the settings refer to, by setting name.
+        init_from: ID of the member whose `--init` weights the run starts from, or empty.
+        init_private: Whether the run starts from weights that all initial members have but none may send. A peer can
+            then only join if it has them too.
     """
 
     settings: Settings
@@ -158,6 +161,8 @@ class RunDescriptor(msgspec.Struct, frozen=True):
     unlinked: Annotated[tuple[tuple[SeatText, SeatText], ...], Meta(max_length=MAX_UNLINKED_PAIRS)] = ()
     frozen: ShortText = ""
     code: CodeDigests = {}
+    init_from: ShortText = ""
+    init_private: bool = False
 
 
 class Hello(msgspec.Struct, frozen=True, tag=1):
@@ -225,6 +230,10 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
         trained: Layout digest of the trainable parameters, or empty if the model has no frozen parameters.
         complete: Layout digest of all parameters, or empty if the model has no frozen parameters.
         code: Digests of the custom functions that the settings refer to, by setting name.
+        init: Digest of the sender's `--init` weights, or empty if it has none or may not send them.
+        init_proof: Hash of the sender's `--init` weights and its ID, or empty. Only a peer with the same weights can
+            verify it.
+        frozen: Digest of the frozen parameters that belong to `init` or to the sender's checkpoint, or empty.
     """
 
     fingerprint: ShortText
@@ -239,6 +248,9 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
     trained: ShortText = ""
     complete: ShortText = ""
     code: CodeDigests = {}
+    init: ShortText = ""
+    init_proof: Digest = b""
+    frozen: ShortText = ""
 
 
 class Start(msgspec.Struct, frozen=True, tag=4):
@@ -263,12 +275,14 @@ class Join(msgspec.Struct, frozen=True, tag=5):
         data: Fingerprint of the sender's training data, as in `ModelReady`.
         round: The earliest acceptable round, which is the round that the sender has already reached.
         common: Digest of the schema for which the sender's model was built. It is empty for peers with release 0.1.0.
+        has_init: Whether the sender has the model with which the run started. See `RunDescriptor.init_private`.
     """
 
     layout: ShortText
     data: ShortText
     round: Count = 0
     common: Digest = b""
+    has_init: bool = False
 
 
 class MembershipUpdate(msgspec.Struct, frozen=True, tag=6):

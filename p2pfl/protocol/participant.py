@@ -9,7 +9,7 @@ This module can be imported without PyTorch, for peers that communicate but do n
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
@@ -218,6 +218,15 @@ class Stop:
     """An event reporting that the user has asked the peer to leave the network."""
 
 
+@dataclass(frozen=True)
+class PrepareDeferred:
+    """An event reporting that a model cannot be built yet, because it needs a setting that another peer may request."""
+
+    settings: Settings
+    error: str
+    min_peers: int
+
+
 Event: TypeAlias = (
     LinkOpened
     | MessageReceived
@@ -225,6 +234,7 @@ Event: TypeAlias = (
     | DialFailed
     | PeerDiscovered
     | Prepared
+    | PrepareDeferred
     | Trained
     | OverlapTrained
     | Fetched
@@ -276,6 +286,17 @@ class Prepare:
     schema: bytes = b""  # the agreed, encoded schema; empty to use the schema of the local data
     summed_columns: tuple[str, ...] = ()  # columns whose scales came from a secure sum and should be saved
     include_frozen: bool = False  # whether exchanged models include the frozen parameters; see `frozen_weights`
+    is_final: bool = False  # whether the settings are decided; otherwise the driver may reply with `PrepareDeferred`
+
+
+@dataclass(frozen=True)
+class LoadInitialWeights:
+    """An effect that loads this peer's `--init` weights. The driver replies with `prepared` and the new vector."""
+
+    prepared: Prepared
+    load: Callable[[bool], Vector]  # takes `is_used`
+    is_used: bool  # if False, only the tensors that this peer never shares are loaded
+    recipients: tuple[PeerId, ...]  # members that will receive the weights, to be recorded by the release gate first
 
 
 @dataclass(frozen=True)
@@ -451,6 +472,7 @@ Effect: TypeAlias = (
     | Send
     | Close
     | Prepare
+    | LoadInitialWeights
     | MaskScales
     | TrainRound
     | Serve

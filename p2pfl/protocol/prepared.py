@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.averaging.timetable import Timetable
 from p2pfl.protocol.frozen_weights import NO_FROZEN_WEIGHTS, FrozenWeights
+from p2pfl.protocol.initial_weights import InitialWeights
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.schema_types import LocalSchema
 from p2pfl.types import PeerId, Seat
@@ -140,6 +141,7 @@ class Prepared:
     relayed: tuple[PeerId, ...] = ()  # RelaySGD: peers whose sums from the previous round are in the checkpoint
     frozen: FrozenWeights = NO_FROZEN_WEIGHTS
     code: Mapping[str, str] = field(default_factory=dict)  # digests of custom functions, by setting name
+    initial: InitialWeights | None = None  # weights from a file, which replace `vector` if the run selects them
 
     def is_valid_share_size(self, size: int) -> bool:
         """Return whether `size` is a valid size in bytes for a model share in this run."""

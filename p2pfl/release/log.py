@@ -18,6 +18,7 @@ from p2pfl.types import PeerId
 ReleaseKind: TypeAlias = Literal[
     "update",  # the model after a training round, either masked or unmasked
     "snapshot",  # the full current model, sent to a late joiner or the partner in a pairwise exchange
+    "init",  # the weights from an --init file, sent without masking or noise at the start of a run
     "model",  # a trained model from a file
     "upload",  # a trained model from a file, encrypted for a relay
     "totals",  # exact column statistics, masked for secure aggregation

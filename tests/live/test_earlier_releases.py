@@ -8,8 +8,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
-from tests.support.frozen_models import FROZEN, TRAINED
+from tests.support.frozen_models import FROZEN, TRAINED, digits
 from tests.support.live import Live, LiveProcess
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,6 +68,24 @@ def test_frozen_parameters_are_sent_to_earlier_release(live: Live, earlier: Path
             rows = list(csv.DictReader(file))
         assert [row["neighbors"] for row in rows] == ["1"] * 2
         assert sum(int(row["bytes_sent"]) for row in rows) > 4 * (FROZEN + TRAINED)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", ["earlier", "current"])
+@pytest.mark.parametrize("earlier", RELEASES, indirect=True)
+def test_initial_weights_are_used_unless_earlier_release_starts_run(live: Live, earlier: Path, first: str) -> None:
+    state = {name: torch.full_like(tensor, 0.01) for name, tensor in digits().state_dict().items()}
+    torch.save(state, live.folder / "weights.pt")
+    packages = (earlier, None) if first == "earlier" else (None, earlier)
+    flags = ("--rounds", "2", "--lr", "1e-6", "--min-peers", "3")
+    peers = [start(live, name, part, packages[part - 1], *flags) for part, name in enumerate("ab", 1)]
+    owner = start(live, "c", 3, None, *flags, "--init", str(live.folder / "weights.pt"))
+    for peer in (*peers, owner):
+        assert peer.wait_for_exit() == 0, peer.output_tail()
+    assert owner.output_contains("not used") == (first == "earlier"), owner.output_tail()
+    for name in "abc":
+        model = load_file(live.folder / name / "models" / f"{name}.safetensors")
+        assert all(torch.allclose(model[key], state[key], atol=1e-3) for key in state) == (first == "current")
 
 
 def test_run_omitting_frozen_parameters_excludes_earlier_release(live: Live, earlier: Path) -> None:

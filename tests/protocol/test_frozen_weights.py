@@ -94,7 +94,7 @@ def test_late_joiner_builds_model_with_layout_of_run(frozen: str) -> None:
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
     running = RunDescriptor({}, "recipe", "thin" if frozen else "thick", (), 0, frozen=frozen)
-    assert lobby.adopt_run(running) == (None if frozen else Prepare({}, include_frozen=True))
+    assert lobby.adopt_run(running) == (None if frozen else Prepare({}, include_frozen=True, is_final=True))
 
 
 def test_model_being_replaced_is_not_used_for_run() -> None:
@@ -102,7 +102,7 @@ def test_model_being_replaced_is_not_used_for_run() -> None:
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
     assert lobby.negotiate([(ME, {}), (OTHER, {"lr": 0.5})], lambda peer: True, 1.0) == Prepare({"lr": 0.5})
-    assert lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights")) == Prepare({})
+    assert lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights")) == Prepare({}, is_final=True)
 
 
 def test_newcomer_with_different_frozen_weights_needs_complete_snapshot() -> None:

@@ -3,6 +3,7 @@
 All pending actions are stored in one heap of (time, sequence number, action).
 """
 
+import dataclasses
 import hashlib
 import heapq
 import random
@@ -29,10 +30,12 @@ from p2pfl.protocol.participant import (
     Fetch,
     Fetched,
     FetchFailed,
+    LoadInitialWeights,
     Mix,
     Mixed,
     PeerDiscovered,
     Prepare,
+    PrepareDeferred,
     Rekey,
     SaveCheckpoint,
     Send,
@@ -281,6 +284,13 @@ class VirtualNetwork:
                     self.links.close(node.ends[link])
             case Dial(key, addresses):
                 self.at(self.now + self.latency(), lambda: self.links.dial(node, key, addresses))
+            case LoadInitialWeights(prepared, load, is_used, recipients):
+                node.weight_recipients = recipients
+                self.feed_later(node, dataclasses.replace(prepared, vector=load(is_used)), node.prepare_s)
+            case Prepare(settings, is_final=False) if node.needs and node.needs not in settings:
+                self.feed_later(node, PrepareDeferred(settings, f"Use --{node.needs}.", 2), node.prepare_s)
+            case Prepare(settings) if node.needs and node.needs not in settings:
+                self.stop(node)  # a live driver raises the error
             case Prepare(settings, common):
                 node.prepares.append(settings)
                 self.feed_later(node, handle_prepare(node, settings, common), node.prepare_s)

@@ -18,6 +18,7 @@ from p2pfl.privacy.aggregation.additive import DIGIT_BITS, make_secret_share
 from p2pfl.privacy.aggregation.masks import KeyExchange, MaskedModel, derive_masking
 from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery
 from p2pfl.privacy.release_chain import INITIAL_HEAD, HashChainSuffix
+from p2pfl.protocol.initial_weights import InitialWeights
 from p2pfl.protocol.participant import (
     Event,
     Mix,
@@ -101,6 +102,10 @@ class VirtualPeer:
     init: Vector
     asked: dict[str, Setting]
     layout: str = "three"
+    weights: list[float] | None = None  # contents of its --init file, if it has one
+    may_send_weights: bool = True
+    weight_recipients: tuple[PeerId, ...] = ()  # recipients of those weights, as reported to the release gate
+    needs: str = ""  # a setting without which its model cannot be built
     data: str = ""
     classes: tuple[str, ...] = ()  # class names of its image dataset, if it has one
     ages: tuple[float, ...] = ()  # values of the only feature column of its table, if it has one
@@ -204,6 +209,15 @@ def handle_add_scales(node: VirtualPeer, effect: MaskScales) -> ScalesMasked:
     )
 
 
+def _initial_weights(node: VirtualPeer) -> InitialWeights | None:
+    if node.weights is None:
+        return None
+    vector = torch.tensor(node.weights, dtype=node.init.dtype)
+    return InitialWeights(
+        str(node.weights), "", node.may_send_weights, lambda is_used: vector if is_used else node.init
+    )
+
+
 def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: bytes = b"") -> Prepared:
     """Handle a `Prepare` effect by building the `Prepared` event for the given settings."""
     values = {**DEFAULTS, **settings}
@@ -237,6 +251,7 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         round=node.start_round,
         local_schema=_local_schema(node, common),
         code=node.codes,
+        initial=_initial_weights(node),
     )
 
 

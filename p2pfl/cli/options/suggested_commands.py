@@ -96,7 +96,12 @@ def resume_command(context: typer.Context, network: str, folder: Path) -> str:
     """Return the command that resumes a stopped run from its checkpoint, with the user's original options."""
     resumed = ["--resume", "--out", str(folder), "--network", network]
     return shell_join(
-        ["p2pfl", "start", *resumed, *passed_arguments(context, ("resume", "out", "network", "join", "init"))]
+        [
+            "p2pfl",
+            "start",
+            *resumed,
+            *passed_arguments(context, ("resume", "out", "network", "join", "init", "share_init")),
+        ]
     )
 
 

@@ -117,9 +117,23 @@ def command(
     init: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Model file with the initial weights.", hidden=True, rich_help_panel=TRAINING
+            metavar="FILE",
+            help="File with the weights that the run starts from: a saved model, or a state_dict saved with "
+            "safetensors or torch.save. Only one peer needs it.",
+            hidden=True,
+            rich_help_panel=TRAINING,
         ),
     ] = None,
+    share_init: Annotated[
+        bool,
+        typer.Option(
+            "--share-init",
+            help="Allow the --init weights to be sent to other peers, without masking or noise, in a run with "
+            "--secure, --epsilon or --noise.",
+            hidden=True,
+            rich_help_panel=TRAINING,
+        ),
+    ] = False,
     device: Annotated[
         str,
         typer.Option(
@@ -334,6 +348,7 @@ def command(
             out=folder,
             resume=not is_new_run,
             init=init,
+            share_init=share_init,
             sinks=(files, printer.handle_event, *browser_page.sinks, *telemetry.sinks),
             track=None if service else track,
             keep=",".join(keep or ()),

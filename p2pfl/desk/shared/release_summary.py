@@ -169,6 +169,7 @@ def describe_log_entry(entry: ReleaseLogEntry) -> str:
     return {
         "update": f"the model update of round {entry.round + 1}",
         "snapshot": f"the model after round {entry.round}",
+        "init": "the initial weights",
         "model": "the trained model",
         "upload": f"an encrypted model, via {entry.via}",
         "accuracy": "the model's test accuracy",
@@ -276,7 +277,7 @@ def _summarize_legacy_query(run: RunReleaseSummary, names: DisplayNames) -> Rele
 def _summarize_saved_model(
     entries: Sequence[ReleaseLogEntry], names: DisplayNames, run_epsilon: EpsilonLookup
 ) -> ReleaseSummary:
-    """Summarize the downloads of this machine's published models, or its uploads to one relay."""
+    """Summarize the downloads of this machine's published models, its uploads to one relay, or initial weights."""
     first = entries[0]
     epsilon = (run_epsilon(first.run) or None) if all(entry.noise for entry in entries) else None
     via = f", encrypted, via the relay at {printable(first.via)}" if first.via else ""
@@ -286,7 +287,9 @@ def _summarize_saved_model(
     return ReleaseSummary(
         kind="model",
         data=first.data,
-        what=f"a saved model of {names.data(first.data)}",
+        what="the initial model of a run (--init)"
+        if first.what == "init"
+        else f"a saved model of {names.data(first.data)}",
         to=names.peers(_recipients(entries)) + via,
         hidden=noise
         + (f"; only revealed in an average of {min(entry.summed for entry in entries)} models" if first.summed else ""),

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 import torch
@@ -14,7 +14,7 @@ from p2pfl.averaging.attacks.live import ByzantinePeer
 from p2pfl.averaging.method import make_method
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.share import ModelShare
-from p2pfl.errors import BudgetError, ModelError, TrainingError
+from p2pfl.errors import BudgetError, ModelError, TrainingError, UsageError
 from p2pfl.learning.devices import is_thread_safe
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Evaluation, HasOptimizerState, Learner, Training
 from p2pfl.learning.step_correction import SupportsStepCorrection
@@ -26,10 +26,12 @@ from p2pfl.privacy.aggregation.additive import combine_secret_shares
 from p2pfl.privacy.aggregation.sums import sum_masked_models
 from p2pfl.protocol.participant import (
     FullModelShare,
+    LoadInitialWeights,
     Mix,
     Mixed,
     OverlapTrained,
     Prepare,
+    PrepareDeferred,
     SumMaskedShares,
     Summed,
     Trained,
@@ -67,6 +69,8 @@ class WorkerHooks:
     releases: Callable[[], ReleaseAccount | None] = lambda: None  # returns the release gate, or None if there is none
     attacker: Callable[[], ByzantinePeer | None] = lambda: None  # returns the attacker, or None for an honest peer
     threads: Callable[[], int] = lambda: 0  # returns the next round's thread count, 0 for PyTorch's default
+    defer: Callable[[Prepare, UsageError], PrepareDeferred | None] = lambda *_: None  # None if a build error is final
+    release_init: Callable[[LoadInitialWeights], None] = lambda effect: None  # passes the weights through the gate
 
 
 class ComputeWorker:
@@ -127,14 +131,29 @@ class ComputeWorker:
         """The parameter vector loaded in the learner, or None if the learner is busy or has trained since loading."""
         return self._loaded_vector if self.is_idle else None
 
-    async def build(self, effect: Prepare) -> Prepared:
+    async def build(self, effect: Prepare) -> Prepared | PrepareDeferred:
 
-        def work() -> Prepared:  # stores its results, since a stopped peer does not await them
+        def work() -> Prepared | PrepareDeferred:  # stores its results, since a stopped peer does not await them
             self._loaded_vector = None
-            prepared, learner = self._hooks.prepare(effect)
+            try:
+                prepared, learner = self._hooks.prepare(effect)
+            except UsageError as error:
+                if deferred := self._hooks.defer(effect, error):
+                    return deferred
+                raise
             self.learner, self._loaded_vector = learner, prepared.vector
             self._averaging = prepared.averaging or PeerAverager(make_method(), learner.layout)
             return prepared
+
+        return await self._run_in_worker(work)
+
+    async def load_initial_weights(self, effect: LoadInitialWeights) -> Prepared:
+        """Record the release of this peer's initial weights, and then load them into the learner."""
+
+        def work() -> Prepared:
+            self._hooks.release_init(effect)
+            self._loaded_vector = effect.load(effect.is_used)
+            return replace(effect.prepared, vector=self._loaded_vector)
 
         return await self._run_in_worker(work)
 

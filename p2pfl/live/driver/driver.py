@@ -37,9 +37,11 @@ from p2pfl.protocol.participant import (
     Emit,
     Event,
     Fetch,
+    LoadInitialWeights,
     Mix,
     Participant,
     Prepare,
+    PrepareDeferred,
     Rekey,
     SaveCheckpoint,
     Send,
@@ -315,6 +317,8 @@ class PeerDriver:
                 self._tasks.start(self._links.dial(key, self._transfer.ordered_addresses(key, addresses)))
             case Prepare():
                 self._tasks.start(self._build(effect))
+            case LoadInitialWeights():
+                self._tasks.start(self._load_initial_weights(effect))
             case MaskScales():
                 self._tasks.start(self._compute_masked_scales(effect))
             case Rekey(change):
@@ -355,9 +359,13 @@ class PeerDriver:
 
     async def _build(self, effect: Prepare) -> None:
         prepared = await self._worker.build(effect)
-        self._transfer.averaging = self._worker.averaging
-        self.reporter.rules = prepared.rules
+        if not isinstance(prepared, PrepareDeferred):
+            self._transfer.averaging = self._worker.averaging
+            self.reporter.rules = prepared.rules
         self.handle(prepared)
+
+    async def _load_initial_weights(self, effect: LoadInitialWeights) -> None:
+        self.handle(await self._worker.load_initial_weights(effect))
 
     async def _compute_masked_scales(self, effect: MaskScales) -> None:
         self.handle(await self._worker.compute_masked_scales(effect))

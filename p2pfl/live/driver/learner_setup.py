@@ -19,7 +19,7 @@ from p2pfl.data.from_python import to_learner_datasets
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.schema import decode_agreed_schema, without_scales
 from p2pfl.data.validation import split_train_validation
-from p2pfl.errors import RecipeError
+from p2pfl.errors import DataError, ModelError, RecipeError, UsageError
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
     DatasetLike,
@@ -36,6 +36,7 @@ from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.live.driver.initial_weights import read_initial_weights
 from p2pfl.printable import pluralize
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.privacy.differential import PrivacySettings
@@ -50,7 +51,7 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
 from p2pfl.recipe.user_code.source_digests import hash_function_source
 from p2pfl.specs import is_function_reference, plugins
 from p2pfl.storage.models.checkpoint import CheckpointFiles
-from p2pfl.storage.models.model_files import CheckpointMetadata, read_vector
+from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.types import Seat
 from p2pfl.vectors.layout import Vector, vector_digest
 from p2pfl.vectors.state import Stateful
@@ -198,11 +199,21 @@ class LearnerSetup:
     learner_options: LearnerOptions = field(default_factory=LearnerOptions)  # used if `model` is a module
     seat: str = "0"
     init: Path | None = None
+    share_init: bool = False  # whether `init` may be sent in a run with secure aggregation or noise
     resumed: tuple[CheckpointMetadata, CheckpointFiles] | None = None
     encrypted: bool = True  # whether connections are encrypted and authenticated
     has_real_data: bool = False  # whether the data is real, rather than partitioned for a demo
     metrics: Sequence[CustomMetric] = ()  # custom metrics, used if `model` is a module
     validation: float = 0.0  # fraction of the training samples to hold out, if `model` is a module
+    warn: Callable[[str], None] = lambda text: None  # shows a warning to the user
+
+    def may_be_fixed_by_network(self, error: UsageError, settings: Settings) -> bool:
+        """Return whether the fix that a build error names is a setting that another peer can still request."""
+        fixes = {"buffers": "--buffers", "loss": "loss="}
+        if isinstance(self.model, HasSchema):  # only then does the model follow the network's setting
+            fixes["model"] = "--model"
+        is_open = any(key not in settings and fix in str(error) for key, fix in fixes.items())
+        return is_open and isinstance(error, ModelError | DataError)
 
     def build(
         self, settings: Settings, agreed_schema: bytes = b"", *, include_frozen: bool = False
@@ -281,8 +292,12 @@ class LearnerSetup:
         vector, round, seats = self._load_initial_state(learner, averaging, recipe)
         averaging.store_private_tensors(vector)
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
-        if not include_frozen:  # the frozen weights now come from the initial model or checkpoint, if there is one
+        if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
+        initial = None
+        if self.init is not None and self.resumed is None:
+            may_send = self.share_init or not (recipe.secure or recipe.privacy)
+            initial = read_initial_weights(self.init, learner, averaging, self.warn, may_send=may_send)
         return Prepared(
             settings=settings,
             fingerprint=recipe.fingerprint,
@@ -306,6 +321,7 @@ class LearnerSetup:
             local_schema=self.model.local_schema if isinstance(self.model, HasSchema) else None,
             frozen=frozen,
             code=self._code_digests(recipe),
+            initial=initial,
         ), learner
 
     def _code_digests(self, recipe: NetworkRecipe) -> dict[str, str]:
@@ -356,7 +372,7 @@ class LearnerSetup:
     def _load_initial_state(
         self, learner: Learner, averaging: PeerAverager, recipe: NetworkRecipe
     ) -> tuple[Vector, int, tuple[Seat, ...]]:
-        """Initialize the learner from a checkpoint, a model file or its current weights.
+        """Initialize the learner from a checkpoint, or keep its current weights.
 
         Returns:
             The initial parameter vector, the round to start at, and the seats that took part in the previous round.
@@ -375,10 +391,6 @@ class LearnerSetup:
             if saved.algorithm is not None:
                 averaging.restore(without_frozen(learner.layout, saved.algorithm.tensors), saved.vector)
             return saved.vector, saved.metadata.round, saved.metadata.seats
-        if self.init is not None:
-            vector = read_vector(self.init, learner.layout)
-            learner.load(vector)
-        else:
-            vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
-            learner.parameters(vector)
+        vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
+        learner.parameters(vector)
         return vector, 0, ()

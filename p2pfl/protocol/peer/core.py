@@ -26,6 +26,7 @@ from p2pfl.protocol.participant import (
     OverlapTrained,
     PeerDiscovered,
     PeersAdmitted,
+    PrepareDeferred,
     ShareRequested,
     SnapshotAllowed,
     Stop,
@@ -245,6 +246,9 @@ class PeerCore:
                 if chain is not None:
                     components.ledgers.record_release(chain)
                 return lifecycle.handle_model_built(event, now)
+            case PrepareDeferred():
+                components.lobby.defer_model(event)
+                return lifecycle.update_lobby(now)
             case ScalesMasked():
                 return lifecycle.broadcast_masked_scales(event, now)
             case Fetched(offer=ModelOffer(kind="snapshot")):

@@ -91,8 +91,10 @@ def _handle_peer_message(
             return forwarded + lifecycle.warn_if_same_data(peer, message.data) + lifecycle.update_lobby(now)
         case Start():
             return _handle_start(components, link, message, now)
-        case Join(layout, data, round, common):
-            return lifecycle.warn_if_same_data(peer, data) + lifecycle.handle_join_request(peer, layout, round, common)
+        case Join():
+            return lifecycle.warn_if_same_data(peer, message.data) + lifecycle.handle_join_request(peer, message)
+        case SnapshotRequest():
+            return lifecycle.handle_snapshot_request(peer, message)
         case MembershipUpdate(members):
             return merge_member_records(components, members, link, now)
         case ProgressUpdate(round, finished):
@@ -155,8 +157,6 @@ def _handle_model_message(components: PeerComponents, peer: PeerId, message: Mes
     match message:
         case _ if rounds is None:
             return []
-        case SnapshotRequest(round, frozen):
-            return rounds.on_snapshot_request(peer, round, frozen)
         case OfferDeclined():
             rounds.on_declined(peer, message)
             return _report_declined_offer(components, peer, message)

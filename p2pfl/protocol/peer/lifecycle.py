@@ -15,13 +15,15 @@ All state transitions are in this module. Connection events and member records a
 from collections.abc import Sequence
 from statistics import median_low
 
-from p2pfl.events import Finished, Started, StateChanged, Warned
+from p2pfl.events import Finished, Started, StateChanged, Told, Warned
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
+from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, unused_weights_warning
 from p2pfl.protocol.membership.dissemination import Disseminator
 from p2pfl.protocol.membership.handshake import PeerMessenger
 from p2pfl.protocol.membership.table import MemberTable
 from p2pfl.protocol.messages import (
     MAX_ROUND,
+    Join,
     MemberRecord,
     MembershipUpdate,
     ModelOffer,
@@ -30,6 +32,7 @@ from p2pfl.protocol.messages import (
     RejectionNotice,
     RunDescriptor,
     Settings,
+    SnapshotRequest,
     Start,
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Prepare, SettingsMismatch, Terminated
@@ -49,6 +52,7 @@ from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.joining import assign_first_round, is_snapshot_recent
 from p2pfl.protocol.starting.lobby import Lobby, StartDecision, describe_tensor_difference
 from p2pfl.protocol.starting.start_barrier import StartBarrier
+from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
@@ -87,9 +91,10 @@ class Lifecycle:
         self._joiner = RunJoiner(table, messenger, disseminator, introducer, lobby, self._members)
         self._round_factory = RoundFactory(config, table, messenger, disseminator, introducer)
         self._early_offers = EarlyOffers()
+        self._early_requests: dict[PeerId, SnapshotRequest] = {}  # requests that arrived before the run was entered
         self._linger_until: float | None = None
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
-        self._warned_of_other_run = False
+        self._warnings = WarningDeduplicator(self._id)
         self.rounds: RoundMachine | None = None  # None until the peer enters a run
         self.state = "lobby"
 
@@ -250,13 +255,12 @@ class Lifecycle:
         """Adopt the training settings of a run that is starting or already in progress."""
         current_run = self._lobby.running
         schemas_differ = current_run is not None and b"" != current_run.meaning != running.meaning != b""
-        if self.state == "running" and schemas_differ and not self._warned_of_other_run:
-            self._warned_of_other_run = True
+        if self.state == "running" and schemas_differ:
             text = (
                 "two runs in this network have connected and are averaging their models, although their data have "
                 "different classes, columns or scales. Stop one run and restart it with a different --network."
             )
-            return [Emit(Warned(peer=self._id, text=text))]
+            return self._warnings.warn(text)
         if self.state != "lobby" or (self._lobby.running is not None and self._lobby.prepared is None):
             return []
         decision = self._lobby.adopt_run(running)
@@ -291,17 +295,42 @@ class Lifecycle:
         is_initial_member = self.state == "lobby" and me.since == running.start and prepared.round == running.start
         same_init = running.start > 0 or prepared.init == running.init
         same_init = same_init and prepared.frozen.digest == running.frozen
-        can_start = is_initial_member and same_init and prepared.vector is not None
         if prepared.layout != running.layout:
             self._barrier.clear()
             return self._become_observer(prepared, running)
-        if (
-            prepared.rules.totals
-            and self.state == "lobby"
-            and not can_start
-            and self._barrier.should_wait_for_start(now)
-        ):
-            return []  # a peer cannot join a one-time sum later, so wait until its membership is certain
+        cannot_join_later = prepared.rules.totals or running.init_from == self._id  # a one-time sum, or its own weights
+        is_undecided = self.state == "lobby" and not is_initial_member
+        if cannot_join_later and is_undecided and self._barrier.should_wait_for_start(now):
+            return []  # wait until this peer's membership is certain
+        if self.state != "lobby":
+            return self._create_rounds(prepared, running, now, can_start=False)
+        others = [peer for peer in self._members.earlier_members() if is_initial_member]
+        if load := self._lobby.load_initial_weights(others):
+            return [load]
+        if running.init_private and not (same_init or prepared.round):
+            return self.fail(NEEDS_SAME_FILE_ERROR, "run differs")
+        report = self._report_initial_weights(prepared, running, is_late=not is_initial_member)
+        can_start = is_initial_member and same_init and prepared.vector is not None
+        effects = report + self._create_rounds(prepared, running, now, can_start=can_start)
+        requests, self._early_requests = self._early_requests, {}
+        return effects + [e for peer, request in requests.items() for e in self.handle_snapshot_request(peer, request)]
+
+    def _report_initial_weights(self, prepared: Prepared, running: RunDescriptor, *, is_late: bool) -> list[Effect]:
+        """Report whose initial weights the run starts from, and warn if this peer's weights are not used."""
+        owner = self._disseminator.display_name(running.init_from) if running.init_from else ""
+        effects: list[Effect] = []
+        if owner and not is_late:
+            event = Warned if self._lobby.has_competing_weights() else Told
+            effects.append(Emit(event(peer=self._id, text=f"the run starts from the initial weights of {owner}")))
+        if prepared.initial and (text := unused_weights_warning(prepared.initial, running, owner, is_late=is_late)):
+            effects.append(Emit(Warned(peer=self._id, text=text)))
+        return effects
+
+    def _create_rounds(
+        self, prepared: Prepared, running: RunDescriptor, now: float, *, can_start: bool
+    ) -> list[Effect]:
+        """Create the round state machine, and either start training or ask the members for a round and a model."""
+        me = self._table.me
         self._barrier.clear()
         model, round, rounds_done = self.model, self.round, self.rounds_done  # kept until a snapshot arrives
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
@@ -323,7 +352,7 @@ class Lifecycle:
             return [*dropped, Emit(Warned(peer=self._id, text=text)), *self.leave("rounds")]
         self.state = "joining"
         state: list[Effect] = [Emit(StateChanged(peer=self._id, state="joining", round=running.start))]
-        if prepared.frozen.digest != running.frozen:
+        if prepared.frozen.digest != running.frozen and not running.init_from:
             state.append(Emit(Warned(peer=self._id, text=FROZEN_MISMATCH_WARNING)))
         return dropped + state + (self._request_first_round(now) if me.since is None else self._request_snapshot(now))
 
@@ -386,6 +415,13 @@ class Lifecycle:
             return self._request_first_round(now)
         return self._request_snapshot(now)
 
+    def handle_snapshot_request(self, peer: PeerId, request: SnapshotRequest) -> list[Effect]:
+        """Pass a request for a model snapshot to the rounds, or buffer it until this peer enters the run."""
+        if self.rounds is not None:
+            return self.rounds.on_snapshot_request(peer, request.round, request.frozen)
+        self._early_requests[peer] = request
+        return []
+
     def handle_snapshot_offer(self, peer: PeerId, offer: ModelOffer) -> list[Effect]:
         """Download the model snapshot that a member offers, if this peer is joining the run."""
         return self._joiner.handle_snapshot_offer(peer, offer) if self.state == "joining" else []
@@ -407,29 +443,31 @@ class Lifecycle:
         """Request a new first round after the download of the model snapshot has failed."""
         return self._request_first_round(now) if self.state == "joining" else []
 
-    def handle_join_request(self, peer: PeerId, layout: str, min_round: int, schema_digest: bytes) -> list[Effect]:
+    def handle_join_request(self, peer: PeerId, request: Join) -> list[Effect]:
         """Handle a join request by granting the newcomer a first round and announcing it to all connected peers.
 
-        Args:
-            layout: Digest of the tensor layout of the newcomer's model.
-            min_round: The round that the newcomer has reached. No earlier round is granted, unless the run ends before
-                it.
-            schema_digest: Digest of the schema for which the newcomer's model was built. See `Join`.
+        The granted round is no earlier than the round that the newcomer has reached, unless the run ends before it.
         """
         prepared, member = self._lobby.prepared, self._table.get(peer)
         if self.rounds is None or prepared is None or member is None or self.state == "joining":
             return []
-        if layout != prepared.layout:
+        if request.layout != prepared.layout:
             return self._messenger.send(peer, RejectionNotice("schema mismatch"))
         run, members = self._lobby.running, self._table.view(MAX_ROUND)
-        if not schema_digest and run is not None and (run.joined or run.places or run.unlinked or members.unlinked):
+        if not request.common and run is not None and (run.joined or run.places or run.unlinked or members.unlinked):
             # The newcomer runs release 0.1.0, so it cannot know this run's schema or neighbor assignment. That release
             # prints only the reason code.
             return self._messenger.send(peer, RejectionNotice("no common version"))
+        if run is not None and run.init_private and not (request.has_init or request.round):
+            # Only an earlier release sends this request, because it cannot show that it has the initial weights.
+            text = f"{member.name} cannot join with its earlier release of p2pfl: {NEEDS_SAME_FILE_ERROR}"
+            return [*self._warnings.warn(text), *self._messenger.send(peer, RejectionNotice("no common version"))]
         if member.state in ("dead", "left"):
             # Only the peer itself can refute this state. It then repeats its request.
             return self._messenger.send(peer, MembershipUpdate((member,)))
-        since = assign_first_round(member, max(self.earliest_change_round(), min_round), prepared.rules.exchange_rounds)
+        since = assign_first_round(
+            member, max(self.earliest_change_round(), request.round), prepared.rules.exchange_rounds
+        )
         if since is None:  # a round was already granted and announced
             return self._messenger.send(peer, MembershipUpdate((member,)))
         return self._messenger.broadcast(
@@ -504,6 +542,7 @@ class Lifecycle:
     def forget(self, peer: PeerId) -> None:
         """Discard the buffered offers and round state of a peer that has disconnected."""
         self._early_offers.forget(peer)
+        self._early_requests.pop(peer, None)
         if self.rounds is not None:
             self.rounds.on_disconnected(peer)
 

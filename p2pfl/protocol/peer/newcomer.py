@@ -50,7 +50,7 @@ class RunJoiner:
 
     def request_first_round(self, min_round: int, now: float) -> list[Effect]:
         """Ask a member to grant a first round that is no earlier than the round this peer has already reached."""
-        prepared = self._lobby.prepared
+        prepared, running = self._lobby.prepared, self._lobby.running
         assert prepared is not None  # a peer only joins after its model is built
         announcements: list[Effect] = []
         if prepared.rules.secure and not prepared.rules.totals:  # a secure sum needs every neighbor to be reachable
@@ -60,7 +60,9 @@ class RunJoiner:
                 return []
             announcements = self._disseminator.announce_unreachable(missing)
         common = UNSPECIFIED_SCHEMA if prepared.local_schema is None else schema_digest(prepared.local_schema.common)
-        request = Join(prepared.layout, prepared.data, min_round, common)
+        request = Join(
+            prepared.layout, prepared.data, min_round, common, running is not None and prepared.init == running.init
+        )
         return announcements + self._send_request(request, self._members.join_contacts(now, min_round), now)
 
     def _unreachable_members(self, now: float) -> list[PeerId] | None:
@@ -83,6 +85,8 @@ class RunJoiner:
                 for peer in candidates
                 if peer == choose_snapshot_sender(self._table.me.peer, first_round, self._table.view)
             ]
+        if running is not None and first_round == running.start:  # at first, only the owner has the initial weights
+            candidates.sort(key=lambda peer: peer != running.init_from)
         frozen = "" if prepared is None else prepared.frozen.digest
         request_effects = self._send_request(SnapshotRequest(first_round, frozen), candidates, now, retry_s)
         return [*self._warn_if_waiting(first_round, now), *request_effects]

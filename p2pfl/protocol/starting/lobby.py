@@ -3,12 +3,14 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
 
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_names
+from p2pfl.protocol.initial_weights import ALREADY_LOADED_ERROR, select_initial_weights
 from p2pfl.protocol.messages import MAX_UNLINKED_PAIRS, MemberRecord, ModelReady, RunDescriptor, Settings
-from p2pfl.protocol.participant import Prepare
+from p2pfl.protocol.participant import LoadInitialWeights, Prepare, PrepareDeferred
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.placement import UnreachableByPeer, choose_placement, unlinked_seats
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
@@ -26,6 +28,7 @@ from p2pfl.types import PeerId
 QUIET_PERIOD_S = 0.3
 _MAX_QUIET_WAIT_S = 3.0  # maximum wait for the set of peers to become stable
 _CODE_MISMATCH_GRACE_S = 5.0  # grace period in which other peers may still build a model for a new peer's settings
+SETTINGS_WAIT_S = 30.0  # time for finding a peer that requests a setting without which the model cannot be built
 CONNECTIVITY_TIMEOUT_S = 12.0  # timeout of the connectivity check: two unanswered connection attempts plus a margin
 
 
@@ -68,6 +71,7 @@ class Lobby:
         self._peers_with_same_data: set[PeerId] = set()
         self.target_settings: Settings | None = None  # settings of the model that is built or being built
         self.prepared: Prepared | None = None
+        self._deferred: PrepareDeferred | None = None  # why no model could be built for `target_settings`
         self._has_reported_model_mismatch = False
         self._has_sent_ready = False  # whether a model was built while another peer was present
         self._schema_negotiation = SchemaNegotiation(network)
@@ -157,6 +161,12 @@ class Lobby:
                 None,
             )
             return self._build_request(settings)
+        if self._deferred is not None:
+            is_decided = len(present) >= self._deferred.min_peers and not run_has_started
+            final_at = self._last_change_time + (QUIET_PERIOD_S if is_decided else SETTINGS_WAIT_S)
+            if now >= final_at:
+                return self._build_request(settings, is_final=True)  # no peer has requested the missing setting
+            self.next_check_time = final_at
         prepared = self.prepared
         if prepared is None or prepared.settings != settings:
             return None
@@ -283,7 +293,7 @@ class Lobby:
                     unlinked = unlinked_seats(
                         prepared.rules.topology(len(chosen), start_round), initial_members, placement, unreachable or {}
                     )
-        self.running = RunDescriptor(
+        running = RunDescriptor(
             full_settings,
             prepared.fingerprint,
             prepared.layout,
@@ -298,7 +308,38 @@ class Lobby:
             prepared.frozen.digest,
             dict(prepared.code),
         )
-        return StartDecision(self.running, frozenset({self._me, *ready}))
+        initial = prepared.initial
+        running = select_initial_weights(running, initial, {peer: ready_by_peer[peer] for peer in chosen})
+        if (
+            initial
+            and not (start_round or running.init_from or running.init_private)
+            and initial.digest == running.init
+        ):
+            return ALREADY_LOADED_ERROR
+        self.running = running
+        return StartDecision(running, frozenset(chosen))
+
+    def load_initial_weights(self, members: Sequence[PeerId]) -> LoadInitialWeights | None:
+        """Return the effect that loads this peer's `--init` weights for the run, or None if there is nothing to load.
+
+        Args:
+            members: The other initial members, or none if this peer joins the run later.
+        """
+        prepared, running = self.prepared, self.running
+        if prepared is None or running is None or (initial := prepared.initial) is None or initial.load is None:
+            return None
+        self.prepared, prepared = None, replace(prepared, initial=replace(initial, load=None))
+        if not initial.matches_run(running):
+            return LoadInitialWeights(prepared, initial.load, False, ())
+        prepared = replace(prepared, init=initial.digest, frozen=replace(prepared.frozen, digest=initial.frozen))
+        recipients = initial.lacking({peer: self._ready_messages.get(peer) for peer in members})
+        is_sent = running.start == 0 and initial.may_send  # otherwise all members have them, or another one sends them
+        return LoadInitialWeights(prepared, initial.load, True, recipients if is_sent else ())
+
+    def has_competing_weights(self) -> bool:
+        """Return whether the waiting peers have offered different initial weights."""
+        messages = [*self._ready_messages.values(), *([self.ready_message(self.prepared)] if self.prepared else [])]
+        return len({(ready.init, ready.frozen) for ready in messages if ready.init}) > 1
 
     def _discard_data_statistics(self, settings: Settings) -> None:
         """Discard the schemas, scales and sums measured on the data if the new settings enable differential privacy."""
@@ -375,8 +416,18 @@ class Lobby:
             and len(indices_by_recipe[winning_recipe]) >= prepared.rules.min_peers
         )
 
-    def _build_request(self, settings: Settings) -> Prepare:
-        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters)
+    def _build_request(self, settings: Settings, *, is_final: bool = False) -> Prepare:
+        self._deferred = None
+        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
+
+    def defer_model(self, deferred: PrepareDeferred) -> None:
+        """Wait without a model until the settings change, enough peers are present, or the time is up."""
+        if deferred.settings == self.target_settings and self.running is None:
+            self._deferred = deferred
+            if len(self._present) < deferred.min_peers:
+                self._pending_warnings.append(
+                    f"{deferred.error} Waiting {SETTINGS_WAIT_S:g} s for a peer that sets this."
+                )
 
     @staticmethod
     def _has_same_recipe(ready: ModelReady | None, prepared: Prepared) -> bool:
@@ -429,13 +480,20 @@ class Lobby:
 
     def ready_message(self, prepared: Prepared) -> ModelReady:
         """Return the `ModelReady` message, which notifies other peers that this peer has built its model."""
-        local_schema = prepared.local_schema
+        local_schema, initial = prepared.local_schema, prepared.initial
+        offered = initial if initial is not None and initial.may_send else None
+        ready = partial(
+            ModelReady,
+            init=offered.digest if offered else "",
+            init_proof=initial.proof(self._me) if initial else b"",
+            frozen=offered.frozen if offered else prepared.frozen.digest if prepared.round else "",
+        )
         model_fields = prepared.fingerprint, prepared.layout, prepared.tensors, prepared.data, prepared.round
         layouts = prepared.frozen.trained, prepared.frozen.complete, dict(prepared.code)
         if local_schema is None:
-            return ModelReady(*model_fields, UNSPECIFIED_SCHEMA, b"", b"", b"", *layouts)
+            return ready(*model_fields, UNSPECIFIED_SCHEMA, b"", b"", b"", *layouts)
         schema, common_digest, masked_scales = self._schema_negotiation.ready_fields(local_schema)
-        return ModelReady(*model_fields, schema, common_digest, masked_scales.sum, masked_scales.share, *layouts)
+        return ready(*model_fields, schema, common_digest, masked_scales.sum, masked_scales.share, *layouts)
 
     def on_scales_added(self, masked_scales: ScalesMasked) -> ModelReady | None:
         """Store this peer's masked column statistics, and return the `ModelReady` message that carries them.
@@ -475,7 +533,7 @@ class Lobby:
         self._discard_data_statistics(running.settings)
         self.target_settings, self._common_schema, self.prepared = running.settings, running.meaning, None
         self._summed_columns, self._shares_frozen_parameters = (), not running.frozen
-        return self._build_request(running.settings)
+        return self._build_request(running.settings, is_final=True)
 
     def code_mismatch_error(self) -> str:
         """Return an error message if this peer's custom code differs from the run's code, or else an empty string."""
@@ -518,6 +576,7 @@ class Lobby:
                     *self._schema_negotiation.refusals,
                     *self._missing_code_warnings.values(),
                     self._unshared_code_warning,
+                    self._deferred.error if self._deferred else "",
                 ),
             )
         ]:

@@ -1,0 +1,120 @@
+"""Tests that real peers start from one peer's weights file, and only send it with their owner's permission."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.data.sources.load import to_data
+from p2pfl.desk.shared.release_summary import describe_log_entry
+from p2pfl.errors import UsageError
+from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.release.log import open_release_log
+from tests.support.messages import naming
+
+DATA = torch.linspace(-1, 1, 32).reshape(8, 4), torch.arange(8) % 2
+SECURE = {"secure": True, "topology": "complete"}
+
+
+def frozen_base() -> nn.Module:
+    model = nn.Sequential(nn.Linear(4, 3).requires_grad_(False), nn.Linear(3, 2))
+    model.register_buffer("scale", torch.ones(1))
+    return model
+
+
+@pytest.fixture
+def weights(tmp_path: Path) -> Path:
+    state = {name: torch.full_like(tensor, 2.0) for name, tensor in frozen_base().state_dict().items()}
+    torch.save(state, tmp_path / "weights.pt")
+    return tmp_path / "weights.pt"
+
+
+def pretrained_parameters(network: p2pfl.LocalNetwork, rounds: int = 1) -> list[list[bool]]:
+    """Run the network, and return for each peer and parameter whether it still has the file's value."""
+    return [
+        [bool((parameter - 2).abs().max() < 0.01) for parameter in result.model.parameters()]
+        for result in network.run(rounds).values()
+    ]
+
+
+def test_weights_and_frozen_parameters_reach_lower_seat_through_gate(weights: Path) -> None:
+    network = p2pfl.LocalNetwork(lr=1e-5)
+    first = network.add("a", frozen_base(), DATA)
+    network.add("b", frozen_base(), DATA, init=weights, gate=lambda account: account)
+    assert pretrained_parameters(network) == [[True] * 4] * 2
+    (entry,) = (entry for entry in open_release_log().entries if entry.what == "init")
+    assert (entry.recipients, entry.noise, entry.summed) == ((first.id,), 0.0, 0)
+    assert "initial" in describe_log_entry(entry)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("owners", "share_init", "settings", "is_used"),
+    [
+        ("a", False, SECURE, False),
+        ("c", True, SECURE, True),
+        ("abcd", False, SECURE, True),
+        ("a", False, {"noise": 1.0}, False),
+        ("abcd", False, {"noise": 1.0}, True),
+    ],
+)
+def test_private_run_needs_permission_or_same_file(
+    weights: Path, owners: str, share_init: bool, settings: dict[str, Any], is_used: bool
+) -> None:
+    network = p2pfl.LocalNetwork(lr=1e-5)
+    for name in "abcd":  # the other peers first build their model without the privacy settings
+        options = {"init": weights, "share_init": share_init} if name in owners else {}
+        model = frozen_base().requires_grad_() if "noise" in settings else frozen_base()
+        network.add(name, model, DATA, **options, **(settings if name == "d" else {}))
+    assert pretrained_parameters(network) == [[is_used] * 4] * 4
+
+
+@pytest.mark.exhaustive
+def test_local_tensors_come_from_own_file_only(weights: Path) -> None:
+    network = p2pfl.LocalNetwork(lr=1e-5, share="1.*")
+    network.add("a", frozen_base(), DATA)
+    network.add("b", frozen_base(), DATA, init=weights)
+    assert pretrained_parameters(network) == [[False, False, True, True], [True] * 4]
+
+
+@pytest.mark.exhaustive
+def test_resumed_run_keeps_weights_and_constant_buffers(weights: Path) -> None:
+    for rounds in (1, 2):
+        network, models = p2pfl.LocalNetwork(lr=1e-5), {name: frozen_base() for name in "ab"}
+        for name, model in models.items():
+            init = weights if (name, rounds) == ("b", 1) else None
+            network.add(name, model, DATA, init=init, out=weights.parent / name, resume=True)
+        assert pretrained_parameters(network, rounds) == [[True] * 4] * 2
+        assert models["b"].scale.item() == 2.0
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("build", "setting", "fix"),
+    [
+        (lambda: nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2)), {"buffers": "mix"}, "--buffers mix"),
+        (lambda: nn.Linear(4, 1), {"loss": "mse"}, "loss="),
+    ],
+)
+@pytest.mark.parametrize("is_set", [True, False])
+def test_model_is_checked_with_settings_of_network(build: Any, setting: dict[str, str], fix: str, is_set: bool) -> None:
+    network = p2pfl.LocalNetwork()
+    network.add("a", build(), DATA)
+    network.add("b", build(), DATA, **(setting if is_set else {}))
+    if is_set:
+        assert network.run(1)["a"].round == 1
+    else:
+        with pytest.raises(UsageError, match=naming(fix)):
+            network.run(1)
+
+
+@pytest.mark.exhaustive
+def test_file_is_checked_against_model_of_network(tmp_path: Path) -> None:
+    torch.save(p2pfl.build_model("logistic", (4,), 2, 0).state_dict(), tmp_path / "w.pt")
+    network = p2pfl.LocalNetwork()
+    network.add("a", "logistic", DATA)
+    network.add("b", LearnerBuilder(data=to_data(DATA, None)), None, init=tmp_path / "w.pt")
+    assert network.run(1)["b"].round == 1
