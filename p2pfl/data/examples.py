@@ -1,9 +1,9 @@
 """Defines in-memory labeled samples (`Examples`) and datasets with a training and a test set (`Data`)."""
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
@@ -17,6 +17,9 @@ from p2pfl.seeds import derive_seed
 from p2pfl.specs import strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
 
+if TYPE_CHECKING:
+    from p2pfl.data.lazy_examples import LazyExamples
+
 Task: TypeAlias = Literal["classification", "regression"]
 JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"  # any JSON value
 Measured: TypeAlias = Literal[
@@ -27,17 +30,31 @@ Pair: TypeAlias = tuple[Array, Array]  # inputs and targets of equal length
 
 NO_CLASS = -100  # target value to ignore, the default `ignore_index` of PyTorch's cross-entropy loss
 
+_TARGET_DIMENSIONS = {torch.int64: (1, 2), torch.float32: (2,), torch.float64: (2,)}
 _CHUNK_BYTES = 1 << 22
 _TEST_KEY_THRESHOLD = (1 << 63) // 5  # one fifth of the value range of `derive_seed`
 _MAX_CLASSES_SHOWN = 12  # maximum number of class columns in the notebook table
 _MAX_OWNERS_SHOWN = 20  # maximum number of data owner rows per split in the notebook table
 
 
+class Batch(NamedTuple):
+    """The inputs, the targets and the number of samples of a batch. The targets are None if the data has none."""
+
+    inputs: Any
+    targets: Any
+    size: int
+
+
 class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     """An in-memory dataset of input and target tensors.
 
     uint8 inputs are converted to float32 one batch at a time.
+
+    Attributes:
+        given: The same samples as the user provided them, if they were converted. See `learning.model_data`.
     """
+
+    given: "LazyExamples | None" = None
 
     def __init__(
         self, inputs: torch.Tensor, targets: torch.Tensor, origin: str = "", held_by: torch.Tensor | None = None
@@ -45,8 +62,9 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         """Wrap an input tensor and a target tensor without copying them.
 
         Args:
-            inputs: Tensor of shape [n, …] and dtype uint8 or float32. uint8 values are scaled to [0, 1] in batches.
-            targets: Class indices (int64, [n]), regression targets (float32, [n, k]), or one class index for each of
+            inputs: Tensor of shape [n, …] and dtype uint8, float32 or float64. uint8 values are scaled to [0, 1] in
+                batches.
+            targets: Class indices (int64, [n]), regression targets (floats, [n, k]), or one class index for each of
                 the k positions of a sequence (int64, [n, k]). `NO_CLASS` marks sequence positions without a target.
             origin: The file or folder that the samples were loaded from, if known.
             held_by: The data owner of each sample (int64, [n]) as an index into `Data.holders`, or None if the samples
@@ -55,12 +73,12 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         Raises:
             DataError: If a dtype or shape is unsupported, or the two tensors differ in length.
         """
-        if inputs.dtype not in (torch.uint8, torch.float32) or inputs.ndim < 2:
+        if inputs.dtype not in (torch.uint8, torch.float32, torch.float64) or inputs.ndim < 2:
             raise DataError(
                 f"the inputs have dtype {inputs.dtype} and shape {list(inputs.shape)}. Convert them to uint8 or "
                 "float32 with shape [n, …]."
             )
-        if (targets.dtype, targets.ndim) not in ((torch.int64, 1), (torch.int64, 2), (torch.float32, 2)):
+        if targets.ndim not in _TARGET_DIMENSIONS.get(targets.dtype, ()):
             raise DataError(
                 f"the targets have dtype {targets.dtype} and shape {list(targets.shape)}. Convert them to int64 with "
                 "shape [n], or to float32 with shape [n, k]."
@@ -96,7 +114,35 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     def subset(self, indices: torch.Tensor) -> "Examples":
         """Return a new dataset with copies of the samples at `indices`, in that order."""
         held_by = None if self.held_by is None else self.held_by[indices]
-        return Examples(self.inputs[indices], self.targets[indices], self.origin, held_by)
+        part = Examples(self.inputs[indices], self.targets[indices], self.origin, held_by)
+        part.given = None if self.given is None else self.given.subset(indices)
+        return part
+
+    def with_targets(self, targets: torch.Tensor) -> "Examples":
+        """Return the same inputs with other targets."""
+        relabeled = Examples(self.inputs, targets, self.origin)
+        relabeled.given = None if self.given is None else self.given.with_targets(targets)
+        return relabeled
+
+    def followed_by(self, other: "Examples") -> "Examples":
+        """Return a new dataset with these samples and then those of `other`."""
+        held_by = None if self.held_by is None or other.held_by is None else torch.cat([self.held_by, other.held_by])
+        inputs, targets = torch.cat([self.inputs, other.inputs]), torch.cat([self.targets, other.targets])
+        return Examples(inputs, targets, self.origin, held_by)
+
+    def shuffle(self, generator: torch.Generator) -> torch.Tensor:
+        """Return the indices of all samples in the random order of one epoch."""
+        return torch.randperm(len(self), generator=generator)
+
+    def batches(
+        self, order: torch.Tensor, batch_size: int, generator: torch.Generator | None = None
+    ) -> Iterator[Batch]:
+        """Yield the samples at the indices `order` in batches. `generator` seeds any worker processes."""
+        # One large copy is faster than many small copies.
+        batches_per_copy = max(1, _CHUNK_BYTES // (batch_size * max(1, self.inputs[:1].nbytes)))
+        for indices in torch.split(order, batches_per_copy * batch_size):
+            inputs, targets = (torch.split(values, batch_size) for values in self.batch(indices))
+            yield from map(Batch, inputs, targets, map(len, targets))
 
     def fingerprint(self) -> str:
         """Return a platform-independent hash (32 hex digits) of the shapes, dtypes and values of the samples."""
@@ -341,6 +387,15 @@ def assemble(name: str, train: Pair, test: Pair, labels: Sequence[str] = ()) -> 
         preparation = {"kind": "image", "channels": shape[0], "height": shape[1], "width": shape[2]}
     measured: frozenset[Measured] = frozenset(["classes"] if labels and not has_named_classes else [])
     return Data(name, parts[0], parts[1], task, shape, outputs, tuple(labels), preparation, measured=measured)
+
+
+def convert_batch(name: str, inputs: Array, targets: Array) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Convert a batch in the same way as `assemble`. Class names become None, since a batch may lack some classes."""
+    converted, targets = _as_float(torch.from_numpy(_convert_inputs(name, inputs))), _to_numpy(targets)
+    if targets.dtype.kind in "US":
+        return converted, None
+    convert_targets = _convert_regression_targets if targets.dtype.kind == "f" else _convert_class_targets
+    return converted, torch.from_numpy(convert_targets(name, targets))
 
 
 def _to_numpy(values: Array) -> npt.NDArray[Any]:

@@ -1,6 +1,5 @@
 """Splits a dataset into cross-validation folds and holds out one fold for testing."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -8,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pfl.data.examples import Data, Examples
+from p2pfl.data.examples import Data
 from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize
@@ -106,18 +105,9 @@ def with_fold(data: Data, fold: Fold) -> Data:
             f"{data.name} is not a table, so it has no column {fold.column!r}. Remove by={fold.column} from the fold "
             "setting."
         )
-    parts = [part for part in (data.train, data.test) if len(part)]
-
-    def concatenate(read: Callable[[Examples], torch.Tensor]) -> torch.Tensor:
-        return torch.cat([read(part) for part in parts])
-
-    owner_indices = [part.held_by for part in parts if part.held_by is not None]
-    held_by = torch.cat(owner_indices) if len(owner_indices) == len(parts) else None
-    pooled = Examples(
-        concatenate(lambda part: part.inputs), concatenate(lambda part: part.targets), data.train.origin, held_by
-    )
+    pooled = data.train.followed_by(data.test) if len(data.test) else data.train
     order = np.random.default_rng(derive_seed(0, "folds")).permutation(len(pooled))
-    groups = held_by.numpy() if held_by is not None and data.holders else None
+    groups = pooled.held_by.numpy() if pooled.held_by is not None and data.holders else None
     train, test = (np.sort(positions) for positions in fold.split(data.name, order, groups))
     notes = data.notes
     if groups is not None and fold.whole:

@@ -1,12 +1,14 @@
 """Converts user-supplied arrays, DataFrames, Datasets and DataLoaders into training data.
 
-`to_data` copies the samples into memory so that they can be split among peers. `to_learner_datasets` uses a Dataset
-without copying it, so a peer can train on more data than fits in memory and get new random crops in each epoch.
+Data has the standard form if each sample has one numeric array as its input, and a class or a row of numbers as its
+target. Built-in models need this form, and only data of this form is copied into memory. All other data is read lazily.
 """
 
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -15,32 +17,40 @@ import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
-    Dataset,
+    IterableDataset,
     RandomSampler,
     SequentialSampler,
     Subset,
     SubsetRandomSampler,
-    TensorDataset,
     default_collate,
 )
 
-from p2pfl.data.batches import CollatedDataset, batch_at, split_inputs_and_targets
-from p2pfl.data.examples import Array, Data, Examples, Pair, assemble
-from p2pfl.data.tokenized import is_tokenized, wrap_tokenizer_output
+from p2pfl.data.examples import Array, Data, Examples, Pair, assemble, convert_batch
+from p2pfl.data.lazy_examples import Collate, LazyExamples, LoaderSettings, TensorSamples
+from p2pfl.data.nested import map_tensors, tensors_in
+from p2pfl.data.scanning import Scan, read_arrays, scan_samples
+from p2pfl.data.tokenized import wrap_tokenizer_output
 from p2pfl.errors import DataError
+
+_MAX_TEST_STREAM_ITEMS = 100_000  # a test stream with more items is assumed to be endless
+_MAX_EXACT_FLOAT32_INT = 1 << 24  # float32 represents all integers up to this value exactly
+_WORKER_ARGUMENTS = ("num_workers", "worker_init_fn", "prefetch_factor", "timeout", "multiprocessing_context")
 
 
 @dataclass(frozen=True)
 class LearnerDatasets:
     """A peer's local training and test datasets, ready to be passed to a learner."""
 
-    train: Dataset[Any] | None
-    test: Dataset[Any] | None
+    train: Examples | None
+    test: Examples | None
     labels: tuple[str, ...] = ()  # class names, if the targets were strings
 
 
-def to_data(train: Data | Any, test: Any = None, name: str = "own") -> Data:
-    """Copy user-supplied samples into an in-memory `Data` object.
+def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_classes: bool = True) -> Data:
+    """Convert user-supplied samples into a `Data` object.
+
+    Samples are copied into memory if they have one numeric input and a class or numbers as their target. A Dataset is
+    read lazily instead if it is random or large.
 
     Args:
         train: The training samples: an `(inputs, targets)` pair of arrays, tensors, DataFrames or Series, a Dataset, a
@@ -48,18 +58,17 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own") -> Data:
         test: The test samples, in the same formats. If omitted, the test set is empty, unless `train` is a `Data`
             object that has one.
         name: The name of the dataset, also used in error messages.
+        needs_classes: Whether to find the class of every sample, even if that takes a pass over a large Dataset.
 
     Raises:
         DataError: If the samples have an unsupported format or invalid values.
     """
     if isinstance(train, Data):
-        if test is None:
-            return train
-        inputs, targets = train.train.inputs, train.train.targets
-        return replace(train, test=assemble(train.name, (inputs, targets), to_array_pair("test", test)).test)
-    train_pair = to_array_pair("train", train)
-    data = assemble(name, train_pair, train_pair if test is None else to_array_pair("test", test))
-    return data if test is not None else replace(data, test=Examples(data.test.inputs[:0], data.test.targets[:0]))
+        return train if test is None else replace(train, test=to_data(train.train, test, train.name).test)
+    sources = {"train": train} if test is None else {"train": train, "test": test}
+    scans = [_scan(role, source, needs_classes) for role, source in sources.items()]
+    data = _standard_data(name, scans[0], scans[-1]) or _lazy_data(name, scans[0], scans[-1])
+    return data if test is not None else replace(data, test=data.train.subset(torch.arange(0)))
 
 
 def to_zero_based_classes(data: Data) -> Data | None:
@@ -68,14 +77,14 @@ def to_zero_based_classes(data: Data) -> Data | None:
     Returns None if class 0 already occurs or the task is not classification.
     """
     parts = (data.train, data.test)
-    if data.task != "classification" or any(len(part) and not int(part.targets.min()) for part in parts):
+    if data.train.targets.is_floating_point() or any(len(part) and not int(part.targets.min()) for part in parts):
         return None
-    train, test = (Examples(part.inputs, part.targets - 1, part.origin) for part in parts)
+    train, test = (part.with_targets(part.targets - 1) for part in parts)
     return replace(data, train=train, test=test, outputs=data.outputs - 1, labels=data.labels[1:])
 
 
 def to_learner_datasets(train: Any, test: Any) -> LearnerDatasets:
-    """Convert user-supplied training and test data into the datasets that a learner uses.
+    """Convert user-supplied training and test data into the datasets that a learner uses. Datasets are not read.
 
     See `to_data` for the accepted formats. An argument that is None remains None in the result.
 
@@ -86,99 +95,193 @@ def to_learner_datasets(train: Any, test: Any) -> LearnerDatasets:
         train, test = train.train, train.test if test is None and len(train.test) else test
     if isinstance(test, Data):
         test = test.test
-    sources: list[Any] = [
-        _unwrap_dataloader(part) if isinstance(part, DataLoader) else wrap_tokenizer_output(part)
-        for part in (train, test)
-    ]
-    pairs = [part for part in sources if _is_array_pair(part)]
+    pairs = [part for part in (train, test) if _is_array_pair(part)]
     labels: tuple[str, ...] = ()
     if all(_is_valid_tensor_pair(pair) for pair in pairs):
         converted = [Examples(*pair) for pair in pairs]
+        for part, pair in zip(converted, pairs, strict=True):
+            part.given = _tensor_examples(pair) if part.inputs.dtype == torch.uint8 else None
     else:
         data = to_data(pairs[0], pairs[1] if len(pairs) > 1 else None, "your data")
         converted = [data.train, data.test]
         if _is_string_array(_to_target_array("the targets", pairs[0][1])):
             labels = data.labels
-    parts = [converted.pop(0) if _is_array_pair(part) else part for part in sources]
+    parts = [
+        converted.pop(0) if _is_array_pair(part) else None if part is None else to_examples(role, part)
+        for role, part in (("train", train), ("test", test))
+    ]
     return LearnerDatasets(parts[0], parts[1], labels)
 
 
-def to_array_pair(source_name: str, source: Any) -> Pair:
-    """Return all inputs and all targets of a user-supplied dataset as two arrays.
-
-    Args:
-        source_name: The name of the source, used in error messages.
-        source: The samples, in one of the formats that `to_data` accepts.
+def to_examples(role: str, source: Any) -> Examples:
+    """Wrap a Dataset, a DataLoader or nested tensors without converting them. `role` is "train" or "test".
 
     Raises:
-        DataError: If the format is unsupported or the samples differ in shape.
+        DataError: If the format is unsupported.
     """
-    source = _unwrap_dataloader(source) if isinstance(source, DataLoader) else wrap_tokenizer_output(source)
     if isinstance(source, Examples):
-        return source.inputs, source.targets
-    if isinstance(source, TensorDataset) and len(source.tensors) == 2:
-        return source.tensors[0], source.tensors[1]
+        return source
+    source, settings = _unwrap_dataloader(source) if isinstance(source, DataLoader) else (source, LoaderSettings())
+    source = wrap_tokenizer_output(source)
+    if _are_nested_arrays(source):
+        return _tensor_examples(source)
+    has_indices = hasattr(source, "__getitem__") and hasattr(source, "__len__")
+    if not isinstance(source, IterableDataset) and (not has_indices or _is_array(source) or isinstance(source, str)):
+        raise DataError(
+            f"{role}: cannot read samples from an object of type {type(source).__name__}. Provide a Dataset that "
+            "defines __len__, an IterableDataset, or an (inputs, targets) pair."
+        )
+    examples = LazyExamples.wrap(source, settings)
+    if role == "test" and examples.is_stream and not examples.period:
+        length = sum(1 for _ in islice(source, _MAX_TEST_STREAM_ITEMS + 1))
+        if length > _MAX_TEST_STREAM_ITEMS:
+            raise DataError(
+                f"the test stream {type(source).__name__} does not end within {_MAX_TEST_STREAM_ITEMS:,} samples. End "
+                "it earlier, or define __len__ as the number of samples to evaluate."
+            )
+        examples = examples.with_period(length)
+    return examples
+
+
+def with_stream_length(examples: Examples, samples_per_round: int) -> Examples:
+    """Give a training stream of unknown length the number of samples that one round reads.
+
+    Raises:
+        DataError: If `samples_per_round` is 0, because the number of steps is not set.
+    """
+    if not isinstance(examples, LazyExamples) or not examples.is_stream or examples.period:
+        return examples
+    if not samples_per_round:
+        raise DataError(
+            f"the IterableDataset {type(examples.samples).__name__} has no length, so epochs are undefined. Set the "
+            "number of steps per round, for example steps=100."
+        )
+    return examples.with_period(samples_per_round)
+
+
+def _scan(role: str, source: Any, needs_classes: bool) -> Scan:
     if _is_array_pair(source):
-        return _to_array(f"the inputs of {source_name}", source[0]), _to_target_array(
-            f"the targets of {source_name}", source[1]
-        )
-    if not (hasattr(source, "__getitem__") and hasattr(source, "__len__")) or _is_array(source):
-        raise DataError(
-            f"{source_name}: cannot read samples from an object of type {type(source).__name__}. Provide a Dataset "
-            "that defines __len__, or an (inputs, targets) pair."
-        )
-    samples = [source[index] for index in range(len(source))]
-    if isinstance(source, CollatedDataset):
-        inputs, targets = split_inputs_and_targets(source.collate(samples))
-        return _to_array(f"the inputs of {source_name}", inputs), _to_target_array(
-            f"the targets of {source_name}", targets
-        )
-    pairs = [split_inputs_and_targets(sample) for sample in samples]
-    if pairs and _is_multi_tensor(pairs[0][0]):
-        raise DataError(
-            f"each input of {source_name} consists of multiple tensors, which is only supported with a custom module "
-            "in Peer, LocalNetwork or simulate(train=…). Combine them into a single tensor."
-        )
-    try:
-        return np.stack([np.asarray(x) for x, _ in pairs]), np.stack([np.asarray(y) for _, y in pairs])
-    except (TypeError, ValueError) as error:
-        raise DataError(
-            f"{source_name}: the samples must be (input, target) pairs that all have the same shape: {error}"
-        ) from error
+        inputs = _to_array(f"the inputs of {role}", source[0])
+        targets = _to_target_array(f"the targets of {role}", source[1])
+        is_numeric = not _is_string_array(inputs) and not _is_string_array(targets) and len(inputs) == len(targets)
+        return Scan(_tensor_examples((inputs, targets)) if is_numeric else None, inputs, targets)
+    examples = to_examples(role, source)
+    if isinstance(examples, LazyExamples):
+        return scan_samples(role, examples, needs_classes=needs_classes)
+    return Scan(examples.given, examples.inputs, examples.targets)
 
 
-def collect_multi_tensor_samples(source: Any) -> tuple[Any, Any] | None:
-    """Return all inputs and targets of a dataset whose samples have multiple input tensors.
-
-    The inputs are returned as a dict or list of tensors. Tokenized samples are also accepted if they have a single
-    input tensor. For any other dataset with one input tensor per sample, the result is None.
-    """
-    source = _unwrap_dataloader(source) if isinstance(source, DataLoader) else wrap_tokenizer_output(source)
-    in_arrays = isinstance(source, Data | Examples) or _is_array_pair(source) or _is_array(source)
-    if in_arrays or not (hasattr(source, "__getitem__") and hasattr(source, "__len__") and len(source)):
+def _standard_data(name: str, train: Scan, test: Scan) -> Data | None:
+    """Return the samples in the standard form, or None if they have another form that a custom model may accept."""
+    if any(scan.given is not None and _nonstandard_reason(scan) for scan in (train, test)):
         return None
-    first = source.collate([source[0]]) if isinstance(source, CollatedDataset) else source[0]
-    inputs, _ = split_inputs_and_targets(first)
-    tokenized = isinstance(first, Mapping) and is_tokenized(first)
-    return batch_at(source, torch.arange(len(source))) if tokenized or _is_multi_tensor(inputs) else None
+    if train.is_complete and test.is_complete:
+        data = assemble(name, (train.inputs, train.targets), (test.inputs, test.targets))
+        data.train.given, data.test.given = train.given, test.given
+        return data
+    inputs_only = assemble(name, (train.inputs[:1], np.zeros(1)), (test.inputs[:1], np.zeros(1)))
+    data = _assemble_targets(name, train, test)
+    train_part, test_part = (
+        _converted_on_demand(name, scan, part.targets, train.reason or test.reason)
+        for scan, part in ((train, data.train), (test, data.test))
+    )
+    return replace(
+        data, train=train_part, test=test_part, input_shape=inputs_only.input_shape, preparation=inputs_only.preparation
+    )
 
 
-def are_sequence_targets(targets: Any) -> bool:
-    """Return whether the targets contain one class index per sequence position, as in language modeling."""
-    return isinstance(targets, torch.Tensor) and targets.ndim == 2 and not targets.is_floating_point()
+def _assemble_targets(name: str, train: Scan, test: Scan) -> Data:
+    """Return a dataset with the scanned targets and placeholder inputs, which describes the task and its classes."""
+    train_pair, test_pair = ((np.zeros(len(scan.targets)), scan.targets) for scan in (train, test))
+    return assemble(name, train_pair, test_pair)
 
 
-def _unwrap_dataloader(loader: "DataLoader[Any]") -> Dataset[Any]:
-    """Return the dataset of a DataLoader, keeping its subset selection and custom collate function.
+def _converted_on_demand(name: str, scan: Scan, targets: torch.Tensor, reason: str) -> LazyExamples:
+    """Return samples that are converted to the standard form one batch at a time."""
+    given = scan.given or LazyExamples.wrap(list(zip(scan.inputs, scan.targets, strict=True)))
+    loader = replace(given.loader, collate=partial(_collate_standard, name, given.loader.collate))
+    are_known = len(targets) == len(given) and not given.is_stream
+    given = replace(given, targets=targets if are_known else given.targets, reason=reason)
+    has_class_indices = not given.targets.is_floating_point()
+    return replace(given, loader=loader, replaces_targets=has_class_indices, is_standard=True, given=given)
 
-    The loader's batch size and sample order are ignored, because the recipe determines them.
-    """
-    samples, sampler = loader.dataset, loader.sampler
-    if not hasattr(samples, "__len__") or not hasattr(samples, "__getitem__"):
-        raise DataError(
-            f"the DataLoader's dataset ({type(samples).__name__}) has no length, so epochs are undefined. Use a "
-            "map-style Dataset."
+
+def _collate_standard(name: str, collate: Collate | None, samples: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
+    return convert_batch(name, *read_arrays(samples, collate))
+
+
+def _lazy_data(name: str, train: Scan, test: Scan) -> Data:
+    """Describe samples that do not have the standard form, and keep them as they are."""
+    reason = _nonstandard_reason(train) or _nonstandard_reason(test)
+    if train.given is None or test.given is None:
+        raise DataError(f"{name}: the training and test samples have different forms, because {reason}")
+    parts = [replace(given, reason=reason) for given in (train.given, test.given)]
+    shape = (1,) if train.inputs is None else tuple(train.inputs.shape[1:]) or (1,)
+    data = Data(name, parts[0], parts[1], "regression", shape, 1, (), {"kind": "array", "shape": list(shape)})
+    if train.targets is None or test.targets is None:
+        return data
+    if train.has_classes and test.has_classes and not any(part.is_stream for part in parts):
+        classes = _assemble_targets(name, train, test)
+        train_part, test_part = (
+            replace(part, targets=indexed.targets, replaces_targets=_is_string_array(train.targets))
+            for part, indexed in zip(parts, (classes.train, classes.test), strict=True)
         )
+        return replace(classes, train=train_part, test=test_part, input_shape=shape, preparation=data.preparation)
+    if _is_string_array(train.targets):
+        raise DataError(f"{name}: the targets are text, but {reason}. Use class indices as the targets.")
+    targets = torch.as_tensor(train.targets)
+    outputs = targets[:1].numel() if targets.is_floating_point() or targets.is_complex() else 1 + int(targets.max())
+    return replace(data, outputs=max(1, outputs))
+
+
+def _nonstandard_reason(scan: Scan) -> str:
+    """Return why scanned samples cannot be converted to the standard form, or an empty string if they can."""
+    if scan.inputs is None or scan.targets is None:
+        return scan.reason
+    inputs = torch.as_tensor(scan.inputs) if scan.given is not None and not _is_string_array(scan.inputs) else None
+    if inputs is not None and inputs.is_complex():
+        return "the inputs are complex numbers"
+    if inputs is not None and inputs.dtype in (torch.int32, torch.int64) and (inputs > _MAX_EXACT_FLOAT32_INT).any():
+        return f"the inputs contain integers above {_MAX_EXACT_FLOAT32_INT}"
+    if scan.has_classes or not len(scan.targets):
+        return ""
+    targets = torch.as_tensor(scan.targets)
+    if not targets.is_floating_point() or targets.ndim > 2:
+        return f"the targets have shape {list(targets.shape)}, and are neither one class nor one row of numbers each"
+    # NaN marks a missing label in a tensor, and the loss may mask it. In a table, it is more likely a mistake.
+    return "some targets are NaN" if isinstance(scan.targets, torch.Tensor) and targets.isnan().any() else ""
+
+
+def _tensor_examples(arrays: Any) -> LazyExamples:
+    """Wrap nested arrays [n, …], or raise `DataError` if their lengths differ."""
+    tensors = map_tensors(torch.Tensor.detach, arrays, lambda values: _to_tensor(_to_array("the samples", values)))
+    lengths = [len(tensor) for tensor in tensors_in(tensors)]
+    if len(set(lengths)) > 1:
+        raise DataError(
+            f"the arrays of inputs and targets have different lengths, {lengths}. Give each the same length."
+        )
+    return replace(LazyExamples.wrap(TensorSamples(tensors)), shuffles_like_loader=False)
+
+
+def _to_tensor(array: Array) -> torch.Tensor:
+    if _is_string_array(array):
+        raise DataError("text is only supported as the targets of an (inputs, targets) pair. Encode it as numbers.")
+    native = np.require(array, np.asarray(array).dtype.newbyteorder("="), requirements=["C", "W"])
+    return torch.from_numpy(native)
+
+
+def _unwrap_dataloader(loader: "DataLoader[Any]") -> tuple[Any, LoaderSettings]:
+    """Return the dataset of a DataLoader, restricted to any subset that it samples from, and its settings."""
+    samples, sampler = loader.dataset, loader.sampler
+    settings = LoaderSettings(
+        None if loader.collate_fn is default_collate else loader.collate_fn,
+        loader.batch_size or 0,
+        loader.drop_last,
+        loader.batch_size is None,
+        {name: getattr(loader, name) for name in _WORKER_ARGUMENTS if loader.num_workers},
+    )
+    if isinstance(samples, IterableDataset):
+        return samples, settings
     if loader.batch_size is None or type(loader.batch_sampler) is not BatchSampler:
         raise DataError(
             "the DataLoader uses custom batching, but p2pfl builds batches from the training settings. Pass the "
@@ -191,7 +294,16 @@ def _unwrap_dataloader(loader: "DataLoader[Any]") -> Dataset[Any]:
             f"the DataLoader uses a {type(sampler).__name__}, but p2pfl visits every sample once per epoch. Pass the "
             "DataLoader's dataset instead, and apply any weights in the loss function."
         )
-    return samples if loader.collate_fn is default_collate else CollatedDataset(samples, loader.collate_fn)
+    return samples, settings
+
+
+def _are_nested_arrays(source: Any) -> bool:
+    """Return whether `source` is a tensor, or a tuple or dict of arrays that each contain all samples."""
+    if isinstance(source, tuple | Mapping):
+        items = list(source.values() if isinstance(source, Mapping) else source)
+        is_tuple_of_samples = len(items) > 1 and all(isinstance(item, tuple) for item in items) and len(items) != 2
+        return bool(items) and not is_tuple_of_samples and all(_is_array(x) or _are_nested_arrays(x) for x in items)
+    return isinstance(source, torch.Tensor)
 
 
 def _is_array_pair(source: Any) -> bool:
@@ -226,6 +338,8 @@ def _to_array(description: str, values: Any) -> Array:
     """Convert a DataFrame, Series, list or array to an array of numbers or strings."""
     if isinstance(values, torch.Tensor):
         return values
+    if hasattr(values, "toarray"):
+        raise DataError(f"{description} are a sparse matrix. Convert them to a dense array with toarray().")
     array: npt.NDArray[Any] = (
         values.to_numpy() if hasattr(values, "to_numpy") else np.asarray(values, _conversion_dtype(values))
     )
@@ -260,10 +374,3 @@ def _to_target_array(description: str, values: Any) -> Array:
 
 def _is_string_array(array: Array) -> bool:
     return not isinstance(array, torch.Tensor) and array.dtype.kind in "US"
-
-
-def _is_multi_tensor(inputs: Any) -> bool:
-    """Return whether a sample's input consists of multiple tensors: a dict, or a tuple of different shapes."""
-    if isinstance(inputs, tuple | list):
-        return len({tuple(getattr(value, "shape", ())) for value in inputs if not isinstance(value, tuple | list)}) > 1
-    return isinstance(inputs, Mapping)

@@ -7,6 +7,7 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.data.examples import Examples
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError
 from p2pfl.seeds import derive_seed
 
@@ -19,12 +20,13 @@ def validation_mask(examples: Examples, fraction: float, seed: int) -> npt.NDArr
 
     The selection depends only on the seed and a hash of each sample's input. Identical inputs therefore stay in the
     same set, and peers with the same file hold out the same samples. Adding or removing a sample does not affect the
-    others, as differential privacy requires.
+    others, as differential privacy requires. Samples that are read lazily are selected by their position instead.
 
     Raises:
         DataError: If no training sample would remain.
     """
-    keys = np.array([_sample_key(inputs, seed) for inputs in examples.inputs], dtype=np.int64)
+    rows = examples.indices if isinstance(examples, LazyExamples) else examples.inputs
+    keys = np.array([_sample_key(row, seed) for row in rows], dtype=np.int64)
     is_validation = keys < fraction * _KEY_RANGE
     if len(keys) and not is_validation.any():
         is_validation = keys == keys.min()
@@ -43,5 +45,7 @@ def split_train_validation(examples: Examples, fraction: float, seed: int) -> tu
 
 
 def _sample_key(inputs: torch.Tensor, seed: int) -> int:
-    digest = hashlib.blake2b(inputs.contiguous().numpy().tobytes(), digest_size=16)
+    digest = hashlib.blake2b(
+        (inputs.float() if inputs.dtype == torch.float64 else inputs).contiguous().numpy().tobytes(), digest_size=16
+    )
     return derive_seed(seed, "validation part", digest.hexdigest())

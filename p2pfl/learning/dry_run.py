@@ -1,26 +1,30 @@
 """Runs a model and its loss on one batch to report mismatches before the peer starts waiting for other peers."""
 
-import copy
-import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import product
-from typing import Any, TypeAlias
+from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
-from p2pfl.data.model_call import ModelCaller, extract_loss
-from p2pfl.errors import DataError, ModelError
-from p2pfl.learning.devices import fork_default_rng
-from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Loss, as_class_indices, default_loss, is_classification
+from p2pfl.data.examples import NO_CLASS, Examples
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.nested import describe_tensors, tensors_in
+from p2pfl.errors import DataError, ModelError, P2pflError
+from p2pfl.learning.learner import as_class_indices, is_classification
+from p2pfl.learning.loss import BatchLoss, InputConversion
+from p2pfl.learning.modules import copy_module, preserve_rng_state
 from p2pfl.learning.token_ids import has_token_id_cast
+from p2pfl.learning.training.evaluation import Evaluator
+from p2pfl.learning.training.flat_module import UnsharedTensorSnapshot
 from p2pfl.printable import pluralize
 from p2pfl.recipe.user_code.loading import error_location_for_object
-
-InputConversion: TypeAlias = Callable[[torch.Tensor], Any]
+from p2pfl.types import Buffers
+from p2pfl.vectors.layout import module_layout
 
 # Pairs of a layer's size attribute and a template that describes the input that the layer expects.
 _EXPECTED_INPUT_TEMPLATES = (
@@ -31,156 +35,164 @@ _EXPECTED_INPUT_TEMPLATES = (
     ("input_size", "[…, {}]"),
     ("num_embeddings", "integers from 0 to below {} (not uint8, which is reserved for pixels)"),
 )
-_MAX_LISTED_ITEMS = 4  # maximum number of list items shown in a message
+
+
+@dataclass(frozen=True)
+class DryRun:
+    """What one training batch has shown about a model.
+
+    Attributes:
+        modifies_frozen: Whether the forward pass modifies parameters that have `requires_grad=False`, as a teacher
+            network that tracks its student does.
+        maps_tensor_to_tensor: Whether the model takes one tensor and returns one tensor, from which the loss follows.
+        returns_loss: Whether the model computes its own loss.
+    """
+
+    modifies_frozen: bool = False
+    maps_tensor_to_tensor: bool = True
+    returns_loss: bool = False
 
 
 def try_first_batch(
-    model: nn.Module,
-    inputs: Any,
-    targets: Any,
-    loss: Loss | None = None,
+    step: BatchLoss,
+    train: Examples | None,
+    test: Examples | None,
+    batch_size: int,
     *,
-    num_classes: int = 0,
+    buffers: Buffers = "refuse",
     labels: Sequence[str] = (),
-) -> InputConversion | None:
-    """Check that the model, the data and the loss are compatible by running one batch through a copy of the model.
+) -> DryRun:
+    """Check that the model, the data and the loss are compatible by training and evaluating a copy of the model.
+
+    If the model only accepts converted inputs, `step.conversion` is set. Conversions cover token ids stored as floats,
+    measurements stored as integers, and grayscale images without a channel dimension.
 
     Args:
-        model: The model, with the dtype and device used for training.
-        inputs: The inputs of the batch.
-        targets: The targets of the batch.
-        loss: The loss function. None selects the default loss.
-        num_classes: The number of classes in the full dataset, if known.
+        step: The model and its loss, with the dtype and device used for training.
+        buffers: The recipe's setting for buffers that change during training.
         labels: The class names, if class indices were assigned from this peer's data only.
-
-    Returns:
-        A function that converts inputs to the form that the model accepts, or None if no conversion is needed.
-        Conversions cover token ids stored as floats, measurements stored as integers, grayscale images without a
-        channel dimension, and stacked tuples.
 
     Raises:
         ModelError: The model does not accept the inputs. The message includes the expected shape.
         DataError: The targets do not match the outputs.
     """
+    try:
+        trial = step.for_model(copy_module(step.model))
+    except Exception:  # a custom module can raise any exception, and still train without being copied
+        return DryRun()
+    result = DryRun()
+    with preserve_rng_state(step.device):
+        if train is not None:
+            result = _try_training(trial, train, batch_size, buffers, labels)
+        if test is not None:
+            _try_evaluation(trial, test, batch_size, labels)
+    step.conversion = trial.conversion
+    return result
+
+
+def trial_batch(examples: Examples, batch_size: int) -> tuple[Any, Any]:
+    """Return a batch of samples from all over a dataset, or raise `DataError` if the dataset cannot be read."""
+    try:
+        return examples.batch(
+            torch.linspace(0, len(examples) - 1, min(batch_size, len(examples)), dtype=torch.float64).long()
+        )
+    except P2pflError:
+        raise
+    except Exception as error:  # a custom dataset can raise any exception
+        raise DataError(f"reading a batch of samples failed: {type(error).__name__}: {error}") from error
+
+
+def _try_training(
+    trial: BatchLoss, examples: Examples, batch_size: int, buffers: Buffers, labels: Sequence[str]
+) -> DryRun:
+    model = trial.model.train()
+    inputs, targets = trial.prepare(*trial_batch(examples, batch_size))
+    frozen = {name: parameter.clone() for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    snapshot = UnsharedTensorSnapshot(model, module_layout(model, buffers))
+    outputs = run_with_conversions(trial, inputs, targets)
+    snapshot.check()
+    _check_targets(trial, outputs, targets, examples.classes, labels)
+    try:
+        loss = trial.compute(outputs, inputs, targets)
+    except P2pflError as error:
+        if trial.loss is None:
+            raise
+        raise _loss_error(outputs, targets, error) from error
+    except Exception as error:  # a custom loss can raise any exception
+        raise _loss_error(outputs, targets, error) from error
+    if problem := _describe_invalid_loss(loss, outputs):
+        name = getattr(trial.loss, "spec", getattr(trial.loss, "__name__", type(trial.loss).__name__))
+        raise DataError(f"the loss function {name} {problem}")
+    if isinstance(examples, LazyExamples) and "NaN" in examples.reason and trial.loss is None and loss.isnan():
+        raise DataError("some targets are NaN. Remove these samples, or pass a loss function that ignores them.")
+    try:
+        torch.autograd.grad(loss, [p for p in model.parameters() if p.requires_grad], allow_unused=True)
+    except Exception as error:  # a custom module can raise any exception
+        if len(frozen) < len(list(model.parameters())):
+            raise ModelError(f"the gradient of the loss cannot be computed: {_first_error_line(error)}") from error
+    return DryRun(
+        any(not torch.equal(model.get_parameter(name), values) for name, values in frozen.items()),
+        not trial.passes_targets and all(isinstance(part, torch.Tensor) for part in (inputs, outputs, targets)),
+        trial.own_loss(outputs, targets) is not None,
+    )
+
+
+def _try_evaluation(trial: BatchLoss, examples: Examples, batch_size: int, labels: Sequence[str]) -> None:
+    evaluator = Evaluator(trial, examples, batch_size)
+    inputs, targets = trial.prepare(*trial_batch(examples, evaluator.safe_batch_size))
+    trial.model.eval()
+    _check_targets(trial, run_with_conversions(trial, inputs, targets), targets, examples.classes, labels)
+    try:
+        evaluator.detect_mode()
+    except P2pflError:
+        raise
+    except Exception as error:  # a custom module or loss can raise any exception
+        raise ModelError(f"the test loss cannot be computed in evaluation mode: {_first_error_line(error)}") from error
+
+
+def run_with_conversions(step: BatchLoss, inputs: Any, targets: Any) -> Any:
+    """Run the model on a prepared batch and return its outputs. If it needs converted inputs, set `step.conversion`.
+
+    Raises:
+        ModelError, DataError: The model does not accept the inputs.
+    """
+    model = step.model
     if has_token_id_cast(model) and not _is_integer_valued(inputs):
         raise DataError(
             "the model expects token ids, but the inputs are not integers. Store token ids as int64, because uint8 "
             "inputs are treated as pixels."
         )
-    model_copy = _try_copy(model)
-    if model_copy is None:
-        return None
-    outputs, conversion = _run_with_conversions(model_copy, inputs, targets)
-    if not isinstance(targets, torch.Tensor):
-        raise DataError(
-            f"the targets of a batch have type {type(targets).__name__}. Provide them as a single tensor of class "
-            "indices or numeric values."
-        )
-    if loss is None and not isinstance(outputs, torch.Tensor) and ModelCaller(model_copy).targets_name:
-        _check_model_computes_loss(model_copy, inputs if conversion is None else conversion(inputs), targets)
-        return conversion
-    if isinstance(outputs, torch.Tensor) and outputs.ndim == 2 and 0 < len(labels) < outputs.shape[1]:
-        raise DataError(
-            f"the model has {pluralize(outputs.shape[1], 'output')}, but the local data contains only the classes "
-            f"{', '.join(labels)}. Use integer class indices that are the same on all peers, or specify the model by "
-            "name so that the peers agree on the classes automatically."
-        )
-    if loss is None:
-        _check_targets(outputs, targets, num_classes)
     try:
-        loss_value = (loss or default_loss)(outputs, targets)
-    except Exception as error:  # a custom loss can raise any exception
-        raise DataError(
-            f"the loss function failed on outputs {_describe_tensors(outputs)} and targets "
-            f"{_describe_tensors(targets)}: {_first_error_line(error)}"
-        ) from error
-    if loss is not None and (problem := _describe_invalid_loss(loss_value, outputs)):
-        raise DataError(
-            f"the loss function {getattr(loss, 'spec', getattr(loss, '__name__', type(loss).__name__))} {problem}"
-        )
-    return conversion
-
-
-def modifies_frozen_parameters(model: nn.Module, inputs: Any, targets: Any = None) -> bool:
-    """Return whether the model's forward pass modifies parameters that have `requires_grad=False`.
-
-    An example is a teacher network that tracks its student. The check runs a copy of the model on `inputs`, which must
-    already be in the form that the model accepts.
-    """
-    frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
-    model_copy = _try_copy(model) if frozen else None
-    if model_copy is None:
-        return False
-    with suppress(ModelError):  # `try_first_batch` reports this error
-        _run_with_conversions(model_copy, inputs, targets)
-    copied_parameters = dict(model_copy.named_parameters())
-    return any(not torch.equal(copied_parameters[name], parameter) for name, parameter in frozen.items())
-
-
-def find_input_conversion(model: nn.Module, inputs: Any) -> InputConversion | None:
-    """Return a function that converts inputs to the form that the model accepts, or None if none is needed.
-
-    This is the input check of `try_first_batch`, without targets.
-
-    Raises:
-        ModelError: The model does not accept the inputs.
-    """
-    model_copy = _try_copy(model)
-    return None if model_copy is None else _run_with_conversions(model_copy, inputs)[1]
-
-
-@contextmanager
-def preserve_rng_state(device: torch.device) -> Iterator[None]:
-    """Save the global random states of Python, NumPy and PyTorch, and restore them on exit.
-
-    Datasets and models may draw from any of these generators.
-    """
-    with DEFAULT_RNG_LOCK, fork_default_rng(device):
-        python_state, numpy_state = random.getstate(), np.random.get_state()
-        try:
-            yield
-        finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)
-
-
-def _try_copy(model: nn.Module) -> nn.Module | None:
-    """Return a deep copy of the model in training mode, or None if the model cannot be copied."""
-    try:
-        return copy.deepcopy(model).train()
-    except Exception:  # a custom module can raise any exception
-        return None
-
-
-def _run_with_conversions(model: nn.Module, inputs: Any, targets: Any = None) -> tuple[Any, InputConversion | None]:
-    """Run the model and return its outputs together with the input conversion that was needed, if any.
-
-    If the call fails and the model accepts targets, the call is retried with the targets.
-    """
-    call = ModelCaller(model)
-    layer_descriptions: list[str] = []
-    layers = [(name, layer) for name, layer in model.named_modules() if not list(layer.children())]
-    for name, layer in layers:
-        layer.register_forward_pre_hook(
-            lambda layer, args, name=name: layer_descriptions.append(
-                _describe_expected_input(name, layer, args[0] if args else None)
-            )
-        )
-    try:
-        return call(inputs), None
+        return step.forward(inputs, targets)
     except Exception as error:  # a custom module can raise any exception
-        layer_hint = layer_descriptions[-1] if layer_descriptions else ""
-        if targets is not None and call.targets_name:
-            with suppress(Exception):
-                return call.call_with_targets(inputs, targets), None
-        for conversion in _candidate_conversions(model, inputs):
+        for conversion in _candidate_conversions(model, inputs) if step.conversion is None else ():
             with suppress(Exception):  # only the original error is reported
-                return call(conversion(inputs)), conversion
-        location = error_location_for_object(model, error)
+                outputs = step.forward(conversion(inputs), targets)
+                step.conversion = conversion
+                return outputs
+        given_targets = f" with targets {describe_tensors(targets)}" if step.passes_targets else ""
         raise ModelError(
-            f"{location}the model failed on an input batch of {_describe_tensors(inputs)}{layer_hint}: "
-            f"{_first_error_line(error)}"
+            f"{error_location_for_object(model, error)}the model failed on an input batch of {describe_tensors(inputs)}"
+            f"{given_targets}{_describe_failed_layer(model, error)}: {_first_error_line(error)}"
         ) from error
+
+
+def _describe_failed_layer(model: nn.Module, error: Exception) -> str:
+    """Describe the expected and actual input of the innermost layer in an error's traceback, if its size is known."""
+    names = {id(layer): name for name, layer in model.named_modules()}
+    calls = [frame.f_locals for frame, _ in traceback.walk_tb(error.__traceback__)]
+    call = next((call for call in reversed(calls) if id(call.get("self")) in names and call.get("args")), None)
+    for attribute, template in _EXPECTED_INPUT_TEMPLATES if call is not None else ():
+        assert call is not None
+        layer, size = call["self"], getattr(call["self"], attribute, None)
+        if size is not None:
+            size = ", ".join(map(str, size)) if isinstance(size, tuple) else size
+            subject = f"layer {names[id(layer)]!r}" if names[id(layer)] else "model"
+            return (
+                f". The {subject} ({type(layer).__name__}) expects {template.format(size)} but received "
+                f"{describe_tensors(call['args'][0])}"
+            )
+    return ""
 
 
 def _candidate_conversions(model: nn.Module, inputs: Any) -> Iterator[InputConversion]:
@@ -195,8 +207,6 @@ def _candidate_conversions(model: nn.Module, inputs: Any) -> Iterator[InputConve
         casts.append(torch.Tensor.long)
     if inputs.ndim == 3:
         reshapes.append(partial(torch.unsqueeze, dim=1))  # a grayscale image without a channel dimension
-    if inputs.ndim > 2:
-        reshapes.append(partial(torch.unbind, dim=1))  # a tuple of same-shaped tensors, stacked by a simulation
     for reshape, cast in product(reshapes, casts):
         if (reshape, cast) != (_identity, _identity):
             yield partial(_convert_inputs, reshape=reshape, cast=cast)
@@ -214,33 +224,11 @@ def _is_integer_valued(inputs: Any) -> bool:
     return not isinstance(inputs, torch.Tensor) or not inputs.is_floating_point() or torch.equal(inputs, inputs.round())
 
 
-def _describe_expected_input(name: str, layer: nn.Module, layer_input: Any) -> str:
-    """Describe a layer's expected and actual input for an error message, or return "" if the size is unknown."""
-    for attribute, template in _EXPECTED_INPUT_TEMPLATES:
-        size = getattr(layer, attribute, None)
-        if size is not None:
-            size = ", ".join(map(str, size)) if isinstance(size, tuple) else size
-            subject = f"layer {name!r}" if name else "model"
-            return (
-                f". The {subject} ({type(layer).__name__}) expects {template.format(size)} but received "
-                f"{_describe_tensors(layer_input)}"
-            )
-    return ""
-
-
-def _check_model_computes_loss(model: nn.Module, inputs: Any, targets: torch.Tensor) -> None:
-    """Raise an error if a model that accepts targets fails to compute a loss from them."""
-    try:
-        outputs = ModelCaller(model).call_with_targets(inputs, targets)
-    except Exception as error:  # a custom module can raise any exception
-        raise DataError(
-            f"the model failed to compute its loss from targets {_describe_tensors(targets)}: "
-            f"{_first_error_line(error)}"
-        ) from error
-    if extract_loss(outputs) is None:
-        raise ModelError(
-            f"the model returns a {type(outputs).__name__} that contains no loss. Pass a loss function with loss=."
-        )
+def _loss_error(outputs: Any, targets: Any, error: Exception) -> DataError:
+    return DataError(
+        f"the loss function failed on outputs {describe_tensors(outputs)} and targets {describe_tensors(targets)}: "
+        f"{_first_error_line(error)}"
+    )
 
 
 def _describe_invalid_loss(loss_value: Any, outputs: Any) -> str:
@@ -248,8 +236,8 @@ def _describe_invalid_loss(loss_value: Any, outputs: Any) -> str:
     if not isinstance(loss_value, torch.Tensor):
         return f"returns a {type(loss_value).__name__} instead of a scalar tensor"
     if loss_value.numel() != 1:
-        return f"returns {_describe_tensors(loss_value)} instead of a scalar. Reduce the result with .mean()."
-    if getattr(outputs, "requires_grad", False) and not loss_value.requires_grad:
+        return f"returns {describe_tensors(loss_value)} instead of a scalar. Reduce the result with .mean()."
+    if any(tensor.requires_grad for tensor in tensors_in(outputs)) and not loss_value.requires_grad:
         return (
             "returns a value that has no gradient. Remove calls such as detach() and item(), and avoid "
             "non-differentiable operations such as counting correct predictions."
@@ -257,23 +245,33 @@ def _describe_invalid_loss(loss_value: Any, outputs: Any) -> str:
     return ""
 
 
-def _check_targets(outputs: Any, targets: torch.Tensor, num_classes: int) -> None:
-    """Raise an error if the outputs and targets are incompatible with the default loss."""
-    if not isinstance(outputs, torch.Tensor):
-        raise ModelError(
-            f"the model returns a {type(outputs).__name__}, but the default loss needs a tensor. Make forward() "
-            "return a tensor, or pass a loss function with loss=."
+def _check_targets(step: BatchLoss, outputs: Any, targets: Any, num_classes: int, labels: Sequence[str]) -> None:
+    """Raise an error if the number of outputs does not match the class names, or the targets for the default loss."""
+    if not isinstance(outputs, torch.Tensor) or not isinstance(targets, torch.Tensor) or not outputs.ndim:
+        return
+    if outputs.ndim == 2 and 0 < len(labels) < outputs.shape[1]:
+        raise DataError(
+            f"the model has {pluralize(outputs.shape[1], 'output')}, but the local data contains only the classes "
+            f"{', '.join(labels)}. Use integer class indices that are the same on all peers, or specify the model by "
+            "name so that the peers agree on the classes automatically."
         )
+    if step.loss is not None:
+        return
     targets = as_class_indices(outputs, targets)
     if not is_classification(outputs, targets):
         if outputs.numel() != targets.numel():
             expected = list(outputs.shape)
             raise DataError(
-                f"the targets of a batch are {_describe_tensors(targets)}, which does not match the model's output "
+                f"the targets of a batch are {describe_tensors(targets)}, which does not match the model's output "
                 f"shape {expected}"
             )
         return
     num_outputs, required_outputs = outputs.shape[1], max(num_classes, 1 + int(targets.max()))
+    if int(targets.where(targets != NO_CLASS, 0).min()) < 0:
+        raise DataError(
+            f"the class index {int(targets.where(targets != NO_CLASS, 0).min())} is negative. Number the classes "
+            "starting at 0, or pass a loss function with ignore_index."
+        )
     if required_outputs <= num_outputs:
         return
     if num_outputs == 1:
@@ -289,22 +287,6 @@ def _check_targets(outputs: Any, targets: torch.Tensor, num_classes: int) -> Non
         f"the targets contain class indices up to {required_outputs - 1}, but the model has "
         f"{pluralize(num_outputs, 'output')}. {fix}."
     )
-
-
-def _describe_tensors(values: Any) -> str:
-    """Format the dtype and shape of a tensor, or of each tensor in a dict or list, for an error message."""
-    if isinstance(values, torch.Tensor):
-        return f"{str(values.dtype).removeprefix('torch.')} {list(values.shape)}"
-    if isinstance(values, Mapping):
-        return "{" + ", ".join(f"{name}: {_describe_tensors(value)}" for name, value in values.items()) + "}"
-    if isinstance(values, tuple | list):
-        return (
-            "("
-            + ", ".join(map(_describe_tensors, values[:_MAX_LISTED_ITEMS]))
-            + (", …" if len(values) > _MAX_LISTED_ITEMS else "")
-            + ")"
-        )
-    return type(values).__name__
 
 
 def _first_error_line(error: Exception) -> str:

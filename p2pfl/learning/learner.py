@@ -1,6 +1,5 @@
 """Defines the learner interface, through which a peer trains and evaluates its model on local data."""
 
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, runtime_checkable
@@ -11,19 +10,18 @@ from torch.utils.data import DataLoader, Dataset
 
 from p2pfl.data.examples import NO_CLASS, Data
 from p2pfl.old_names import lazy_getattr
+from p2pfl.runtime.random_state import DEFAULT_RNG_LOCK as DEFAULT_RNG_LOCK
 from p2pfl.seeds import derive_seed
 from p2pfl.vectors.layout import ModelLayout, Vector
 
-Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]  # (outputs, targets) -> scalar
-Metric: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor | float]  # computed over the full test set
+Loss: TypeAlias = Callable[..., torch.Tensor]  # (outputs, targets) -> scalar
+Metric: TypeAlias = Callable[[Any, Any], torch.Tensor | float | None]  # computed over the full test set
 OptimizerFactory: TypeAlias = Callable[[Sequence[nn.Parameter]], torch.optim.Optimizer]
 ScheduleFactory: TypeAlias = Callable[[torch.optim.Optimizer], torch.optim.lr_scheduler.LRScheduler]
 OutgoingModelHook: TypeAlias = Callable[
     [int, Vector, Vector], Vector
 ]  # (round, model before, model after) -> model to send
-DatasetLike: TypeAlias = Data | Dataset[Any] | DataLoader[Any] | Sequence[Any]  # user data, see `data.from_python`
-
-DEFAULT_RNG_LOCK = threading.RLock()  # guards PyTorch's default generator, which all peers in a process share
+DatasetLike: TypeAlias = Data | Dataset[Any] | DataLoader[Any] | Sequence[Any] | torch.Tensor  # see `data.from_python`
 
 
 @dataclass(frozen=True)

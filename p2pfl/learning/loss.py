@@ -1,17 +1,26 @@
-"""Computes the outputs and the loss of any PyTorch module on a batch."""
+"""Computes the outputs and the loss of any PyTorch module on a batch, as a plain PyTorch loop does.
 
-from collections.abc import Mapping
-from typing import Any
+Live peers, simulation engines and evaluation all use `BatchLoss`. Faster training paths are compared with it.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypeAlias
 
 import torch
 from torch import nn
-from torch.utils.data import Dataset
 
-from p2pfl.data.batches import batch_at
-from p2pfl.data.model_call import ModelCaller, extract_loss, returns_structured_output
+from p2pfl.data.model_call import TARGET_NAMES, ModelCaller, extract_logits, extract_loss
+from p2pfl.data.nested import describe_tensors, map_tensors
+from p2pfl.errors import DataError, ModelError
 from p2pfl.learning.devices import to_device
-from p2pfl.learning.dry_run import InputConversion, preserve_rng_state
 from p2pfl.learning.learner import Loss, default_loss
+from p2pfl.learning.modules import loss_on_device, preserve_rng_state
+from p2pfl.vectors.layout import HALF_DTYPES
+
+InputConversion: TypeAlias = Callable[[torch.Tensor], Any]
+MIXED_PRECISION_DTYPES: Mapping[str, torch.dtype] = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
 class BatchLoss:
@@ -20,77 +29,132 @@ class BatchLoss:
     Attributes:
         loss: The loss function from the user or the recipe. If None, the loss returned by the module is used, or the
             default loss if the module returns none.
+        device: The device that the module is on.
+        dtype: The floating-point dtype of the module's trainable parameters.
         conversion: A function that converts inputs to the form that the module accepts, or None if none is needed.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        loss: Loss | None,
-        device: torch.device,
-        dtype: torch.dtype,
-        dataset: Dataset[Any] | None,
-    ) -> None:
-        """Wrap a module and its loss function.
-
-        Args:
-            device: The device that the module runs on.
-            dtype: The floating-point dtype of the module.
-            dataset: A dataset whose first sample is used to detect the module's return type when it is first needed.
-        """
-        self.model = model
-        self.loss = loss
+    def __init__(self, model: nn.Module, loss: Loss | None, mixed_precision: str = "") -> None:
+        """Wrap a module and its loss function. `mixed_precision` is a key of `MIXED_PRECISION_DTYPES`, or empty."""
+        parameters = list(model.parameters())
+        dtypes = {parameter.dtype for parameter in parameters}
+        self.model, self.mixed_precision = model, mixed_precision
+        self.device = parameters[0].device if parameters else torch.device("cpu")
+        self.dtype = torch.float64 if torch.float64 in dtypes else torch.float32
+        self.loss: Any = loss_on_device(loss, self.device, self.dtype)
         self.conversion: InputConversion | None = None
-        self.device = device
-        self._dtype = dtype
-        self._dataset = dataset
+        self._input_dtypes = dtypes & HALF_DTYPES  # a frozen half-precision base takes such inputs as they are
+        self._takes_targets = loss is None or _accepts_two_arguments(loss)
         self._call = ModelCaller(model)
-        # Whether the model returns an object that may contain its loss. None until the model has run on a sample.
-        self._returns_object: bool | None = None if self._call.targets_name else False
+        self._may_compute_loss = loss is None and bool(self._call.targets_name)  # until the first call has decided
+
+    def for_model(self, model: nn.Module) -> "BatchLoss":
+        """Return a wrapper with the same settings for a copy of the module."""
+        duplicate = BatchLoss(model, self.loss, self.mixed_precision)
+        duplicate.conversion = self.conversion
+        return duplicate
 
     @property
-    def returns_object(self) -> bool:
-        """Whether the model returns an object, a dict or a tuple instead of a tensor."""
-        if self._returns_object is None and self._dataset is not None:
-            with preserve_rng_state(self.device):
-                inputs, targets = batch_at(self._dataset, torch.arange(1))
-                self._returns_object = returns_structured_output(
-                    self.model, self.prepare_inputs(inputs), to_device(targets, self.device)
-                )
-        return bool(self._returns_object)
+    def passes_targets(self) -> bool:
+        """Whether the module receives the targets. This is only known after the first call of `forward`."""
+        return self._call.passes_targets
+
+    def prepare(self, inputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Return the inputs and targets of a batch on the module's device, in the form that it and the loss take."""
+        inputs, targets = self._call.regroup(inputs, targets)
+        return self.prepare_inputs(inputs), map_tensors(self._place_target, targets, self._place_object)
 
     def prepare_inputs(self, inputs: Any) -> Any:
-        """Move inputs to the module's device, cast floats to its dtype, and apply the input conversion, if any.
-
-        Dicts and tuples are processed tensor by tensor.
-        """
-        moved = _move_inputs(inputs, self.device, self._dtype)
+        """Move inputs to the module's device, cast floats to its dtype, and apply the input conversion, if any."""
+        moved = map_tensors(self._place_input, inputs, self._place_object)
         return moved if self.conversion is None else self.conversion(moved)
 
-    def forward(self, inputs: Any) -> Any:
-        """Run the module on inputs that were prepared by `prepare_inputs`, and return its outputs."""
-        return self._call(inputs)
+    def __call__(self, inputs: Any, targets: Any) -> torch.Tensor:
+        """Return the loss of a prepared batch as a scalar tensor."""
+        return self.compute(self.forward(inputs, targets), inputs, targets)
 
-    def forward_for_loss(self, inputs: Any, targets: torch.Tensor) -> Any:
-        """Run the module and return outputs for `compute`, passing the targets if the module computes its own loss."""
-        if self.loss is None and self.returns_object:
-            return self._call.call_with_targets(inputs, targets)
-        return self._call(inputs)
+    def forward(self, inputs: Any, targets: Any) -> Any:
+        """Run the module on a prepared batch and return its outputs. The targets are passed only if it needs them."""
+        with self._autocast():
+            if self._may_compute_loss and targets is not None:
+                self._may_compute_loss = False
+                with preserve_rng_state(self.device):
+                    self._call.detect_own_loss(inputs, targets)
+            return self._call(inputs, targets)
 
-    def compute(self, outputs: Any, targets: torch.Tensor) -> torch.Tensor:
-        """Return the mean loss of a batch as a scalar tensor."""
-        if self.loss is not None:
-            return self.loss(outputs, targets)
-        model_loss = extract_loss(outputs) if self._returns_object else None
-        return default_loss(outputs, targets) if model_loss is None else model_loss
+    def compute(self, outputs: Any, inputs: Any, targets: Any) -> torch.Tensor:
+        """Return the loss of the module's outputs. Without targets, a loss function receives the inputs instead.
+
+        Raises:
+            ModelError, DataError: There is no loss function, and the default loss does not apply.
+        """
+        with self._autocast():
+            if self.loss is not None:
+                arguments = (inputs if targets is None else targets,) if self._takes_targets else ()
+                return self.loss(outputs, *arguments)  # type: ignore[no-any-return]
+            own_loss = self.own_loss(outputs, targets)
+            return default_loss(*_default_loss_arguments(outputs, inputs, targets)) if own_loss is None else own_loss
+
+    def own_loss(self, outputs: Any, targets: Any) -> torch.Tensor | None:
+        """Return the loss that the module computed, or None if the loss is computed from its outputs.
+
+        A scalar from a module that has not seen the targets is only a part of the loss, such as a penalty.
+        """
+        return extract_loss(outputs) if self.loss is None and (targets is None or self.passes_targets) else None
+
+    def _autocast(self) -> AbstractContextManager[Any]:
+        if not self.mixed_precision:
+            return nullcontext()
+        return torch.autocast(self.device.type, MIXED_PRECISION_DTYPES[self.mixed_precision])
+
+    def _place_input(self, tensor: torch.Tensor) -> torch.Tensor:
+        is_cast = tensor.is_floating_point() and tensor.dtype not in self._input_dtypes
+        return tensor.to(self.device, self.dtype if is_cast else tensor.dtype)
+
+    def _place_target(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.to(self.device, self.dtype) if tensor.dtype == torch.float32 else to_device(tensor, self.device)
+
+    def _place_object(self, value: Any) -> Any:
+        """Move an object such as a PackedSequence or a batch of graphs, if it can be moved."""
+        return value.to(self.device) if callable(getattr(value, "to", None)) else value
 
 
-def _move_inputs(inputs: Any, device: torch.device, dtype: torch.dtype) -> Any:
-    if isinstance(inputs, torch.Tensor):
-        return inputs.to(device, dtype if inputs.is_floating_point() else inputs.dtype)
-    if isinstance(inputs, Mapping):
-        return {name: _move_inputs(value, device, dtype) for name, value in inputs.items()}
-    if isinstance(inputs, tuple | list):
-        parts = [_move_inputs(value, device, dtype) for value in inputs]
-        return type(inputs)(*parts) if hasattr(inputs, "_fields") else type(inputs)(parts)  # named or plain sequence
-    return inputs
+def check_mixed_precision(mixed_precision: str, dtype: torch.dtype) -> None:
+    """Raise `ModelError` unless `mixed_precision` is empty or can be used for a model with the given dtype."""
+    if mixed_precision and mixed_precision not in MIXED_PRECISION_DTYPES:
+        raise ModelError(f"unknown mixed precision {mixed_precision!r}. Use {' or '.join(MIXED_PRECISION_DTYPES)}.")
+    if mixed_precision and dtype != torch.float32:
+        raise ModelError("mixed precision needs a float32 model, but the model uses float64. Remove one of the two.")
+
+
+def _accepts_two_arguments(loss: Any) -> bool:
+    try:
+        inspect.signature(loss.forward if isinstance(loss, nn.Module) else loss).bind_partial(None, None)
+    except TypeError:
+        return False
+    except ValueError:  # a function written in C may have no signature
+        pass
+    return True
+
+
+def _default_loss_arguments(outputs: Any, inputs: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the output tensor and the target tensor, or raise an error that explains why a loss function is needed."""
+    if targets is None:
+        raise DataError(
+            f"the samples {describe_tensors(inputs)} have no targets, and the model returns no loss. Provide (input, "
+            f"target) pairs or dicts with one of the keys {', '.join(TARGET_NAMES[:-1])}, or pass a loss function with "
+            "loss=."
+        )
+    if not isinstance(targets, torch.Tensor):
+        raise DataError(
+            f"the targets of a batch are {describe_tensors(targets)}, but the default loss needs a single tensor of "
+            "class indices or numeric values. Pass a loss function with loss=."
+        )
+    is_single = isinstance(outputs, torch.Tensor) or (isinstance(outputs, Mapping | tuple) and len(outputs) == 1)
+    logits = extract_logits(outputs) if is_single else None
+    if logits is None:
+        raise ModelError(
+            f"the model returns a {type(outputs).__name__} that contains no loss, but the default loss needs a tensor "
+            "with one row per sample. Make forward() return such a tensor, or pass a loss function with loss=."
+        )
+    return logits, targets

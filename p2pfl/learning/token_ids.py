@@ -3,12 +3,13 @@
 Datasets store all inputs except pixels as floats.
 """
 
-import copy
 from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import nn
+
+from p2pfl.learning.modules import copy_module
 
 _EMBEDDING_LAYERS = (nn.Embedding, nn.EmbeddingBag)
 
@@ -21,7 +22,7 @@ def register_token_id_cast(model: nn.Module, shape: Sequence[int]) -> nn.Module:
         shape: The shape of one input, without the batch dimension.
     """
     if any(isinstance(layer, _EMBEDDING_LAYERS) for layer in model.modules()):
-        model_copy = copy.deepcopy(model).eval()
+        model_copy = copy_module(model).eval()
         floats = torch.zeros(2, *shape, device=next(model.parameters()).device)
         if not _accepts_inputs(model_copy, floats) and _accepts_inputs(model_copy, floats.long()):
             model.register_forward_pre_hook(_cast_to_token_ids)
@@ -34,8 +35,7 @@ def has_token_id_cast(model: nn.Module) -> bool:
 
 
 def _cast_to_token_ids(model: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
-    first = inputs[0]
-    return (first.long() if isinstance(first, torch.Tensor) else first, *inputs[1:])
+    return (inputs[0].long(), *inputs[1:]) if inputs and isinstance(inputs[0], torch.Tensor) else inputs
 
 
 def _accepts_inputs(model: nn.Module, inputs: torch.Tensor) -> bool:

@@ -26,6 +26,7 @@ from p2pfl.learning.learner import (
     OptimizerFactory,
     ScheduleFactory,
 )
+from p2pfl.learning.modules import check_is_model
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
     SINGLE_PEER_KINDS,
@@ -247,6 +248,7 @@ class Peer:
                 'a dataset name and table options can only be used with a model name such as "mlp". For a torch '
                 "module, pass tensors or a Dataset as train."
             )
+        check_is_model(model)
         if not name or len(name) > 64:
             raise UsageError("the peer name must have 1 to 64 characters")
         if attack_the_network is not None:
@@ -305,6 +307,7 @@ class Peer:
             has_real_data=counted,
             metrics=[item for item in custom_metrics if not item.plain],
             validation=validation,
+            restores_device=device == "auto",
         )
         sinks = (*sinks, *filter(None, [self._tracker_sink]), PeerProgressSink(progress, name, self.network))
         run_name = (checkpoint.run if checkpoint else "") or _random_id()

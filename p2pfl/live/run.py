@@ -20,6 +20,7 @@ from p2pfl.events import NOT_SAVED, Listening, PeerJoined, RoundFinished, RunEve
 from p2pfl.learning.learner import Evaluation, Learner
 from p2pfl.learning.training.fine_tuning import fine_tune
 from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.access.discovery import DiscoveryService
 from p2pfl.live.driver.attacker import make_attacker
@@ -322,11 +323,10 @@ class LivePeerRun:
             model.kept = column_scales.load_scales(peer.connection.network)
         prepared, learner = peer.training.build(settings, effect.schema, include_frozen=effect.include_frozen)
         self._schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
-        if isinstance(model, HasSchema):
-            if effect.summed_columns and self._is_persistent:
-                column_scales.store_scales(peer.connection.network, model.scales(effect.summed_columns))
-            for note in model.notes:
-                self._warn(note)
+        if isinstance(model, HasSchema) and effect.summed_columns and self._is_persistent:
+            column_scales.store_scales(peer.connection.network, model.scales(effect.summed_columns))
+        for note in (*(model.notes if isinstance(model, HasSchema) else ()), *getattr(learner, "notes", ())):
+            self._warn(note)
         self.recipe, self._settings = build_network_recipe(settings), dict(settings)
         if peer.release.uses_gate and self.recipe.secure and self.recipe.seed:
             self._warn(
@@ -494,6 +494,8 @@ class LivePeerRun:
             if files is not None and saved_model.file is None:
                 saved_model = files.save_final_model(vector, learner.layout, peer.model_metadata(outcome.round))
                 self._record_model_source(saved_model.file)
+        if isinstance(learner, TorchLearner):
+            learner.release_model(restores_device=peer.training.restores_device)
         tally = self._counters.totals(self._isolation.mixed_rounds)
         participants = [member for member in self._members if member.since is not None]
         return Result(

@@ -15,7 +15,7 @@ from p2pfl.errors import UsageError
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
-from p2pfl.learning.learner import DatasetLike, Loss
+from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
@@ -62,6 +62,7 @@ def simulate(
     say: Callable[[str], None] | None = None,
     save_models: bool | None = None,
     stopped: Callable[[], bool] | None = None,
+    schedule: ScheduleFactory | None = None,
     **settings: Setting | CustomComponent,
 ) -> SimulatedRun:
     """Simulate decentralized training of an entire network on this machine, using the same code as live peers.
@@ -93,8 +94,10 @@ def simulate(
         save_models: Whether to save each peer's model. With None, they are saved for up to 16 peers. The average model
             is always saved.
         stopped: A callback that is polled after every round. If it returns True, the run saves its progress and stops.
-        settings: Settings that override the recipe, such as `topology="torus", peers=64`. The algorithm, compressor and
-            robust rule may also be custom objects, or functions that create them.
+        schedule: A function that creates a learning rate scheduler, as in `Peer`. It requires a function as the
+            `optimizer` setting.
+        settings: Settings that override the recipe, such as `topology="torus", peers=64`. The algorithm, compressor,
+            optimizer and robust rule may also be custom objects, or functions that create them.
 
     Raises:
         RecipeError, DataError, ModelError, TopologyError, UsageError: An argument or setting is invalid.
@@ -130,7 +133,14 @@ def simulate(
         *load_custom_metrics(full_recipe.metrics),
         *load_custom_metrics(None if isinstance(metrics, str) else metrics),
     )
-    problem = replace(problem, metrics=metric_functions)
+    problem = replace(problem, metrics=metric_functions, scheduler=schedule)
+    if schedule is not None and (
+        full_recipe.optimizer_config.optimizer.own is None or full_recipe.lr_schedule != "constant"
+    ):
+        raise UsageError(
+            "schedule= needs a function as optimizer=, such as torch.optim.Adam, and cannot be combined with "
+            "lr_schedule=."
+        )
     if say is not None:
         for title, text in summarize_table(problem.data):
             say(f"{title}: {text}" if title else text)

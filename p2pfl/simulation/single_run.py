@@ -155,7 +155,9 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         final = _summary_without_new_rounds(
             summary, RunFolder(options.folder).summary_or_empty(), stopped=record.stopped
         )
-    run = SimulatedRun(problem, final, ending.vectors, layout, options.folder, record, own=personalized)
+    run = SimulatedRun(
+        problem, final, ending.vectors, layout, options.folder, record, own=personalized, memory=ending.memory
+    )
     write_models(run, options.save_models)
     record.write_summary(run.summary)
     # Save the checkpoint last, so that a run with a final checkpoint always has a summary, even if it is killed.

@@ -20,7 +20,7 @@ from p2pfl.errors import ModelError
 MAX_HEADER_BYTES = 1 << 19  # enough bytes for 5,000 tensors, while keeping malformed files cheap to reject
 DTYPE_BYTES: Mapping[str, int] = {
     "F64": 8, "I64": 8, "U64": 8, "F32": 4, "I32": 4, "U32": 4, "F16": 2, "BF16": 2, "I16": 2, "U16": 2, "I8": 1,
-    "U8": 1, "BOOL": 1,
+    "U8": 1, "BOOL": 1, "C64": 8,
 }  # fmt: skip
 _PREFIX_BYTES = 8
 _METADATA_KEY = "__metadata__"

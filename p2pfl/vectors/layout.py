@@ -26,6 +26,8 @@ _DTYPES: Mapping[FloatName, tuple[torch.dtype, str, int]] = {
     "float64": (torch.float64, "F64", 8),
 }
 
+HALF_DTYPES = frozenset({torch.bfloat16, torch.float16})  # allowed for frozen tensors, which float32 stores exactly
+REAL_PAIRS_SUFFIX = ".real_imag"  # marks a complex128 buffer, for which safetensors has no dtype
 _MAX_HEADER_BYTES = framing.MAX_HEADER_BYTES * 3 // 4  # leaves room for the model's metadata
 
 
@@ -146,8 +148,8 @@ def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_froz
             in `ModelLayout.frozen`. They are always included if the module has no trainable parameters.
 
     Raises:
-        ModelError: If the module has no parameters, if its tensors are not all float32 or all float64, or if it has
-            running statistics (such as BatchNorm) and `buffers` is `refuse`.
+        ModelError: If the module has no parameters, if its tensors (except frozen ones in half precision) are not
+            all float32 or all float64, or if it has running statistics (such as BatchNorm) and `buffers` is `refuse`.
     """
     parameters = dict(model.named_parameters())
     if not parameters or not sum(p.numel() for p in parameters.values()):
@@ -161,17 +163,22 @@ def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_froz
                     "peer, or replace the layer with GroupNorm."
                 )
     included_buffers = {} if buffers == "refuse" else persistent_float_buffers(model)
-    dtypes = sorted(
-        {str(tensor.dtype).removeprefix("torch.") for tensor in (*parameters.values(), *included_buffers.values())}
-    )
+    every_tensor = [*parameters.values(), *included_buffers.values()]
+    full_precision = [tensor for tensor in every_tensor if tensor.requires_grad or tensor.dtype not in HALF_DTYPES]
+    dtypes = sorted({str(tensor.dtype).removeprefix("torch.") for tensor in full_precision or every_tensor})
     if dtypes == ["float32"]:
         dtype: FloatName = "float32"
     elif dtypes == ["float64"]:
         dtype = "float64"
+    elif any(name.startswith("complex") for name in dtypes):
+        raise ModelError(
+            "the model has complex parameters, which cannot be averaged. Store them with torch.view_as_real, and call "
+            "torch.view_as_complex in forward()."
+        )
     else:
         raise ModelError(
             f"the model has {' and '.join(dtypes)} parameters, but they must be all float32 or all float64. Convert "
-            "the model with model.float()."
+            "the model with model.float(). Frozen parameters may stay in bfloat16 or float16."
         )
     tensors = tuple((name, tuple(tensor.shape)) for name, tensor in (*parameters.items(), *included_buffers.items()))
     layout = ModelLayout(
@@ -207,10 +214,13 @@ def _remaining_state(model: nn.Module, in_vector: Mapping[str, torch.Tensor]) ->
         return {}
     saved = model.state_dict(keep_vars=True).keys() - in_vector.keys()
     canonical_names = {name: names.get(id(tensor), name) for name, tensor in all_tensors.items() if name in saved}
-    return {
-        name: all_tensors[name].detach() if canonical_names[name] == name else canonical_names[name]
-        for name in canonical_names
-    }
+    rest: dict[str, torch.Tensor | str] = {}
+    for name, canonical_name in canonical_names.items():
+        if all_tensors[name].dtype == torch.complex128:
+            rest[name + REAL_PAIRS_SUFFIX] = torch.view_as_real(all_tensors[name].detach().resolve_conj())
+        else:
+            rest[name] = all_tensors[name].detach() if canonical_name == name else canonical_name
+    return rest
 
 
 def module_tensors(model: nn.Module, layout: ModelLayout) -> dict[str, torch.Tensor]:
@@ -221,8 +231,8 @@ def module_tensors(model: nn.Module, layout: ModelLayout) -> dict[str, torch.Ten
 
 def module_to_vector(model: nn.Module, layout: ModelLayout) -> Vector:
     """Copy the module's parameters and buffers into a new flat vector, in layout order."""
-    flat_tensors = [tensor.detach().reshape(-1) for tensor in module_tensors(model, layout).values()]
-    return torch.cat(flat_tensors).to(layout.torch_dtype)
+    tensors = module_tensors(model, layout).values()
+    return torch.cat([tensor.detach().reshape(-1).to(layout.torch_dtype) for tensor in tensors])
 
 
 def load_vector_into_module(model: nn.Module, layout: ModelLayout, vector: torch.Tensor) -> None:
@@ -232,6 +242,17 @@ def load_vector_into_module(model: nn.Module, layout: ModelLayout, vector: torch
         for name, tensor in module_tensors(model, layout).items():
             tensor.copy_(views[name])
     clamp_running_variances(model)
+
+
+def load_constants(model: nn.Module, constants: Mapping[str, torch.Tensor | str]) -> None:
+    """Copy the entries of `ModelLayout.rest` that are buffers of the same shape into the module."""
+    buffers = dict(model.named_buffers())
+    for name, constant in constants.items():
+        buffer = buffers.get(name.removesuffix(REAL_PAIRS_SUFFIX))
+        if buffer is not None and isinstance(constant, torch.Tensor):
+            values = torch.view_as_complex(constant) if name.endswith(REAL_PAIRS_SUFFIX) else constant
+            if values.shape == buffer.shape:
+                buffer.detach().copy_(values)
 
 
 def clamp_running_variances(model: nn.Module) -> None:

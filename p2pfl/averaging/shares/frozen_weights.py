@@ -34,16 +34,17 @@ def complete_tensors(shared: ModelLayout, model_layout: ModelLayout, vector: Vec
         vector: Flat vector of the shared tensors.
     """
     tensors_by_name = {**model_layout.frozen, **shared.views(vector)}
-    return [tensors_by_name[name].cpu().contiguous() for name, _ in complete_layout(shared, model_layout).tensors]
+    names = [name for name, _ in complete_layout(shared, model_layout).tensors]
+    return [tensors_by_name[name].to("cpu", vector.dtype).contiguous() for name in names]
 
 
 def split_off_frozen(
     shared: ModelLayout, model_layout: ModelLayout, complete: Vector
 ) -> tuple[Vector, dict[str, torch.Tensor]]:
-    """Split a complete model vector into a new vector of the shared tensors and views of the frozen parameters."""
+    """Split a complete model vector into a new vector of the shared tensors and the frozen parameters."""
     views = complete_layout(shared, model_layout).views(complete)
     vector = torch.cat([views[name].reshape(-1) for name, _ in shared.tensors])
-    return vector, {name: views[name] for name in model_layout.frozen}
+    return vector, {name: views[name].to(tensor.dtype) for name, tensor in model_layout.frozen.items()}
 
 
 def complete_vector(model_layout: ModelLayout, vector: torch.Tensor) -> torch.Tensor:
@@ -59,7 +60,11 @@ def complete_vector(model_layout: ModelLayout, vector: torch.Tensor) -> torch.Te
         **model_layout.views(vector),
     }
     return torch.cat(
-        [tensors_by_name[name].reshape(*batch_shape, -1).cpu() for name, _ in model_layout.whole.tensors], dim=-1
+        [
+            tensors_by_name[name].reshape(*batch_shape, -1).to("cpu", vector.dtype)
+            for name, _ in model_layout.whole.tensors
+        ],
+        dim=-1,
     )
 
 

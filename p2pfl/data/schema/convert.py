@@ -119,6 +119,13 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
     """
     if data.labels == labels:
         return data, ()
+    if data.train.targets.is_floating_point():  # the classes of a stream are not known in advance
+        if labels[: len(data.labels)] != data.labels:
+            raise DataError(
+                f"the classes of an IterableDataset cannot be renumbered to the network's classes "
+                f"({format_names(labels)}). Use the class indices from 0 on all peers."
+            )
+        return replace(data, labels=labels, outputs=len(labels)), ()
     index_by_label = {label: index for index, label in enumerate(labels)}
     new_indices = torch.tensor([index_by_label.get(label, -1) for label in data.labels])
     parts = [_drop_unknown_classes(part, new_indices[part.targets]) for part in (data.train, data.test)]
@@ -136,8 +143,7 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
 
 
 def _drop_unknown_classes(part: Examples, targets: torch.Tensor) -> Examples:
-    known = targets >= 0
-    return Examples(part.inputs[known], targets[known], part.origin)
+    return part.with_targets(targets).subset(torch.nonzero(targets >= 0)[:, 0])
 
 
 def _resize_dataset(data: Data, common: TensorSchema) -> Data:

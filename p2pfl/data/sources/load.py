@@ -14,7 +14,7 @@ import torch
 
 from p2pfl.data.examples import JSON, Data, Examples, Task, assemble, fixed_fifth, hold_back
 from p2pfl.data.folds import Fold, with_fold
-from p2pfl.data.from_python import to_array_pair, to_data
+from p2pfl.data.from_python import to_data
 from p2pfl.data.images import DEFAULT_SHAPE, declared_shape, load_image_folder
 from p2pfl.data.partition import Indices, split_samples
 from p2pfl.data.sources import quadratic
@@ -78,10 +78,10 @@ def load_data(
             `quadratic:dim=10,groups=16` (see the manual page "Components"), and torchvision datasets such as
             `fashion-mnist` or `emnist:split=letters`. A function is specified as `package.module:function` or
             `folder/data.py:function`. It is called without arguments and returns `Data` or (train, test), each a
-            Dataset or a pair of arrays. A path may point to a folder of images (one subfolder per class), a table
-            (.csv, .tsv, .xlsx or .parquet), an .npz file (arrays x and y, or x_train, y_train, x_test and y_test), a
-            .txt file, or a folder of text files. A text column of a table is specified as `reviews.csv:text=review`
-            (see the manual page "Data formats").
+            Dataset, a DataLoader or a pair of arrays. A path may point to a folder of images (one subfolder per class),
+            a table (.csv, .tsv, .xlsx or .parquet), an .npz file (arrays x and y, or x_train, y_train, x_test and
+            y_test), a .txt file, or a folder of text files. A text column of a table is specified as
+            `reviews.csv:text=review` (see the manual page "Data formats").
         part: A pair (I, N) that selects the I-th of N partitions, starting at 1. None keeps all training samples.
         alpha: The Dirichlet concentration of the classes in the partitions. Smaller values increase the label skew.
             None gives equal partitions.
@@ -362,8 +362,7 @@ def _load_from_function(spec: str) -> Data:
             f"the data function {spec} returned an object of type {type(result).__name__}. It must return Data or a "
             "(train, test) pair."
         )
-    train, test = (to_array_pair(spec, dataset) for dataset in result)
-    return assemble(spec, train, test)
+    return to_data(result[0], result[1], spec)
 
 
 data_of = to_data  # name in release 0.1.0

@@ -15,15 +15,13 @@ These checks run with randomly perturbed weights, because a zero-initialized las
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import torch
 from torch import nn
-from torch.utils.data import Dataset
 
-from p2pfl.data.batches import batch_at
 from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.dp.per_sample_gradients import PerSampleClipping
 from p2pfl.learning.learner import Loss, as_class_indices, is_classification
@@ -110,7 +108,7 @@ class DPSGDTrainer:
             return  # do not run the module, because an error could leak information about the samples
         was_training = self._model.training
         self._model.eval()  # dropout would also change the outputs
-        with _perturbed_weights(self._model), torch.no_grad():
+        with perturbed_weights(self._model), torch.no_grad():
             batched_output, single_output = self._model(inputs)[:1], self._model(inputs[:1])
         self._model.train(was_training)
         if not torch.allclose(
@@ -124,18 +122,29 @@ class DPSGDTrainer:
                 "differential privacy is not possible. Make forward() process each sample independently."
             )
 
-    def poisson_batches(self, dataset: Dataset[Any], count: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield `count` batches drawn by Poisson sampling, some of which may be empty."""
-        num_samples = len(dataset)  # type: ignore[arg-type]  # the learner only accepts sized datasets
-        for _ in range(count):
-            selected = self._rng.uniform(num_samples) <= self._plan.rate
-            yield batch_at(dataset, selected.nonzero().flatten())
+    def poisson_sample(self, num_samples: int) -> torch.Tensor:
+        """Return the indices of one batch drawn by Poisson sampling, which may be empty."""
+        return (self._rng.uniform(num_samples) <= self._plan.rate).nonzero().flatten()
+
+    def step_on_losses(self, losses: Iterable[torch.Tensor]) -> None:
+        """Take one DP-SGD step from the losses of single samples, which works for any form of input and output."""
+        if not isinstance(self._clipping, PerSampleClipping):
+            self.close()
+            self._clipping = self._create_clipping(PerSampleClipping)
+        self._clipping.backward_each(losses)
+        self._clipping.step()
+
+    def close(self) -> None:
+        """Remove any hooks from the module. The next step adds them again."""
+        if self._clipping is not None:
+            self._clipping.close()
+            self._clipping = None
 
     def step(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
         """Take one DP-SGD step on a batch, which may be empty."""
         with suppress_warnings("Full backward hook is firing"):  # the inputs do not require gradients
             if self._clipping is None and len(inputs):
-                with _perturbed_weights(self._model):
+                with perturbed_weights(self._model):
                     self._clipping = self._select_clipping(inputs, targets)
             # The clipping method is selected on the first non-empty batch. On an empty batch, both only add noise.
             clipping = self._clipping or self._create_clipping(PerSampleClipping)
@@ -197,7 +206,7 @@ def _validate_with_opacus(model: nn.Module) -> None:
             from opacus.validators import ModuleValidator
     except ImportError as error:
         raise MissingExtra("privacy", "the packages for differentially private training") from error
-    problems = ModuleValidator.validate(model, strict=False)
+    problems = ModuleValidator.validate(model.train(), strict=False)
     if problems:
         raise ModelError(
             "the model cannot be trained with sample-level differential privacy because "
@@ -207,7 +216,7 @@ def _validate_with_opacus(model: nn.Module) -> None:
 
 
 @contextmanager
-def _perturbed_weights(model: nn.Module) -> Iterator[None]:
+def perturbed_weights(model: nn.Module) -> Iterator[None]:
     """Temporarily add a fixed random perturbation to all weights, and restore the weights on exit."""
     generator = torch.Generator().manual_seed(0)  # leaves the default generator unchanged
     parameters = list(model.parameters())

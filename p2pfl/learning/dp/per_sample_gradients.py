@@ -7,7 +7,7 @@ cannot be vectorized, such as those with data-dependent control flow, use one ba
 Non-finite gradients are dropped. They cannot be clipped, and a model corrupted by one would reveal the sample.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
 import torch
@@ -55,11 +55,15 @@ class PerSampleClipping:
                 return
             except RuntimeError:  # an error of the module itself, not of vmap, is raised again below
                 self._use_vmap = False
+        samples = zip(torch.split(inputs, 1), torch.split(targets, 1), strict=True)
+        self.backward_each(self._per_sample_loss(self._model(sample), target).sum() for sample, target in samples)
+
+    def backward_each(self, losses: Iterable[torch.Tensor]) -> None:
+        """Clip the gradient of each sample's loss, and set the parameters' `grad` to the sum."""
         self.fill_zero_gradients()
-        for sample, target in zip(torch.split(inputs, 1), torch.split(targets, 1), strict=True):
-            loss = self._per_sample_loss(self._model(sample), target).sum()
+        for loss in losses:
             gradients = torch.autograd.grad(loss, self.params, allow_unused=True, materialize_grads=True)
-            self._clip_and_accumulate([gradient[None] for gradient in gradients])
+            self._clip_and_accumulate([gradient.to_dense()[None] for gradient in gradients])
 
     def _vmap_gradients(self, inputs: torch.Tensor, targets: torch.Tensor) -> list[torch.Tensor]:
         """Compute per-sample gradients with vmap, and return one tensor of shape [samples, …] per parameter."""

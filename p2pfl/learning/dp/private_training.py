@@ -5,17 +5,27 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.utils.data import Dataset
 
 from p2pfl.averaging.mixing.kernel import is_finite
-from p2pfl.data.batches import batch_at, dataset_length
-from p2pfl.errors import ModelError, TrainingError
-from p2pfl.learning.dp.dp_sgd import NUM_CHECK_SAMPLES, DPSGDTrainer
-from p2pfl.learning.dry_run import find_input_conversion, preserve_rng_state
+from p2pfl.averaging.optimizers.losses import LOSSES, NamedLoss
+from p2pfl.data.examples import Examples
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.errors import DataError, ModelError, TrainingError
+from p2pfl.learning.dp.dp_sgd import NUM_CHECK_SAMPLES, DPSGDTrainer, perturbed_weights
+from p2pfl.learning.dp.loss_checks import (
+    check_loss_decomposes,
+    check_state_ignores_data,
+    join_samples,
+    keeping_class_weights,
+)
+from p2pfl.learning.dry_run import try_first_batch
 from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.learning.training.optimizer_step import ModuleOptimizer
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy, privatize_update
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.seeds import derive_seed
+from p2pfl.specs import parse_name
 from p2pfl.vectors.layout import Vector
 
 
@@ -31,9 +41,9 @@ class PrivateTraining:
     def __init__(
         self,
         settings: PrivacySettings,
-        dataset: Dataset[Any],
+        examples: Examples,
         loss: BatchLoss,
-        make_optimizer: Callable[[], torch.optim.Optimizer],
+        optimizer: ModuleOptimizer,
         *,
         batch_size: int,
         steps: int,
@@ -42,22 +52,29 @@ class PrivateTraining:
         """Calibrate the noise and, for sample-level privacy, check that the model supports DP-SGD.
 
         Args:
-            make_optimizer: A function that creates the optimizer. It is only called for sample-level privacy.
             batch_size: The training batch size.
             steps: The number of training steps per round.
             rounds: The number of rounds in the run, or 0 if it is unlimited.
 
         Raises:
-            ModelError: The model mixes the samples of a batch, or its input or output is not a single tensor.
+            ModelError: The model or the loss mixes the samples of a batch, or the optimizer is not supported.
+            DataError: The samples come from a stream.
             UsageError: The privacy settings are rejected by `plan_privacy`.
             MissingExtra: Opacus is not installed.
         """
-        num_samples = dataset_length(dataset)
+        if isinstance(examples, LazyExamples) and examples.is_stream:
+            raise DataError(
+                "differential privacy draws every batch at random from a known set of samples, but the samples come "
+                "from an IterableDataset. Use a Dataset that defines __len__ and __getitem__."
+            )
+        self._examples, num_samples = examples, len(examples)
+        self._loss = BatchLoss(loss.model, keeping_class_weights(loss.loss))
+        self._maps_tensor_to_tensor = True
         self._batch_size = min(batch_size, num_samples)
         self.plan = plan_privacy(settings, samples=num_samples, batch_size=self._batch_size, steps=steps, rounds=rounds)
         self._rng = SecureGenerator(secrets.token_bytes(KEY_BYTES))
         self._num_releases: int | None = None  # noisy steps or updates released so far, None before the first
-        self.dp_sgd = None if self.is_peer_level else self._create_dp_sgd(dataset, loss, make_optimizer())
+        self.dp_sgd = None if self.is_peer_level else self._create_dp_sgd(loss, optimizer)
 
     @property
     def is_peer_level(self) -> bool:
@@ -101,22 +118,65 @@ class PrivateTraining:
                 f"the model contains NaN or infinite values in round {round + 1}. Lower --lr or --clip."
             )
 
-    def _create_dp_sgd(self, dataset: Dataset[Any], loss: BatchLoss, optimizer: torch.optim.Optimizer) -> DPSGDTrainer:
-        if loss.returns_object:
+    def step(self, prepare: Callable[[Any, Any], tuple[Any, Any]]) -> None:
+        """Draw a batch by Poisson sampling and take one DP-SGD step. `prepare` moves a batch to the module."""
+        assert self.dp_sgd is not None
+        indices = self.dp_sgd.poisson_sample(len(self._examples))
+        if self._maps_tensor_to_tensor and not isinstance(self._examples, LazyExamples):
+            self.dp_sgd.step(*prepare(*self._examples.batch(indices)))
+            return
+        # Each sample is collated on its own, because a collate function may mix samples or pad them to each other.
+        samples = [prepare(*self._examples.batch(index[None])) for index in indices]
+        batch = join_samples(samples) if samples else (torch.empty(0), torch.empty(0))
+        if self._maps_tensor_to_tensor and batch is not None:
+            self.dp_sgd.step(*batch)
+        else:
+            self.dp_sgd.step_on_losses(self._loss(*sample) for sample in samples)
+
+    def close(self) -> None:
+        """Remove any hooks that DP-SGD has added to the module."""
+        if self.dp_sgd is not None:
+            self.dp_sgd.close()
+
+    def _create_dp_sgd(self, loss: BatchLoss, optimizer: ModuleOptimizer) -> DPSGDTrainer:
+        _check_supported(loss, optimizer)
+        model, step, examples = loss.model, self._loss, self._examples
+        dp_sgd = DPSGDTrainer(model, optimizer.as_torch_optimizer(), self.plan, self._batch_size, self._rng, step.loss)
+        if getattr(model, "mixes", "") != "":  # the model may come from another peer, and declares what it does
+            dp_sgd.check_sample_independence(torch.empty(0))
+            return dp_sgd
+        dry_run = try_first_batch(step, examples, None, 1)
+        loss.conversion, self._maps_tensor_to_tensor = step.conversion, dry_run.maps_tensor_to_tensor
+        if dry_run.returns_loss:
             raise ModelError(
-                "sample-level differential privacy requires a model that returns a tensor, but this model returns an "
-                "object. Make forward() return only the logits, or set dp_unit = peer to protect each peer's data as "
-                "a whole."
+                "sample-level differential privacy requires a model that returns its predictions, but this model "
+                "returns an object with its loss. Make forward() return only the logits, or set dp_unit = peer to "
+                "protect each peer's data as a whole."
             )
-        dp_sgd = DPSGDTrainer(loss.model, optimizer, self.plan, self._batch_size, self._rng, loss.loss)
-        inputs, _ = batch_at(dataset, torch.arange(min(NUM_CHECK_SAMPLES, dataset_length(dataset))))
-        if not isinstance(inputs, torch.Tensor):
-            raise ModelError(
-                "sample-level differential privacy requires the model input to be a single tensor. Combine the "
-                "inputs into one tensor, or train without differential privacy."
-            )
-        if getattr(loss.model, "mixes", "") is not None:  # same condition as in `TorchLearner.try_first_batch`
-            with preserve_rng_state(loss.device):
-                loss.conversion = find_input_conversion(loss.model, loss.prepare_inputs(inputs))
-        dp_sgd.check_sample_independence(loss.prepare_inputs(inputs))
+        if not has_only_known_layers(model):
+            check_state_ignores_data(step, examples)
+        with preserve_rng_state(step.device, seed=0):
+            samples = [examples.batch(index[None]) for index in torch.arange(min(NUM_CHECK_SAMPLES, len(examples)))]
+            if self._maps_tensor_to_tensor:
+                dp_sgd.check_sample_independence(step.prepare_inputs((join_samples(samples) or samples[0])[0]))
+            is_built_in = isinstance(loss.loss, NamedLoss) and parse_name(loss.loss.spec) in LOSSES
+            if loss.loss is not None and not is_built_in:
+                with perturbed_weights(model.eval()):
+                    check_loss_decomposes(step, examples, self._batch_size)
         return dp_sgd
+
+
+def _check_supported(loss: BatchLoss, optimizer: ModuleOptimizer) -> None:
+    """Raise `ModelError` if training would use the samples other than through one noisy gradient per step."""
+    if optimizer.needs_closure:
+        problem = f"{type(optimizer.torch_optimizer).__name__} evaluates the loss itself through a closure"
+        fix = "Use an optimizer such as SGD or Adam"
+    elif optimizer.follows_loss:
+        problem = "ReduceLROnPlateau reacts to the training loss, which has no noise"
+        fix = "Use a schedule that depends only on the round"
+    elif loss.mixed_precision:
+        problem = "rounding in mixed precision can exceed the clipping bound"
+        fix = "Remove the mixed precision setting"
+    else:
+        return
+    raise ModelError(f"sample-level differential privacy is not possible because {problem}. {fix}.")

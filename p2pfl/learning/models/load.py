@@ -7,6 +7,7 @@ from torch import nn
 
 from p2pfl.errors import ModelError
 from p2pfl.learning.models.named import build_model
+from p2pfl.learning.modules import lazy_tensor_names
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.models.model_files import (
     ModelMetadata,
@@ -17,7 +18,13 @@ from p2pfl.storage.models.model_files import (
     vector_spans,
 )
 from p2pfl.storage.models.tensor_files import open_tensor_file
-from p2pfl.vectors.layout import ModelLayout, load_vector_into_module, module_layout, persistent_float_buffers
+from p2pfl.vectors.layout import (
+    ModelLayout,
+    load_constants,
+    load_vector_into_module,
+    module_layout,
+    persistent_float_buffers,
+)
 
 _MAX_MODEL_NAME_LENGTH = 256
 
@@ -44,22 +51,21 @@ def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
             )
         _check_file_matches_model(path, facts)
         model = build_model(facts.model, facts.input_shape, facts.outputs, seed=0)
+    _size_lazy_layers(path, model)
     layout = _layout_matching_file(path, model)
     load_vector_into_module(model, layout, read_vector(path, layout))
-    _load_constants(path, model)
+    load_constants(model, read_layout(path).rest)  # buffers may be initialized randomly
     return model.eval()
 
 
-def _load_constants(path: Path, model: nn.Module) -> None:
-    """Copy the constant buffers saved in a file into the module.
-
-    Buffers that are initialized randomly would otherwise differ each time the module is built.
-    """
-    buffers = dict(model.named_buffers())
-    with torch.no_grad():
-        for name, constant in read_layout(path).rest.items():
-            if name in buffers and isinstance(constant, torch.Tensor) and buffers[name].shape == constant.shape:
-                buffers[name].copy_(constant)
+def _size_lazy_layers(path: Path, model: nn.Module) -> None:
+    """Give the tensors of lazy layers the shapes that they have in the file."""
+    tensors = model.state_dict(keep_vars=True)
+    with open_tensor_file(path) as file:
+        for name in lazy_tensor_names(model):
+            if name not in file.spans:
+                raise ModelError(f"{path} does not contain the model's tensor {name!r}. Check --model.")
+            tensors[name].materialize(file.spans[name].shape)
 
 
 def _layout_matching_file(path: Path, model: nn.Module) -> ModelLayout:

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import Data
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.data.text.vocabulary import Vocabulary
@@ -97,6 +98,11 @@ def adapt_model_spec(data: Data, spec: str) -> str:
     if is_function_reference(spec) and spec.partition(":")[0] not in _BUILDERS:
         return spec
     name, _, options = spec.partition(":")
+    if isinstance(data.train, LazyExamples) and not data.train.is_standard:
+        raise ModelError(
+            f"model {name} takes a single input tensor and predicts one class or one row of numbers, but "
+            f"{data.train.reason}. Pass a module that accepts these samples with model= or --model."
+        )
     if not is_text_preprocessing(data.preparation):
         if name in _TEXT_MODELS and data.preparation.get("kind") in ("image", "table"):
             raise ModelError(

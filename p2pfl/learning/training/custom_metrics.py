@@ -1,6 +1,5 @@
 """Computes user-defined metrics on copies of the models, so that the results of the run stay bit-identical."""
 
-import copy
 import inspect
 import math
 import numbers
@@ -13,7 +12,7 @@ import torch
 from torch import nn
 
 from p2pfl.errors import P2pflError, UsageError, suppress_warnings
-from p2pfl.learning.dry_run import preserve_rng_state
+from p2pfl.learning.modules import copy_module, preserve_rng_state
 from p2pfl.recipe.user_code.loading import error_location_in_folder, import_user_function
 from p2pfl.specs import did_you_mean_suffix, is_function_reference, split_names
 
@@ -147,7 +146,7 @@ def load_custom_metrics(
 def copy_for_metrics(model: nn.Module) -> nn.Module:
     """Return a deep copy of the model in evaluation mode, or raise `UsageError` if it cannot be copied."""
     try:
-        return copy.deepcopy(model).eval()
+        return copy_module(model).eval()
     except Exception as error:  # a custom module can raise any exception
         raise UsageError(
             f"custom metrics run on a copy of the model, but copying the model failed: {_format_exception(error)}"

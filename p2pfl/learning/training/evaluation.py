@@ -1,176 +1,224 @@
-"""Evaluates a module on a dataset, scoring all outputs together if they fit in memory and per batch otherwise."""
+"""Evaluates a module on a dataset, in batches that need no more memory than training does."""
 
 import math
 from collections.abc import Iterator, Mapping
-from typing import Any
+from contextlib import contextmanager, nullcontext
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
-from torch.utils.data import Dataset
 
-from p2pfl.data.batches import sequential_batches
-from p2pfl.data.examples import NO_CLASS, Examples, is_sequences
+from p2pfl.data.examples import Batch, Examples
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.model_call import extract_logits
-from p2pfl.errors import DataError
-from p2pfl.learning.devices import to_device
-from p2pfl.learning.learner import Evaluation, Metric, as_class_indices, compute_accuracy, supports_accuracy
+from p2pfl.data.nested import concatenate, map_tensors, tensors_in
+from p2pfl.learning.learner import Evaluation, Metric
 from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.learning.training.class_scores import score_classes
+from p2pfl.vectors.layout import HALF_DTYPES
 
-_DEFAULT_BATCH_SIZE = 1000
-_LOSS_TOLERANCE = 0.05  # relative tolerance for recognizing a loss as the cross-entropy
-
-
-def evaluate(
-    loss: BatchLoss, dataset: Dataset[Any], metrics: Mapping[str, Metric], batch_size: int, eval_batch_size: int = 0
-) -> Evaluation:
-    """Compute the loss, accuracy and additional metrics of a module on a dataset.
-
-    Args:
-        loss: The wrapper that runs the module and computes its loss.
-        metrics: Metric functions, computed over all outputs. A metric named "accuracy" replaces the default accuracy.
-        batch_size: The training batch size, used if the outputs are too large to keep in memory.
-        eval_batch_size: The evaluation batch size. See `evaluated_at_once` of `TorchLearner`.
-    """
-    # Keeping the logits for every position and word of all sequences would take gigabytes.
-    has_sequence_targets = isinstance(dataset, Examples) and is_sequences(dataset.targets)
-    if loss.returns_object or has_sequence_targets:
-        return _evaluate_per_batch(loss, dataset, metrics, eval_batch_size or batch_size)
-    loss.model.eval()
-    with torch.inference_mode():
-        batches = [
-            (loss.forward(inputs), targets)
-            for inputs, targets in _device_batches(loss, dataset, eval_batch_size or _DEFAULT_BATCH_SIZE)
-        ]
-        outputs, targets = (torch.cat(parts) for parts in zip(*batches, strict=True))
-        scores = {name: float(metric(outputs, targets)) for name, metric in metrics.items()}
-        mean_loss = _mean_loss(loss, outputs, targets, eval_batch_size)
-        classes = as_class_indices(outputs, targets) if loss.loss is None else targets
-        if "accuracy" not in scores and supports_accuracy(outputs, classes):
-            scores["accuracy"] = compute_accuracy(outputs, classes)
-    accuracy = scores.pop("accuracy", None)
-    return Evaluation(mean_loss if math.isfinite(mean_loss) else None, accuracy, scores)
+_MAX_BATCH_SIZE = 1000
+_MAX_ACTIVATION_BYTES = 32 << 20  # batches grow beyond the training batch size only while they need less than this
+_MAX_JOINED_BYTES = 32 << 20  # outputs up to this size are joined, since a loss may compare samples with each other
+_MAX_CACHED_BYTES = 256 << 20  # the largest dataset whose prepared batches may be kept
+_MAX_PERPLEXITY = 1e30
 
 
-def _evaluate_per_batch(
-    loss: BatchLoss, dataset: Dataset[Any], metrics: Mapping[str, Metric], batch_size: int
-) -> Evaluation:
-    scores = EvaluationAccumulator(loss.model, metrics)
-    loss.model.eval()
-    with torch.inference_mode():
-        for inputs, targets in _device_batches(loss, dataset, batch_size):
-            outputs = loss.forward_for_loss(inputs, targets)
-            scores.add(loss.compute(outputs, targets), extract_logits(outputs), targets)
-    return scores.evaluation()
+class _Scored(NamedTuple):
+    outputs: Any
+    inputs: Any
+    targets: Any
+    size: int
+    loss: torch.Tensor | None = None  # set if the loss is not computed from `outputs`
 
 
-def _device_batches(loss: BatchLoss, dataset: Dataset[Any], batch_size: int) -> Iterator[tuple[Any, torch.Tensor]]:
-    for inputs, targets in sequential_batches(dataset, batch_size):
-        yield loss.prepare_inputs(inputs), to_device(targets, loss.device)
+class Evaluator:
+    """An evaluator that computes the loss, accuracy and additional metrics of a module on one dataset.
 
-
-def _mean_loss(loss: BatchLoss, outputs: torch.Tensor, targets: torch.Tensor, eval_batch_size: int) -> float:
-    if not eval_batch_size:
-        return float(loss.compute(outputs, targets))
-    batches = zip(torch.split(outputs, eval_batch_size), torch.split(targets, eval_batch_size), strict=True)
-    return sum(
-        float(loss.compute(batch_outputs, batch_targets)) * len(batch_targets)
-        for batch_outputs, batch_targets in batches
-    ) / len(targets)
-
-
-class EvaluationAccumulator:
-    """An accumulator for the loss, accuracy and metrics of a batched evaluation.
-
-    The loss is the mean over all targets, as if they formed a single batch.
+    Attributes:
+        safe_batch_size: The training batch size, or the batch size of the dataset's DataLoader if that is smaller.
     """
 
-    def __init__(self, model: nn.Module, metrics: Mapping[str, Metric]) -> None:
-        """Create an empty accumulator.
+    def __init__(
+        self, step: BatchLoss, examples: Examples, batch_size: int, eval_batch_size: int = 0, *, caches: bool = False
+    ) -> None:
+        """Set up the evaluation.
 
         Args:
-            model: The model being evaluated.
-            metrics: Custom metric functions. They take the outputs of all batches in one call, so outputs are stored
-                only if there are any.
+            step: The wrapper that runs the module and computes its loss.
+            batch_size: The training batch size.
+            eval_batch_size: The evaluation batch size, or 0 to choose one. See `evaluated_at_once` of `TorchLearner`.
+            caches: Whether to keep the prepared batches if that is safe, which is faster but takes memory.
         """
-        self._vocabulary_sizes = {layer.num_embeddings for layer in model.modules() if isinstance(layer, nn.Embedding)}
-        self._metrics = metrics
-        self._stored_batches: list[tuple[torch.Tensor, torch.Tensor]] = []
-        self._loss_sum = self._num_correct = 0.0
-        self._num_loss_targets = self._num_class_targets = 0
-        self._shift: int | None = None  # 1 if each output predicts the next target, as in language models
-        self._predicts_words = False
+        self._step, self._examples, self._caches = step, examples, caches
+        loader_batch_size = examples.loader.batch_size if isinstance(examples, LazyExamples) else 0
+        self.safe_batch_size, self._fixed_batch_size = min(batch_size, loader_batch_size or batch_size), eval_batch_size
+        self._is_predictable = not isinstance(examples, LazyExamples) and has_only_known_layers(step.model)
+        self._vocabulary_sizes = {m.num_embeddings for m in step.model.modules() if isinstance(m, nn.Embedding)}
+        self._cached: list[Batch] | None = None
+        self._needs_gradients = self._needs_training_mode = False
+        self._is_mode_known = self._is_predictable
 
-    def add(self, loss: torch.Tensor, logits: torch.Tensor | None, targets: torch.Tensor) -> None:
-        """Accumulate the mean loss, the logits and the targets of one batch."""
-        if logits is not None and self._metrics:
-            self._stored_batches.append((logits, targets))
-        num_targets = len(targets)
-        if logits is not None and _is_sequence_output(logits, targets):
-            if self._shift is None:
-                self._shift = _detect_target_shift(loss, logits, targets)
-            shift = self._shift or 0
-            targets = targets[:, shift:]
-            num_targets = int((targets != NO_CLASS).sum())
-            if self._shift is not None:
-                self._accumulate_accuracy(logits[:, : logits.shape[1] - shift].flatten(0, 1), targets.flatten())
-                self._predicts_words = logits.shape[2] in self._vocabulary_sizes
-        elif logits is not None and supports_accuracy(logits, targets):
-            self._accumulate_accuracy(logits, targets)
-            if targets.ndim > 1:  # one class per position
-                num_targets = int((targets != NO_CLASS).sum())
-                self._predicts_words = logits.shape[1] in self._vocabulary_sizes
-        if num_targets:
-            self._loss_sum += float(loss) * num_targets
-            self._num_loss_targets += num_targets
+    def __call__(self, metrics: Mapping[str, Metric]) -> Evaluation:
+        """Evaluate the module.
 
-    def _accumulate_accuracy(self, logits: torch.Tensor, targets: torch.Tensor) -> None:
-        num_targets = int((targets != NO_CLASS).sum())
-        self._num_correct += compute_accuracy(logits, targets) * num_targets
-        self._num_class_targets += num_targets
-
-    def evaluation(self) -> Evaluation:
-        """Return the loss, accuracy and metrics over all accumulated batches.
-
-        Raises:
-            DataError: There are custom metrics, and the batches have different sequence lengths.
+        Args:
+            metrics: Functions of all outputs and targets, which they receive on the CPU. A metric named "accuracy"
+                replaces the default accuracy. A metric that returns None is omitted.
         """
-        loss = self._loss_sum / self._num_loss_targets if self._num_loss_targets else math.nan
-        metrics = self._compute_custom_metrics()
-        if self._predicts_words and loss < math.log(1e30):
-            metrics.setdefault("perplexity", math.exp(loss))
-        accuracy = metrics.pop(
-            "accuracy", self._num_correct / self._num_class_targets if self._num_class_targets else None
+        if not self._is_mode_known:
+            with preserve_rng_state(self._step.device, seed=0), torch.no_grad():
+                self.detect_mode()
+        self._step.model.eval()
+        loss_sum, weights, correct, scored, predicts_words, kept = 0.0, 0, 0, 0, False, []
+        # With a fixed seed, the same weights give the same results even if the model or the dataset is random.
+        with nullcontext() if self._is_predictable else preserve_rng_state(self._step.device, seed=0), torch.no_grad():
+            for part in self._joined_batches():
+                loss = float(self._step.compute(*part[:3]) if part.loss is None else part.loss)
+                classes = score_classes(self._step, part.outputs, part.targets, loss)
+                weight = part.size if classes is None else classes.scored
+                loss_sum, weights = loss_sum + (loss * weight if weight else 0.0), weights + weight
+                if classes is not None:
+                    correct, scored = correct + classes.correct, scored + classes.scored
+                    predicts_words |= classes.sequence_classes in self._vocabulary_sizes
+                if metrics:
+                    kept.append(self._for_metrics(part))
+            scores = _compute_metrics(metrics, kept)
+        mean_loss = loss_sum / weights if weights else math.nan
+        if predicts_words and mean_loss < math.log(_MAX_PERPLEXITY):
+            scores.setdefault("perplexity", math.exp(mean_loss))
+        accuracy = scores.pop("accuracy", correct / scored if scored else None)
+        return Evaluation(mean_loss if math.isfinite(mean_loss) else None, accuracy, scores)
+
+    @cached_property
+    def _batch_size(self) -> int:
+        """The training batch size, or more samples if the memory that they need is known to be small."""
+        examples, size = self._examples, self.safe_batch_size
+        if self._fixed_batch_size or not self._is_predictable:
+            self._caches = False
+            return self._fixed_batch_size or size
+        inputs, targets = self._step.prepare(*examples.batch(torch.arange(1)))
+        original, activations = inputs.clone(), [inputs]
+        layers = [layer for layer in self._step.model.modules() if not [*layer.children()]]
+        hooks = [layer.register_forward_hook(lambda _, __, output: activations.append(output)) for layer in layers]
+        try:
+            activations.append(self._step.forward(inputs, targets))
+        finally:
+            for hook in hooks:
+                hook.remove()
+        self._caches &= torch.equal(inputs, original) and len(examples) * inputs.nbytes <= _MAX_CACHED_BYTES
+        sample_bytes = sum(tensor.nbytes for tensor in tensors_in(activations))
+        return max(size, min(_MAX_BATCH_SIZE, _MAX_ACTIVATION_BYTES // max(1, sample_bytes)))
+
+    def _prepared_batches(self) -> Iterator[Batch]:
+        if self._cached is None:
+            batches = self._examples.batches(torch.arange(len(self._examples)), self._batch_size)
+            if isinstance(self._examples, LazyExamples) and self._examples.is_stream:
+                batches = self._examples.limit_to_length(batches)
+            prepared = (Batch(*self._step.prepare(inputs, targets), size) for inputs, targets, size in batches)
+            if not self._caches:
+                return prepared
+            self._cached = list(prepared)
+        return iter(self._cached)
+
+    def _joined_batches(self) -> Iterator[_Scored]:
+        """Run the module on every batch, and join consecutive batches as long as their outputs are small tensors."""
+        pending: list[_Scored] = []
+        for batch in self._prepared_batches():
+            part = self._forward(batch)
+            if pending and not self._can_join(pending, part):
+                yield _join(pending)
+                pending = []
+            pending.append(part if part.targets is None else part._replace(inputs=None))
+        if pending:
+            yield _join(pending)
+
+    def _can_join(self, pending: list[_Scored], part: _Scored) -> bool:
+        first = pending[0]
+        if self._fixed_batch_size or part.loss is not None or part.targets is None:
+            return False
+        if not isinstance(part.outputs, torch.Tensor) or part.outputs.shape[:1] != (part.size,):
+            return False
+        before, now = (tensors_in((scored.outputs, scored.targets)) for scored in (first, part))
+        return (
+            (len(pending) + 1) * first.outputs.nbytes <= _MAX_JOINED_BYTES
+            and [t.shape[1:] for t in before] == [t.shape[1:] for t in now]
+            and all(t.shape[:1] == (part.size,) for t in now)
         )
-        return Evaluation(loss if math.isfinite(loss) else None, accuracy, metrics)
 
-    def _compute_custom_metrics(self) -> dict[str, float]:
-        if not self._stored_batches:
-            return {}
-        outputs, targets = zip(*self._stored_batches, strict=True)
-        if len({(output.shape[1:], target.shape[1:]) for output, target in self._stored_batches}) > 1:
-            raise DataError(
-                "the functions in metrics= take all outputs as one tensor, but the batches have different sequence "
-                "lengths. Pad all batches to the same length."
-            )
-        output, target = torch.cat(outputs), torch.cat(targets)
-        return {name: float(metric(output, target)) for name, metric in self._metrics.items()}
+    def _forward(self, batch: Batch) -> _Scored:
+        step = self._step
+        with torch.set_grad_enabled(self._needs_gradients):
+            outputs = step.forward(batch.inputs, batch.targets)
+            if self._needs_training_mode:
+                with _training_outputs(step.model):
+                    loss: torch.Tensor | None = step(batch.inputs, batch.targets)
+            elif self._needs_gradients:
+                loss = step.compute(outputs, batch.inputs, batch.targets).detach()
+                outputs = map_tensors(torch.Tensor.detach, outputs)
+            else:
+                loss = step.own_loss(outputs, batch.targets)
+        return _Scored(outputs, *batch, loss)
+
+    def detect_mode(self) -> None:
+        """Run the first batch, to find the conditions under which the loss can be computed.
+
+        Some models differentiate inside `forward`. Others, such as detection models, return what the loss needs only
+        in training mode.
+        """
+        self._step.model.eval()
+        batch, errors = next(self._prepared_batches()), []
+        for self._needs_gradients, self._needs_training_mode in ((False, False), (True, False), (False, True)):
+            try:
+                part = self._forward(batch)
+                if part.loss is None:
+                    self._step.compute(*part[:3])
+            except Exception as error:  # a custom module can raise any exception
+                errors.append(error)
+            else:
+                self._is_mode_known = True
+                return
+        raise errors[0]
+
+    def _for_metrics(self, part: _Scored) -> _Scored:
+        """Return what metric functions receive. For a model that also returns its loss, these are the logits."""
+        outputs = part.outputs
+        if self._step.own_loss(outputs, part.targets) is not None or hasattr(outputs, "logits"):
+            outputs = outputs if (logits := extract_logits(outputs)) is None else logits
+        targets = part.inputs if part.targets is None else part.targets
+        return _Scored(map_tensors(_to_cpu, outputs), None, map_tensors(_to_cpu, targets), part.size)
 
 
-def _is_sequence_output(logits: torch.Tensor, targets: torch.Tensor) -> bool:
-    """Return whether the logits have shape [n, positions, classes] and the targets have one class per position."""
-    return not targets.is_floating_point() and logits.ndim == 3 and logits.shape[:2] == targets.shape
+def _to_cpu(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.to("cpu", torch.float32 if tensor.dtype in HALF_DTYPES else tensor.dtype)
 
 
-def _detect_target_shift(loss: torch.Tensor, logits: torch.Tensor, targets: torch.Tensor) -> int | None:
-    """Detect whether the model's loss compares each output with the next target (1) or with its own target (0).
+def _join(parts: list[_Scored]) -> _Scored:
+    if len(parts) == 1:
+        return parts[0]
+    outputs, _, targets, sizes, _ = zip(*parts, strict=True)
+    return _Scored(concatenate(outputs, sizes), None, concatenate(targets, sizes), sum(sizes))
 
-    Return None if neither cross-entropy matches the loss.
-    """
-    candidates = []
-    for shift in (0, 1):
-        outputs, shifted_targets = logits[:, : logits.shape[1] - shift], targets[:, shift:]
-        if bool((shifted_targets != NO_CLASS).any()):
-            entropy = nn.functional.cross_entropy(outputs.flatten(0, 1).float(), shifted_targets.flatten())
-            candidates.append((abs(float(entropy) - float(loss)), shift))
-    distance, shift = min(candidates, default=(math.inf, 0))
-    return shift if distance <= _LOSS_TOLERANCE * abs(float(loss)) + 1e-6 else None
+
+def _compute_metrics(metrics: Mapping[str, Metric], parts: list[_Scored]) -> dict[str, float]:
+    if not parts:
+        return {}
+    joined = _join(parts)
+    values = {name: metric(joined.outputs, joined.targets) for name, metric in metrics.items()}
+    return {name: float(value) for name, value in values.items() if value is not None}
+
+
+@contextmanager
+def _training_outputs(model: nn.Module) -> Iterator[None]:
+    """Switch a model's own code to training mode, but not its PyTorch layers, and undo any change to its buffers."""
+    buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
+    for layer in model.modules():
+        layer.training = not type(layer).__module__.startswith(("torch.nn.", "torchvision.ops."))
+    try:
+        yield
+    finally:
+        model.eval()
+        for buffer, saved in buffers:
+            buffer.copy_(saved)

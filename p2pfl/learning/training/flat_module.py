@@ -1,6 +1,7 @@
 """Stores a module's shared tensors in one flat vector, and checks that training does not modify other tensors."""
 
-from collections.abc import Collection
+from collections.abc import Iterator
+from typing import cast
 
 import torch
 from torch import nn
@@ -8,7 +9,7 @@ from torch import nn
 from p2pfl.errors import ModelError
 from p2pfl.learning.devices import check_dtype_supported
 from p2pfl.types import Buffers
-from p2pfl.vectors.layout import ModelLayout, Vector, clamp_running_variances, module_layout, module_tensors
+from p2pfl.vectors.layout import HALF_DTYPES, ModelLayout, Vector, clamp_running_variances, module_layout
 
 
 class FlatModule:
@@ -17,7 +18,7 @@ class FlatModule:
     Attributes:
         module: The user's module, moved to the device.
         layout: The layout of the module's tensors in the vector.
-        vector: The flat vector on the device. Training modifies it in place.
+        vector: The flat vector on the device. Training modifies it in place, and `sync` adds any other changes.
         buffers: The names of the module's buffers that are stored in the vector.
     """
 
@@ -28,57 +29,92 @@ class FlatModule:
             ModelError: `module_layout` rejects the module, or the device does not support its dtype.
         """
         self._buffer_mode = buffers
-        self.layout = module_layout(module, buffers)
-        check_dtype_supported(self.layout.torch_dtype, device)
+        has_half_precision = any(parameter.dtype in HALF_DTYPES for parameter in module.parameters())
+        check_dtype_supported(module_layout(module, buffers).torch_dtype, device)
         self.module = module.to(device)
+        self._set_layout(module_layout(module, buffers, include_frozen=not has_half_precision), device)
         self.buffers = [name for name, _ in self.layout.tensors[len(self.layout.tensors) - self.layout.buffers :]]
-        self._rebuild_vector(device)
 
     def load(self, vector: Vector) -> None:
         """Load the module's parameters and shared buffers from a flat vector."""
         self.vector.copy_(vector)
+        for view, tensor in self._detached_tensors():
+            _attach(tensor, view)
         if self.buffers:
             clamp_running_variances(self.module)
+
+    def sync(self) -> None:
+        """Update the vector from the tensors that the module has replaced, for example by assigning to `.data`."""
+        for view, tensor in self._detached_tensors():
+            view.copy_(tensor.detach().clone())  # the tensor may be another view of the same memory
+            _attach(tensor, view)
+        for name, (owner, attribute) in self._constants.items():
+            self._rest[name] = getattr(owner, attribute).detach()
 
     def leave_out_frozen(self, leave: bool) -> bool:
         """Exclude frozen parameters from the flat vector, or include them, and return whether the layout changed."""
         layout = module_layout(self.module, self._buffer_mode, include_frozen=not leave)
         if layout == self.layout:
             return False
-        self.layout = layout
-        self._rebuild_vector(self.vector.device)
+        self._set_layout(layout, self.vector.device)
         return True
 
-    def reattach_buffers(self) -> None:
-        """Make the shared buffers views of the flat vector again if the module reassigned them during training."""
-        views = self.layout.views(self.vector) if self.buffers else {}
-        for name in self.buffers:
-            buffer = self.module.get_buffer(name)
-            if buffer.data_ptr() != views[name].data_ptr():
-                views[name].copy_(buffer)
-                buffer.data = views[name]
+    def release(self) -> None:
+        """Give each of the module's tensors its own storage again. `load` and `sync` reverse this."""
+        for tensor in (*self.module.parameters(), *self.module.buffers()):
+            if tensor.layout == torch.strided and tensor.untyped_storage().nbytes() > tensor.nbytes:
+                tensor.data = tensor.detach().clone()
 
-    def _rebuild_vector(self, device: torch.device) -> None:
+    def _set_layout(self, layout: ModelLayout, device: torch.device) -> None:
         """Allocate a new flat vector, copy the module's tensors into it, and make the tensors views of it."""
-        self.vector = torch.empty(self.layout.size, dtype=self.layout.torch_dtype, device=device)
-        views = self.layout.views(self.vector)
-        with torch.no_grad():
-            for name, tensor in module_tensors(self.module, self.layout).items():
-                views[name].copy_(tensor)
-                tensor.data = views[name]
+        self.layout = layout
+        self.vector = torch.empty(layout.size, dtype=layout.torch_dtype, device=device)
+        self._views = [(name, view, *self._locate(name)) for name, view in layout.views(self.vector).items()]
+        self._rest = cast(dict[str, torch.Tensor | str], (layout.whole or layout).rest)  # what is saved with the vector
+        self._constants = {
+            name: self._locate(name)
+            for name, buffer in self.module.named_buffers()
+            if isinstance(self._rest.get(name), torch.Tensor)
+        }
+        self.sync()
+
+    def _locate(self, name: str) -> tuple[nn.Module, str]:
+        owner, _, attribute = name.rpartition(".")
+        return self.module.get_submodule(owner), attribute
+
+    def _detached_tensors(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Yield the view and the module's tensor wherever they do not share their memory."""
+        for name, view, owner, attribute in self._views:
+            tensor = getattr(owner, attribute)
+            if tensor.shape != view.shape:
+                raise ModelError(
+                    f"the model changed the shape of {name!r} from {list(view.shape)} to {list(tensor.shape)}, so it "
+                    "cannot be averaged. If the tensor is a cache, register it as a buffer with persistent=False."
+                )
+            if tensor.data_ptr() != view.data_ptr() or tensor.stride() != view.stride():
+                yield view, tensor
+
+
+def _attach(tensor: torch.Tensor, view: torch.Tensor) -> None:
+    """Make a module's tensor a view of the flat vector, or a copy of that view if it has half precision."""
+    tensor.data = view.to(tensor.dtype)
 
 
 class UnsharedTensorSnapshot:
     """A snapshot of a module's unshared tensors, used to detect whether a training round modified them."""
 
-    def __init__(self, model: nn.Module, layout: ModelLayout, shared_buffers: Collection[str]) -> None:
-        """Record the floating-point buffers and the frozen parameters that are not in the module's flat vector."""
+    def __init__(self, model: nn.Module, layout: ModelLayout) -> None:
+        """Record the persistent non-integer buffers and the frozen parameters that are not in the flat vector.
+
+        Buffers that are not persistent are caches, which are neither shared nor saved.
+        """
         self._model = model
         self._layout = layout
+        unshared = model.state_dict(keep_vars=True).keys() - {name for name, _ in layout.tensors}
         self._buffers = {
             name: buffer.detach().clone()
             for name, buffer in model.named_buffers()
-            if buffer.is_floating_point() and name not in shared_buffers
+            if (buffer.is_floating_point() or buffer.is_complex()) and name in unshared
         }
         self._checksums = _frozen_checksums(layout)
 
@@ -88,8 +124,8 @@ class UnsharedTensorSnapshot:
             if name in self._buffers and not torch.equal(buffer, self._buffers[name]):
                 raise ModelError(
                     f"the model's buffer {name!r} changed during training. Set buffers = mix to average buffers "
-                    "between peers, or buffers = local to keep a separate copy on each peer. In both cases the "
-                    "buffer must be persistent."
+                    "between peers, or buffers = local to keep a separate copy on each peer. Both settings need real "
+                    "numbers. If the buffer is a cache, register it with persistent=False."
                 )
         for name, checksum in _frozen_checksums(self._layout).items():
             if checksum != self._checksums[name]:
@@ -117,5 +153,6 @@ def check_no_unfrozen_parameters(
 
 def _frozen_checksums(layout: ModelLayout) -> dict[str, int]:
     """Return a checksum of each unshared frozen parameter, which avoids the memory cost of a copy."""
-    int_dtype = torch.int32 if layout.dtype == "float32" else torch.int64
-    return {name: int(parameter.view(int_dtype).sum(dtype=int_dtype)) for name, parameter in layout.frozen.items()}
+    int_dtypes = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+    words = {name: parameter.view(int_dtypes[parameter.itemsize]) for name, parameter in layout.frozen.items()}
+    return {name: int(values.sum(dtype=values.dtype)) for name, values in words.items()}

@@ -5,13 +5,18 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
+import torch
 
+from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.data.examples import JSON, Task
+from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images import image_preprocessing
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.convert import ConvertedData, convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
@@ -35,7 +40,7 @@ from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
-from p2pfl.learning.learner import Metric
+from p2pfl.learning.learner import Loss, Metric
 from p2pfl.learning.models.named import adapt_model_spec, build_model
 from p2pfl.learning.models.next_word import top3_accuracy
 from p2pfl.learning.training.custom_metrics import CustomMetric
@@ -119,6 +124,8 @@ class LearnerBuilder:
         shape = common.shape if isinstance(common, TensorSchema) else ()
         if self._has_fixed_shape and shape not in ((), full_dataset.input_shape):
             full_dataset = self._load_dataset(self.name, image_preprocessing(shape))  # resizing twice would lose detail
+        samples_per_round = recipe.steps * recipe.batch_size * (1 if self.part is None else self.part[1])
+        full_dataset = replace(full_dataset, train=with_stream_length(full_dataset.train, samples_per_round))
         if self.part is None:
             return full_dataset
         return part_of(full_dataset, self.part, recipe.alpha if recipe.alpha > 0 else None, recipe.seed_for("data"))
@@ -281,6 +288,11 @@ class LearnerBuilder:
                 "another shape, pass the same --image-shape to all peers.",
             )
         validation_set = None
+        if self.validation and self._is_private and isinstance(data.train, LazyExamples):
+            raise RecipeError(
+                f"with differential privacy, validation samples are selected by their content, but "
+                f"{data.train.reason}. Remove --validation."
+            )
         if self.validation:
             train, validation_set = split_train_validation(data.train, self.validation, recipe.seed_for("data"))
             data = replace(data, train=train)
@@ -338,7 +350,7 @@ class LearnerBuilder:
         """
         if self.loaded is None:
             return {}
-        if not 0 < len(self.loaded.labels) <= _MAX_COUNTED_CLASSES:
+        if not 0 < len(self.loaded.labels) <= _MAX_COUNTED_CLASSES or self.loaded.train.targets.ndim > 1:
             return {"examples": len(self.loaded.train)}
         counts = Counter(self.loaded.train.targets.tolist())
         return {label: counts.get(index, 0) for index, label in enumerate(self.loaded.labels)}
@@ -358,16 +370,28 @@ def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None) ->
     )
 
 
-def task_metrics(data: Data) -> dict[str, Metric]:
+def task_metrics(data: Data, loss: Loss | None = None) -> dict[str, Metric]:
     """Return the task-specific metrics of a dataset, which supplement or replace the default accuracy.
 
     Regression uses the mean absolute error in the original unit of the target. Next-word prediction uses top-3
     accuracy.
+
+    Args:
+        loss: The custom loss function, if any. With targets of 0 and 1, it suggests that the outputs are logits.
     """
     if data.preparation.get("kind") == NEXT_WORD:
         return {"accuracy": top3_accuracy}
-    if data.task != "regression" or data.train.targets.shape[1] != data.outputs:  # such as quadratics with Hessians
+    targets = data.train.targets
+    if data.task != "regression" or targets.shape[1] != data.outputs:  # such as quadratics with Hessians
+        return {}
+    if loss is not None and not isinstance(loss, NamedLoss) and ((targets == 0) | (targets == 1)).all():
         return {}
     scale = data.preparation.get("target_std", 1.0)
-    factor = float(scale) if isinstance(scale, int | float) else 1.0
-    return {"mae": lambda output, target: float((output - target.view_as(output)).abs().mean()) * factor}
+    return {"mae": partial(_mean_absolute_error, factor=float(scale) if isinstance(scale, int | float) else 1.0)}
+
+
+def _mean_absolute_error(outputs: Any, targets: Any, factor: float) -> float | None:
+    """Return the scaled mean absolute error, or None if the model does not predict one value for each target."""
+    if not isinstance(outputs, torch.Tensor) or outputs.numel() != targets.numel():
+        return None
+    return float((outputs - targets.view_as(outputs)).abs().mean()) * factor

@@ -1,12 +1,8 @@
 """Computes the loss of neighbors' models on a peer's local samples, for robust aggregation rules that need it."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-import torch
-from torch.utils.data import Dataset
-
-from p2pfl.data.batches import batch_at
 from p2pfl.errors import RecipeError
 from p2pfl.vectors.layout import Vector
 
@@ -55,8 +51,3 @@ def check_supports_local_loss(learner: "Learner", rule: str) -> None:
             f"the robust rule {rule} evaluates models on this peer's local samples, but the peer has no training "
             "data. Provide data, or use another rule such as nnm+trimmed-mean."
         )
-
-
-def local_loss_batch(dataset: Dataset[Any], dataset_size: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the inputs and targets of the first `LOCAL_LOSS_SAMPLES` samples, repeating them if too few."""
-    return batch_at(dataset, torch.arange(LOCAL_LOSS_SAMPLES) % dataset_size)

@@ -15,6 +15,8 @@ Schedule: TypeAlias = torch.optim.lr_scheduler.LRScheduler
 BuiltinState: TypeAlias = Mapping[str, torch.Tensor]  # state tensors of a built-in optimizer
 
 BUILTIN_STATE_KEY = "remembered"  # name prefix of these tensors in a saved state, followed by a slash
+SKIPPED_KEY = "skipped"  # the number of steps in which each parameter had no gradient; optional in a saved state
+_INTEGER_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool)
 _EMPTY_BUILTIN_STATE: BuiltinState = MappingProxyType({})
 
 
@@ -37,7 +39,7 @@ def capture_state(
     Raises:
         ModelError: The state contains a value that cannot be serialized, such as an instance of a custom class.
     """
-    integer_buffers = {name: buffer for name, buffer in model.named_buffers() if not buffer.is_floating_point()}
+    integer_buffers = {name: buffer for name, buffer in model.named_buffers() if buffer.dtype in _INTEGER_DTYPES}
     if optimizer is None and not integer_buffers and not builtin_state:
         return State()
     components = {"optimizer": _class_name_and_state_dict(optimizer), "schedule": _class_name_and_state_dict(schedule)}
@@ -75,8 +77,11 @@ def restore_state(
         if optimizer is not None:
             _check_shapes(optimizer)
         _restore_builtin_state(saved.get(BUILTIN_STATE_KEY, {}), builtin_state)
+        persistent = model.state_dict(keep_vars=True) if saved.get("buffers") else {}
         for name, buffer in saved.get("buffers", {}).items():
-            model.get_buffer(name).copy_(buffer)
+            current = model.get_buffer(name)
+            if name in persistent or getattr(current, "shape", None) == buffer.shape:  # a cache may have another size
+                current.copy_(buffer)
         return int(saved.get("rounds", 0))
     except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
         raise ModelError(f"the saved state does not match the optimizer or the module: {error}") from error
@@ -84,6 +89,8 @@ def restore_state(
 
 def _restore_builtin_state(saved: BuiltinState, builtin_state: BuiltinState) -> None:
     """Restore the state tensors of a built-in optimizer, or raise `ModelError` if their names or shapes differ."""
+    if SKIPPED_KEY in builtin_state:
+        saved = {SKIPPED_KEY: torch.zeros_like(builtin_state[SKIPPED_KEY]), **saved}
     if {name: values.shape for name, values in saved.items()} != {k: v.shape for k, v in builtin_state.items()}:
         raise ModelError(
             "the saved state belongs to a different optimizer or model. Use the optimizer and model that the run "

@@ -1,11 +1,16 @@
 """Updates a module's parameters from their gradients with a built-in or a `torch.optim` optimizer."""
 
+import inspect
 from collections.abc import Callable
+from itertools import groupby
+from operator import itemgetter
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from p2pfl.averaging.optimizers.optimizer import OptimizerConfig
+from p2pfl.errors import ModelError, suppress_warnings
 from p2pfl.learning.learner import OptimizerFactory, ScheduleFactory
 from p2pfl.learning.training import optimizer_state
 from p2pfl.vectors.layout import ModelLayout
@@ -17,6 +22,7 @@ class ModuleOptimizer:
 
     Attributes:
         torch_optimizer: The `torch.optim` optimizer, or None if a built-in optimizer is used.
+        needs_closure: Whether the optimizer evaluates the loss itself, possibly several times per step, as LBFGS does.
     """
 
     def __init__(
@@ -25,6 +31,8 @@ class ModuleOptimizer:
         stepping: OptimizerConfig,
         optimizer: OptimizerFactory | None = None,
         schedule: ScheduleFactory | None = None,
+        *,
+        scales_loss: bool = False,
     ) -> None:
         """Create the optimizer and the learning rate scheduler.
 
@@ -35,6 +43,10 @@ class ModuleOptimizer:
             stepping: The built-in optimizer and its learning rates. Not used if `optimizer` is provided.
             optimizer: A function that creates a `torch.optim` optimizer. See `TorchLearner`.
             schedule: A function that creates a learning rate scheduler. See `TorchLearner`.
+            scales_loss: Whether to scale the loss so that small gradients do not vanish in float16.
+
+        Raises:
+            ModelError: The optimizer or the scheduler cannot be used.
         """
         self._model = model
         self._trainable = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
@@ -47,21 +59,40 @@ class ModuleOptimizer:
         # The initial learning rate of each parameter group, if the recipe's schedule applies to this optimizer.
         self._initial_lrs = (
             [group["lr"] for group in self.torch_optimizer.param_groups]
-            if custom_factory and self.torch_optimizer
+            if custom_factory and self.torch_optimizer and schedule is None
             else []
         )
         self._schedule = (
             schedule(self.torch_optimizer) if schedule is not None and self.torch_optimizer is not None else None
         )
+        self.needs_closure = self.torch_optimizer is not None and _requires_closure(self.torch_optimizer)
+        self._check_usable(scales_loss)
+        self._scaler = torch.amp.GradScaler(next(model.parameters()).device.type) if scales_loss else None
         self._rounds_scheduled = 0
-        self._has_stepped = False
-        self._builtin_state: dict[str, torch.Tensor] = {}  # [size] each, plus `steps` [1]. Empty for plain SGD.
+        self._builtin_state: dict[str, torch.Tensor] = {}  # see `initial_builtin_state`
         self._state_views: list[list[torch.Tensor]] = []  # views of these tensors for each trainable parameter
+
+    def _check_usable(self, scales_loss: bool) -> None:
+        if self.torch_optimizer is None:
+            return
+        optimized = {id(parameter) for group in self.torch_optimizer.param_groups for parameter in group["params"]}
+        if optimized.isdisjoint(map(id, self._model.parameters())):
+            raise ModelError(
+                "the optimizer does not update any parameter of the model that is trained. Create it from the "
+                "parameters that the optimizer function receives."
+            )
+        if self.needs_closure and scales_loss:
+            raise ModelError(
+                f"{type(self.torch_optimizer).__name__} needs a closure, which the gradient scaling of float16 does "
+                "not support. Use bfloat16 for mixed precision."
+            )
+        if isinstance(self._schedule, ReduceLROnPlateau) and self._schedule.mode != "min":
+            raise ModelError("ReduceLROnPlateau receives the training loss of each round. Create it with mode='min'.")
 
     def allocate_state(self, layout: ModelLayout, device: torch.device) -> None:
         """Allocate the state of the built-in optimizer as flat vectors with the given layout."""
         if self.torch_optimizer is None:
-            self._builtin_state = self._stepping.optimizer.begin(layout.size, layout.torch_dtype, device)
+            self._builtin_state = initial_builtin_state(self._stepping, self._model, layout, device)
             views = [layout.views(self._builtin_state[name]) for name in self._stepping.optimizer.remembers]
             self._state_views = [[views_by_name[name] for name in self._trainable] for views_by_name in views]
 
@@ -70,59 +101,109 @@ class ModuleOptimizer:
         """Whether the learning rate scheduler is a custom class, which may have arbitrary side effects."""
         return self._schedule is not None and not type(self._schedule).__module__.startswith("torch.")
 
+    @property
+    def follows_loss(self) -> bool:
+        """Whether the learning rate scheduler reacts to the training loss."""
+        return isinstance(self._schedule, ReduceLROnPlateau)
+
     def start_round(self, round: int) -> None:
         """Set the learning rate for a round, advancing the scheduler to that round if there is one."""
         self._lr = self._stepping.lr_at(round)
         if self.torch_optimizer is not None:
             for group, initial_lr in zip(self.torch_optimizer.param_groups, self._initial_lrs, strict=False):
                 group["lr"] = initial_lr * (self._lr / self._stepping.lr)
-        while self._schedule is not None and self._rounds_scheduled < round:
-            if self.torch_optimizer is not None and not self._has_stepped:
-                self.torch_optimizer.step()  # a no-op without gradients that avoids a scheduler warning
-            self._schedule.step()
+        while self._schedule is not None and not self.follows_loss and self._rounds_scheduled < round:
+            with suppress_warnings(".*lr_scheduler.step"):  # a peer that joins late has not taken a step yet
+                self._schedule.step()
             self._rounds_scheduled += 1
 
-    def zero_grad(self) -> None:
-        """Clear any gradients that the previous step left."""
-        if self.torch_optimizer is not None:
-            self.torch_optimizer.zero_grad()
-
-    def end_round(self) -> None:
-        """Free the gradients at the end of a round.
+    def end_round(self, loss: float) -> None:
+        """Report the round's mean training loss to the scheduler, and free the gradients.
 
         They take as much memory as the model, and averaging needs that memory.
         """
-        self._has_stepped = True
-        self.zero_grad()
+        if isinstance(self._schedule, ReduceLROnPlateau):
+            self._schedule.step(loss)
+        self._zero_grad()
+
+    def minimize(self, compute_loss: Callable[[], torch.Tensor]) -> torch.Tensor:
+        """Take one optimizer step on the loss that `compute_loss` returns, and return the loss before the step."""
+        losses = []
+
+        def closure() -> torch.Tensor:
+            self._zero_grad()
+            loss = compute_loss()
+            (loss if self._scaler is None else self._scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
+            losses.append(loss.detach().reshape(()))
+            return loss
+
+        if self.torch_optimizer is not None and self.needs_closure:
+            self.torch_optimizer.step(closure)  # type: ignore[arg-type]  # the closure may return a tensor
+        else:
+            closure()
+            if self._scaler is None:
+                self.step()
+            else:
+                self._scaler.step(self.as_torch_optimizer())
+                self._scaler.update()
+        return losses[0]
+
+    def _zero_grad(self) -> None:
+        if self.torch_optimizer is not None:
+            self.torch_optimizer.zero_grad()
+        else:  # without an existing gradient, the next backward pass can store its result without a copy
+            for parameter in self._trainable.values():
+                parameter.grad = None
 
     def step(self) -> None:
-        """Update the parameters from their gradients."""
+        """Update the parameters from their gradients. As in `torch.optim`, those without a gradient are skipped."""
         if self.torch_optimizer is not None:
             self.torch_optimizer.step()
             return
         optimizer = self._stepping.optimizer
-        parameters = self._trainable.values()
         with torch.no_grad():
-            if optimizer.plain:
-                decay_factor = optimizer.keep(self._lr)
-                for parameter in parameters:
-                    if parameter.grad is not None:
-                        if decay_factor != 1:
-                            parameter.mul_(decay_factor)
-                        parameter.add_(parameter.grad, alpha=-self._lr)
-            else:
-                step_count = self._builtin_state["steps"].add_(1)
-                gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
-                optimizer.step([p.data for p in parameters], gradients, self._state_views, self._lr, [int(step_count)])
-            for parameter in parameters:
-                # Without an existing gradient, the next backward pass can store its result without a copy.
-                parameter.grad = None
+            if not optimizer.plain:
+                self._stateful_step()
+                return
+            decay_factor = optimizer.keep(self._lr)
+            for parameter in self._trainable.values():
+                if parameter.grad is not None:
+                    if decay_factor != 1:
+                        parameter.mul_(decay_factor)
+                    parameter.add_(parameter.grad, alpha=-self._lr)
 
-    def warm_up(self) -> None:
-        """Take a step with zero gradients, so that a `torch.optim` optimizer allocates its state."""
+    def _stateful_step(self) -> None:
+        """Apply the built-in optimizer to each group of parameters that have taken the same number of steps."""
+        steps, skipped = int(self._builtin_state["steps"].add_(1)), self._builtin_state[optimizer_state.SKIPPED_KEY]
+        updates = []
+        for index, (parameter, missed) in enumerate(zip(self._trainable.values(), skipped.tolist(), strict=True)):
+            if parameter.grad is None:
+                skipped[index] += 1
+                continue
+            if not parameter.is_contiguous():  # the fused kernels need contiguous tensors
+                parameter.data = parameter.data.contiguous()
+            updates.append((steps - missed, index, parameter.data, parameter.grad.to_dense().contiguous()))
+        for count, group in groupby(sorted(updates), key=itemgetter(0)):
+            _, indices, parameters, gradients = zip(*group, strict=True)
+            state = [[views[index] for index in indices] for views in self._state_views]
+            self._stepping.optimizer.step(parameters, gradients, state, self._lr, [count])
+
+    def state_after_first_step(self) -> State:
+        """Take a step with zero gradients, so that a `torch.optim` optimizer allocates its state, and return the state.
+
+        Raises:
+            ModelError: The state does not consist of tensors of a fixed size.
+        """
+        if self.needs_closure or self.follows_loss:
+            component = self.torch_optimizer if self.needs_closure else self._schedule
+            raise ModelError(f"the state of {type(component).__name__} does not consist of tensors of a fixed size")
         for parameter in self._trainable.values():
             parameter.grad = torch.zeros_like(parameter)
-        self.step()
+        try:
+            self.step()
+        except RuntimeError as error:  # for example, SparseAdam rejects dense gradients
+            raise ModelError(f"the state of {type(self.torch_optimizer).__name__} has no known size") from error
+        return self.state()
 
     def as_torch_optimizer(self) -> torch.optim.Optimizer:
         """Return the optimizer as a `torch.optim.Optimizer`, so that Opacus can wrap it."""
@@ -152,6 +233,20 @@ class ModuleOptimizer:
         """Restore a saved state, or raise `ModelError` if it belongs to a different optimizer, scheduler or module."""
         components = self.torch_optimizer, self._schedule
         self._rounds_scheduled = optimizer_state.restore_state(state, self._model, *components, self._builtin_state)
+
+
+def initial_builtin_state(
+    stepping: OptimizerConfig, model: nn.Module, layout: ModelLayout, device: torch.device
+) -> dict[str, torch.Tensor]:
+    """Return the state of a built-in optimizer before its first step, which is empty for plain SGD."""
+    state = stepping.optimizer.begin(layout.size, layout.torch_dtype, device)
+    skipped = torch.zeros(sum(parameter.requires_grad for parameter in model.parameters()), dtype=torch.int64)
+    return {**state, optimizer_state.SKIPPED_KEY: skipped} if state else {}
+
+
+def _requires_closure(optimizer: torch.optim.Optimizer) -> bool:
+    parameters = inspect.signature(type(optimizer).step).parameters
+    return "closure" in parameters and parameters["closure"].default is inspect.Parameter.empty
 
 
 class _TorchOptimizerAdapter(torch.optim.Optimizer):

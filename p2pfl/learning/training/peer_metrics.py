@@ -7,10 +7,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.utils.data import Dataset
 
-from p2pfl.data.batches import batch_at
 from p2pfl.data.examples import Examples
+from p2pfl.data.nested import map_tensors
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import DataError, UsageError
 from p2pfl.learning.training.custom_metrics import ArgumentProviders, CustomMetric, copy_for_metrics
@@ -64,7 +63,7 @@ class PeerMetricsCallback:
         }
         if metric.gets == "outputs":
             tensors: Mapping[str, torch.Tensor] = _test_outputs_and_targets(learner)
-            providers |= {name: tensor.clone for name, tensor in tensors.items()}
+            providers |= {name: partial(map_tensors, torch.clone, values) for name, values in tensors.items()}
         return providers
 
 
@@ -80,12 +79,10 @@ def attach_metrics(learner: "TorchLearner", metrics: Sequence[CustomMetric], val
         learner.measures = callback
 
 
-def _inputs_and_targets(learner: "TorchLearner", dataset: "Dataset[Any] | None") -> tuple[Any, Any]:
+def _inputs_and_targets(learner: "TorchLearner", dataset: Examples | None) -> tuple[Any, Any]:
     if dataset is None:
         raise DataError("the function requests a dataset (train or test) that this peer does not have")
-    # map-style datasets have a length
-    inputs, targets = batch_at(dataset, torch.arange(len(dataset)))  # type: ignore[arg-type]
-    return learner.placed(inputs), targets
+    return learner.batch_for_model(dataset)
 
 
 def _test_outputs_and_targets(learner: "TorchLearner") -> dict[str, torch.Tensor]:
@@ -99,6 +96,4 @@ def _test_outputs_and_targets(learner: "TorchLearner") -> dict[str, torch.Tensor
     if learner.test_examples is None:
         raise DataError("metrics that take model outputs need a test set, but this peer has none. Pass one with test=.")
     learner.evaluate_on(learner.test_examples, {"outputs": capture})
-    if not captured:
-        raise DataError("metrics that take model outputs need a model that returns a tensor or an object with logits")
     return captured

@@ -4,22 +4,23 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
-from torch.utils.data import Dataset
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.averaging.optimizers.optimizer import OptimizerConfig
-from p2pfl.data.batches import batch_at, dataset_length, shuffled_batches
 from p2pfl.data.examples import Examples
-from p2pfl.data.from_python import to_learner_datasets
+from p2pfl.data.from_python import to_examples, to_learner_datasets, with_stream_length
+from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.model_call import extract_logits
 from p2pfl.errors import DataError, ModelError, RecipeError, TrainingError
-from p2pfl.learning.devices import fork_default_rng, to_device
-from p2pfl.learning.dry_run import modifies_frozen_parameters, preserve_rng_state, try_first_batch
+from p2pfl.learning.devices import fork_default_rng
+from p2pfl.learning.dry_run import try_first_batch
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
     DatasetLike,
@@ -31,14 +32,16 @@ from p2pfl.learning.learner import (
     ScheduleFactory,
     Training,
     is_classification,
-    shuffle_generator,
 )
-from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.loss import BatchLoss, check_mixed_precision
+from p2pfl.learning.model_data import initialize_lazy_layers, select_examples
+from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.learning.step_correction import step_corrector
-from p2pfl.learning.training.evaluation import evaluate
+from p2pfl.learning.training.evaluation import Evaluator
 from p2pfl.learning.training.flat_module import FlatModule, UnsharedTensorSnapshot, check_no_unfrozen_parameters
-from p2pfl.learning.training.neighbor_loss import local_loss_batch
+from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
 from p2pfl.learning.training.optimizer_step import ModuleOptimizer
+from p2pfl.learning.training.training_batches import TrainingBatches
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Buffers
@@ -64,6 +67,7 @@ class TorchLearner:
         plan: The differential privacy plan, or None when training without differential privacy.
         noise_seed: The seed of the privacy noise in simulations, or None.
         rounds: The number of rounds so far, including rounds that other peers ran while this peer was absent.
+        notes: Messages about settings that the learner does not use, such as the batch size of a DataLoader.
         measures: An optional function that receives the learner and returns additional metrics for each evaluation.
     """
 
@@ -92,22 +96,23 @@ class TorchLearner:
         buffers: Buffers = "refuse",
         stepping: OptimizerConfig | None = None,
         named_loss: NamedLoss | None = None,
+        mixed_precision: str = "",
     ) -> None:
         """Set up a module for training.
 
         Args:
-            model: The module, which is modified in place. Its parameters must be all float32 or all float64.
-            train: The training data, as a `Data`, a Dataset, a DataLoader or a pair (inputs, targets), or None for a
-                peer that only averages models. Inputs may be dicts or tuples of tensors. For a DataLoader, its dataset
-                and `collate_fn` are used. A model that computes its own loss, such as a Hugging Face transformer, also
-                receives the targets.
+            model: The module, which is modified in place. Its parameters must be all float32 or all float64,
+                except that frozen parameters may have half precision.
+            train: The training data, as a `Data`, a Dataset, an IterableDataset, a DataLoader or a pair (inputs,
+                targets), or None for a peer that only averages models. The manual page "Models, data and optimizers"
+                lists the accepted forms.
             test: The data to evaluate on after each round. None disables evaluation.
             loss: The loss function. The default is the model's own loss if it computes one. Otherwise it is
                 cross-entropy for integer targets and mean squared error for other targets.
             optimizer: A function that creates a `torch.optim` optimizer from the parameters. The default is plain SGD
                 with `lr`.
             schedule: A function that creates a learning rate scheduler from the optimizer. The scheduler advances by
-                one step per round.
+                one step per round. `ReduceLROnPlateau` receives the mean training loss of the round.
             metrics: Additional metrics, computed over the full test set. "accuracy" is added for integer targets if the
                 model has one output per class.
             lr: The learning rate of plain SGD. A higher value learns faster but may diverge.
@@ -126,11 +131,13 @@ class TorchLearner:
             leaving: A function that modifies the model after each round, before it is sent to other peers. It receives
                 the round number and the model vectors before and after training, and returns the vector to send.
             evaluated_at_once: The evaluation batch size. If set, the test loss is averaged over the batches. With 0,
-                batches have 1,000 samples and the loss is computed over all outputs together.
+                batches need no more memory than in training, and the loss is computed over all outputs together.
             buffers: Whether the model may have buffers that change during training, such as BatchNorm statistics. Such
                 buffers are stored in the flat vector after the parameters.
             stepping: The built-in optimizer and learning rates of a recipe, used instead of plain SGD with `lr`.
             named_loss: The loss function of a recipe, used instead of `loss`.
+            mixed_precision: "bfloat16" or "float16" to compute in that dtype where PyTorch considers it safe, as
+                `torch.autocast` does. The weights stay in float32.
 
         Raises:
             ModelError: The module cannot be averaged, or two optimizers are specified.
@@ -140,7 +147,7 @@ class TorchLearner:
             raise DataError(
                 "the batch size, epochs and steps must be at least 1, and the learning rate must be greater than 0"
             )
-        if schedule is not None and optimizer is None:
+        if schedule is not None and optimizer is None and (stepping is None or stepping.optimizer.own is None):
             raise ModelError("a learning rate schedule requires an optimizer. Pass optimizer= together with schedule=.")
         if stepping is not None and optimizer is not None:
             raise ModelError(
@@ -151,24 +158,35 @@ class TorchLearner:
             raise ModelError(
                 f"the recipe sets loss {named_loss.spec}, but this learner also has a custom loss. Remove one of them."
             )
-        self._device = torch.device(device)
+        self._device, loss = torch.device(device), loss or named_loss
+        datasets = to_learner_datasets(train, test)
+        self.notes = tuple(filter(None, [batch_size_note(datasets.train, batch_size)]))
+        train_part = None if datasets.train is None else with_stream_length(datasets.train, batch_size * (steps or 0))
+        self._converted_train = datasets.train  # identifies the data in the privacy ledger
+        self._may_run_on_samples = getattr(model, "mixes", "") is not None  # see `try_first_batch`
+        self._train, self._test = (
+            select_examples(model, loss, part, batch_size) if part is not None and self._may_run_on_samples else part
+            for part in (_require_nonempty(train_part, "training"), _require_nonempty(datasets.test, "test"))
+        )
+        initialize_lazy_layers(model, self._test if self._train is None else self._train, seed)
+        self._original_device = next((parameter.device for parameter in model.parameters()), self._device)
         self._flat = FlatModule(model, self._device, buffers)
         self.model = self._flat.module
-        datasets = to_learner_datasets(train, test)
-        self._train = _require_nonempty(datasets.train, "training")
-        self._test = _require_nonempty(datasets.test, "test")
-        self._local_class_names = datasets.labels
-        probe_dataset = self._test if self._train is None else self._train
-        self._loss = BatchLoss(model, loss or named_loss, self._device, self.layout.torch_dtype, probe_dataset)
+        check_mixed_precision(mixed_precision, self.layout.torch_dtype)
+        self._loss = BatchLoss(model, loss, mixed_precision)
+        self._local_class_names, self._buffer_mode = datasets.labels, buffers
         self._modifies_frozen = False  # whether `try_first_batch` saw the model modify frozen parameters
         self._metrics = dict(metrics or {})
         self._batch_size = batch_size
-        self._steps = steps
-        self._epochs = epochs
+        self._batches = None if self._train is None else TrainingBatches(self._train, batch_size, seed, seat)
+        self._planned_steps = 0 if self._batches is None else steps or epochs * self._batches.per_epoch
         self._seed = seed
         self._seat = seat
-        self._optimizer = ModuleOptimizer(model, stepping or OptimizerConfig.plain(lr), optimizer, schedule)
+        self._optimizer = ModuleOptimizer(
+            model, stepping or OptimizerConfig.plain(lr), optimizer, schedule, scales_loss=mixed_precision == "float16"
+        )
         self._optimizer.allocate_state(self.layout, self._device)
+        self._evaluator: Evaluator | None = None  # for the test set
         self.noise_seed = noise_seed
         self._private_training = self._create_private_training(privacy, rounds) if privacy is not None else None
         self.plan: PrivacyPlan | None = None if self._private_training is None else self._private_training.plan
@@ -177,7 +195,7 @@ class TorchLearner:
         self._has_trained = False
         self._step_correction: StepCorrection | None = None
         self._poison_labels: Callable[[torch.Tensor], torch.Tensor] | None = None  # label attack, set by `mislead`
-        self._local_loss_batch: tuple[torch.Tensor, torch.Tensor] | None = None  # cached batch for `own_loss`
+        self._local_evaluator: Evaluator | None = None  # for `own_loss`
         self.rounds = 0
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
 
@@ -194,28 +212,29 @@ class TorchLearner:
     @property
     def examples(self) -> int:
         """The number of training samples, or 0 if the learner has no training data."""
-        return 0 if self._train is None else dataset_length(self._train)
+        return 0 if self._train is None else len(self._train)
 
     @property
     def data(self) -> str:
-        return self._train.fingerprint() if isinstance(self._train, Examples) else ""
+        return "" if self.own_examples is None else self.own_examples.fingerprint()
 
     @property
     def own_examples(self) -> Examples | None:
-        """The training dataset if it is an `Examples` instance, and None otherwise."""
-        return self._train if isinstance(self._train, Examples) else None
+        """The training dataset if its samples are in memory, and None otherwise."""
+        return None if isinstance(self._converted_train, LazyExamples) else self._converted_train
 
     @property
-    def training_examples(self) -> Dataset[Any] | None:
+    def training_examples(self) -> Examples | None:
         """The training dataset, or None if the learner has no training data."""
         return self._train
 
     @property
-    def test_examples(self) -> Dataset[Any] | None:
+    def test_examples(self) -> Examples | None:
         """The dataset that the model is evaluated on after each round, or None if evaluation is disabled."""
         return self._test
 
     def parameters(self, out: Vector) -> None:
+        self._flat.sync()
         out.copy_(self._flat.vector)
 
     def load(self, vector: Vector) -> None:
@@ -244,28 +263,22 @@ class TorchLearner:
             ModelError: The model does not accept the inputs. The message includes the expected shape.
             DataError: The targets do not match the outputs.
         """
-        if getattr(self.model, "mixes", "") is None:
-            return  # the model may come from another peer, and an error could leak information about the samples
-        with preserve_rng_state(self._device):
-            for dataset in (self._train, self._test):
-                if dataset is not None:
-                    self._try_first_batch(dataset)
+        if self._may_run_on_samples:  # the model may come from another peer, and an error could reveal the samples
+            datasets, labels = (self._train, self._test), self._local_class_names
+            result = try_first_batch(self._loss, *datasets, self._batch_size, buffers=self._buffer_mode, labels=labels)
+            self._modifies_frozen = result.modifies_frozen
 
-    def _try_first_batch(self, dataset: Dataset[Any]) -> None:
-        inputs, targets = batch_at(dataset, torch.arange(min(self._batch_size, dataset_length(dataset))))
-        conversion = try_first_batch(
-            self.model,
-            self.placed(inputs),
-            to_device(targets, self._device) if isinstance(targets, torch.Tensor) else targets,
-            self._loss.loss,
-            num_classes=dataset.classes if isinstance(dataset, Examples) else 0,
-            labels=self._local_class_names,
-        )
-        self._loss.conversion = self._loss.conversion or conversion
-        if dataset is self._train:
-            self._modifies_frozen = modifies_frozen_parameters(
-                self.model, self.placed(inputs), to_device(targets, self._device)
-            )
+    def release_model(self, *, restores_device: bool = False) -> None:
+        """Make the module an ordinary module again, whose tensors have their own storage, at the end of a run.
+
+        Args:
+            restores_device: Whether to move the module back to the device that it was on before.
+        """
+        if self._private_training is not None:
+            self._private_training.close()
+        self._flat.release()
+        if restores_device:
+            self.model.to(self._original_device)
 
     def steer(self, steering: StepCorrection | None) -> None:
         """Set the correction that is applied to all subsequent local training steps, or remove it with None."""
@@ -289,10 +302,11 @@ class TorchLearner:
         if self._train is None:
             return Training(0, 0, None, 0.0)
         check_no_unfrozen_parameters(self.model, self.layout, self._optimizer.torch_optimizer)
+        self._flat.sync()
         is_peer_level = self._private_training is not None and self._private_training.is_peer_level
         initial = self._flat.vector.clone() if is_peer_level or self._outgoing_hook is not None else None
         with DEFAULT_RNG_LOCK:  # time spent waiting for other peers in this process does not count toward the budget
-            result = self._train_round(self._train, round, budget_s, stopped, even)
+            result = self._train_round(round, budget_s, stopped, even)
         if self._private_training is not None:
             self._private_training.finish_round(round, result.steps, initial, self._flat.vector)
         if self._outgoing_hook is not None and initial is not None:
@@ -313,34 +327,31 @@ class TorchLearner:
             settings,
             self._train,
             self._loss,
-            self._optimizer.as_torch_optimizer,
+            self._optimizer,
             batch_size=self._batch_size,
-            steps=self._steps_in_round(self._train),
+            steps=self._planned_steps,
             rounds=rounds,
         )
 
-    def _steps_in_round(self, dataset: Dataset[Any]) -> int:
-        per_epoch = -(-dataset_length(dataset) // self._batch_size)
-        return self._steps if self._steps is not None else self._epochs * per_epoch
-
     def _train_round(
-        self, dataset: Dataset[Any], round: int, budget_s: float | None, stopped: Callable[[], bool], drop_last: bool
+        self, round: int, budget_s: float | None, stopped: Callable[[], bool], drop_last: bool
     ) -> Training:
         start_time = time.perf_counter()
         if self._private_training is not None and self.noise_seed is not None:
             self._private_training.seed_noise(self.noise_seed, self._seat, round)
         self._optimizer.start_round(round)
-        planned_steps = self._steps_in_round(dataset)
         loss_sum = torch.zeros((), dtype=self.layout.torch_dtype, device=self._device)
         steps = 0
-        snapshot = None if self._has_trained else UnsharedTensorSnapshot(self.model, self.layout, self._flat.buffers)
+        snapshot = None if self._has_trained else UnsharedTensorSnapshot(self.model, self.layout)
         self.model.train()
         key = derive_seed(self._seed, "training", self._seat, round)
+        fork_rngs = preserve_rng_state if isinstance(self._train, LazyExamples) else fork_default_rng
         correction_context = step_corrector(self._step_correction, self._flat.vector, self.model, self.layout.frozen)
-        with fork_default_rng(self._device, key), correction_context as correct_step:
-            for inputs, targets in self._batches(dataset, round, planned_steps, drop_last):
-                loss_sum += self._step(inputs, targets)
+        with fork_rngs(self._device, key), correction_context as correct_step:
+            for step_loss in islice(self._take_steps(round, drop_last), self._planned_steps):
+                loss_sum += step_loss
                 if correct_step is not None:
+                    self._flat.sync()
                     correct_step()
                 steps += 1
                 if stopped() or (
@@ -348,19 +359,31 @@ class TorchLearner:
                 ):
                     break
         self._has_trained = True
-        self._optimizer.end_round()
+        loss = float(loss_sum) / max(1, steps)
+        self._optimizer.end_round(loss)
         if snapshot is not None:
             snapshot.check()
-        self._flat.reattach_buffers()
+        self._flat.sync()
         if self._private_training is not None:
-            return Training(steps, planned_steps, None, time.perf_counter() - start_time)
-        loss = float(loss_sum) / max(1, steps)
+            return Training(steps, self._planned_steps, None, time.perf_counter() - start_time)
         if not math.isfinite(loss):
             raise TrainingError(
                 f"the training loss became {loss} in round {round + 1}. Lower --lr, or check the data for invalid "
                 "values."
             )
-        return Training(steps, planned_steps, loss, time.perf_counter() - start_time)
+        return Training(steps, self._planned_steps, loss, time.perf_counter() - start_time)
+
+    def _take_steps(self, round: int, drop_last: bool) -> Iterator[torch.Tensor | float]:
+        """Take one training step for each value that is requested, and yield its loss, or 0 with DP-SGD."""
+        assert self._batches is not None
+        while self._private_training is not None and self._private_training.dp_sgd is not None:
+            self._private_training.step(self._prepare)
+            yield 0.0
+        # BatchNorm raises an error on a batch with one sample. Whatever the batch size, the last batch of some peer may
+        # have only one sample, so such a batch is skipped.
+        min_size = self._batch_size if drop_last else 2 if self._flat.buffers else 1
+        for inputs, targets, _ in self._batches.of_round(round, min_size):
+            yield self._optimizer.minimize(partial(self._loss, *self._prepare(inputs, targets)))
 
     def evaluate(self) -> Evaluation:
         result = Evaluation() if self._test is None else self.evaluate_on(self._test)
@@ -368,25 +391,29 @@ class TorchLearner:
         privacy_metrics = {} if self._private_training is None else self._private_training.epsilon_metrics
         return replace(result, metrics={**result.metrics, **extra_metrics, **privacy_metrics})
 
-    def evaluate_on(self, examples: Dataset[Any], metrics: Mapping[str, Metric] | None = None) -> Evaluation:
+    def evaluate_on(self, examples: DatasetLike, metrics: Mapping[str, Metric] | None = None) -> Evaluation:
         """Evaluate the current model on the given dataset.
 
         Args:
             examples: The dataset to evaluate on.
             metrics: The metrics to compute instead of the learner's metrics.
         """
-        selected_metrics = self._metrics if metrics is None else metrics
-        return evaluate(self._loss, examples, selected_metrics, self._batch_size, self._eval_batch_size)
+        evaluator = self._evaluator if examples is self._test else None
+        if evaluator is None:
+            selected = select_examples(self.model, self._loss.loss, to_examples("test", examples), self._batch_size)
+            evaluator = Evaluator(self._loss, selected, self._batch_size, self._eval_batch_size)
+            self._evaluator = evaluator if examples is self._test else self._evaluator
+        return evaluator(self._metrics if metrics is None else metrics)
 
     def own_loss(self) -> float:
         """Return the loss of the current model on a fixed subset of the local training samples."""
-        if self._local_loss_batch is None:
-            inputs, targets = self._load_local_loss_batch()
-            self._local_loss_batch = self.placed(inputs), self._prepare_targets(targets)
-        inputs, targets = self._local_loss_batch
-        self.model.eval()
-        with torch.inference_mode():
-            return float(self._loss.compute(self._loss.forward_for_loss(inputs, targets), targets))
+        if self._local_evaluator is None:
+            samples = self._local_samples()
+            if self._poison_labels is not None:
+                samples = samples.with_targets(self._poison_labels(self._read_batch(samples)[1]))
+            self._local_evaluator = Evaluator(self._loss, samples, self._batch_size, caches=True)
+        loss = self._local_evaluator({}).loss
+        return math.inf if loss is None else loss
 
     def mislead(self, labels: Callable[[torch.Tensor, int], torch.Tensor]) -> None:
         """Train on poisoned labels from now on, to simulate a Byzantine peer.
@@ -397,27 +424,30 @@ class TorchLearner:
         Raises:
             RecipeError: The targets are numeric values instead of classes.
         """
-        inputs, targets = self._load_local_loss_batch()
+        inputs, targets = self._loss.prepare(*self._read_batch(self._local_samples()))
         self.model.eval()
-        with torch.inference_mode():
-            outputs = extract_logits(self._loss.forward(self.placed(inputs)))
-        if outputs is None or not is_classification(outputs, targets):
+        with torch.no_grad():
+            outputs = extract_logits(self._loss.forward(inputs, targets))
+        if outputs is None or not isinstance(targets, torch.Tensor) or not is_classification(outputs, targets):
             raise RecipeError(
                 "the attack changes class labels, but this peer's targets are numeric values. Use the sign-flip "
                 "attack instead."
             )
         num_classes = outputs.shape[1]
-        self._poison_labels, self._local_loss_batch = lambda true_labels: labels(true_labels, num_classes), None
+        self._poison_labels, self._local_evaluator = lambda true_labels: labels(true_labels, num_classes), None
 
-    def _load_local_loss_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
+    def _local_samples(self) -> Examples:
+        """Return the first `LOCAL_LOSS_SAMPLES` training samples, repeated if there are fewer."""
         assert self._train is not None  # never called for a peer without training data
-        key = derive_seed(self._seed, "own examples", self._seat)  # for datasets with random augmentation
-        with DEFAULT_RNG_LOCK, fork_default_rng(self._device, key):
-            return local_loss_batch(self._train, dataset_length(self._train))
+        return self._train.subset(torch.arange(LOCAL_LOSS_SAMPLES) % len(self._train))
 
-    def _prepare_targets(self, targets: torch.Tensor) -> torch.Tensor:
-        """Move training targets to the module's device, poisoning the labels first if `mislead` was called."""
-        return to_device(targets if self._poison_labels is None else self._poison_labels(targets), self._device)
+    def _read_batch(self, examples: Examples) -> tuple[Any, Any]:
+        with preserve_rng_state(self._device, seed=0):
+            return examples.batch(torch.arange(len(examples)))
+
+    def _prepare(self, inputs: Any, targets: Any) -> tuple[Any, Any]:
+        """Prepare a training batch, poisoning the labels first if `mislead` was called."""
+        return self._loss.prepare(inputs, targets if self._poison_labels is None else self._poison_labels(targets))
 
     def state(self) -> State:
         """Return a copy of the optimizer state, the scheduler state and the model's integer buffers.
@@ -440,39 +470,9 @@ class TorchLearner:
         """Reset the optimizer state, such as momentum, after the model has been replaced."""
         self._optimizer.reset_state()
 
-    def _step(self, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        if self._private_training is not None and self._private_training.dp_sgd is not None:
-            self._private_training.dp_sgd.step(inputs, targets)
-            return torch.zeros((), dtype=self.layout.torch_dtype, device=self._device)
-        self._optimizer.zero_grad()
-        loss = self._loss.compute(self._loss.forward_for_loss(inputs, targets), targets)
-        loss.backward()  # type: ignore[no-untyped-call]  # not annotated in torch
-        self._optimizer.step()
-        return loss.detach()
-
-    def _batches(
-        self, dataset: Dataset[Any], round: int, count: int, drop_last: bool
-    ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield `count` training batches, reshuffling the samples in each epoch."""
-        if self._private_training is not None and self._private_training.dp_sgd is not None:
-            for inputs, targets in self._private_training.dp_sgd.poisson_batches(dataset, count):
-                yield self.placed(inputs), self._prepare_targets(targets)
-            return
-        # BatchNorm raises an error on a batch with one sample. Whatever the batch size, the last batch of some peer may
-        # have only one sample, so such a batch is skipped.
-        full_size = min(self._batch_size, dataset_length(dataset))
-        min_size = full_size if drop_last else min(full_size, 2) if self._flat.buffers else 1
-        epoch = 0
-        while count > 0:
-            generator = shuffle_generator(self._seed, self._seat, round, epoch)
-            for inputs, targets in shuffled_batches(dataset, self._batch_size, generator):
-                if len(targets) < min_size:
-                    continue
-                yield self.placed(inputs), self._prepare_targets(targets)
-                count -= 1
-                if count == 0:
-                    return
-            epoch += 1
+    def batch_for_model(self, examples: Examples) -> tuple[Any, Any]:
+        """Return all inputs and targets of a dataset as one batch on the module's device."""
+        return self._loss.prepare(*self._read_batch(examples))
 
     def placed(self, inputs: Any) -> Any:
         """Move inputs to the module's device and cast floating-point tensors to the module's dtype.
@@ -482,8 +482,8 @@ class TorchLearner:
         return self._loss.prepare_inputs(inputs)
 
 
-def _require_nonempty(dataset: Dataset[Any] | None, split: str) -> Dataset[Any] | None:
-    if dataset is not None and not dataset_length(dataset):
+def _require_nonempty(dataset: Examples | None, split: str) -> Examples | None:
+    if dataset is not None and not len(dataset):
         raise DataError(f"the {split} set contains no samples")
     return dataset
 

@@ -16,6 +16,7 @@ from p2pfl.averaging.shares.frozen_weights import complete_layout, frozen_parame
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
 from p2pfl.data.from_python import to_learner_datasets
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.schema import decode_agreed_schema, without_scales
 from p2pfl.data.validation import split_train_validation
@@ -204,6 +205,7 @@ class LearnerSetup:
     encrypted: bool = True  # whether connections are encrypted and authenticated
     has_real_data: bool = False  # whether the data is real, rather than partitioned for a demo
     metrics: Sequence[CustomMetric] = ()  # custom metrics, used if `model` is a module
+    restores_device: bool = False  # whether the module returns to its original device, because the user chose none
     validation: float = 0.0  # fraction of the training samples to hold out, if `model` is a module
     warn: Callable[[str], None] = lambda text: None  # shows a warning to the user
 
@@ -344,7 +346,7 @@ class LearnerSetup:
         if not self.validation:
             return *self.datasets, None
         data = to_learner_datasets(*self.datasets)
-        if not isinstance(data.train, Examples):
+        if data.train is None or isinstance(data.train, LazyExamples):
             raise RecipeError(
                 "a validation split requires training data that is in memory. Pass train as a pair of tensors or "
                 "arrays."

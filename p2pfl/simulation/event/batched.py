@@ -1,55 +1,66 @@
 """Trains and evaluates the event engine's peers in vectorized blocks.
 
 The results match those of training each peer separately, up to rounding. Samples are visited in the same order as on
-live peers. Dropout masks are drawn for all peers of a block together.
+live peers.
 """
 
 import math
-from collections.abc import Mapping, Sequence
-from functools import cached_property
+from collections.abc import Sequence
+from functools import cached_property, partial
 
 import torch
 from torch.func import functional_call, vmap
 
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.sources.quadratic import loss_for_dataset
 from p2pfl.learning.learner import (
-    DEFAULT_RNG_LOCK,
     Evaluation,
-    Loss,
-    Metric,
     compute_accuracy,
     default_loss,
     supports_accuracy,
 )
 from p2pfl.learning.step_correction import stack_step_corrections
-from p2pfl.seeds import derive_seed
+from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.training.trainers import CUSTOM_OPTIMIZER_REASON, allocate_learner_states
+from p2pfl.simulation.setup.resolve import OWN
+from p2pfl.simulation.training.trainers import allocate_learner_states
+from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
+from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
-from p2pfl.vectors.layout import ModelLayout, Vector, module_to_vector
+from p2pfl.specs import is_function_reference
+from p2pfl.vectors.layout import ModelLayout, Vector
 
 _BLOCK_PARAMETERS = 1 << 20  # parameters per block, so that they and their gradients fit in the last-level cache
 _EVAL_BATCH_SIZE = 1000
 _CPU = torch.device("cpu")
 
 
+def batching_failure(problem: Problem) -> str | None:
+    """Return why the peers cannot be trained in blocks, or None if they can. See `reference_only_reason`."""
+    reason = reference_only_reason(problem)
+    if reason is not None:
+        return reason
+    dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
+    make_trainer = partial(VectorizedTrainer, dtype=dtype, device=_CPU, block_size=2, unoptimized=True)
+    return trial_failure(problem, make_trainer, dtype, _CPU) or None
+
+
 class BatchedTrainer:
     """A `PeerTrainer` that stacks the parameters of several peers and trains them in one vectorized call."""
 
-    def __init__(self, problem: Problem, metrics: Mapping[str, Metric]) -> None:
-        """Build the vectorized trainer, propagating any error raised by a module that cannot be vectorized."""
+    def __init__(self, problem: Problem) -> None:
+        """Build the vectorized trainer. `batching_failure` must have found no failure."""
         recipe = problem.recipe
-        if recipe.optimizer_config.optimizer.own is not None:
-            raise ValueError(CUSTOM_OPTIMIZER_REASON)
         self._problem = problem
-        self._metrics = metrics
+        self._metrics = task_metrics(problem.data, problem.loss)
         self._dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
-        self._module = problem.build().to(self._dtype).eval()
+        self._module = problem.build_as(self._dtype).eval()
         self.layout: ModelLayout = recipe.model_layout(self._module)
         self._block_size = max(4, min(512, _BLOCK_PARAMETERS // self.layout.size))
-        self._learner_state = allocate_learner_states("vectorized", recipe, self._module, problem.peers)
+        self._learner_state = allocate_learner_states("vectorized", problem, self._module)
         self._stepper = VectorizedTrainer(
             problem,
             self._dtype,
@@ -59,10 +70,8 @@ class BatchedTrainer:
             learner_states=self._learner_state,
         )
         self._buffers = dict(self._module.named_buffers())
-        self._loss: Loss = problem.loss or default_loss
         self._batched_forward = vmap(self._forward, in_dims=(0, None))
-        self._test_losses = vmap(self._loss, in_dims=(0, None))
-        self.evaluate((0, 0), module_to_vector(self._module, self.layout).repeat(2, 1))  # fail early if unsupported
+        self._test_losses = vmap(problem.loss or default_loss, in_dims=(0, None))
 
     def train(self, round: int, tasks: Sequence[TrainingTask]) -> list[float]:
         losses: list[float] = []
@@ -70,14 +79,7 @@ class BatchedTrainer:
             block = tasks[start : start + self._block_size]
             peers, steps, models = zip(*((task.peer, task.steps, task.out) for task in block), strict=True)
             torch._foreach_copy_(models, [task.vector for task in block])
-            with (
-                DEFAULT_RNG_LOCK,
-                torch.random.fork_rng(devices=[]),
-                stack_step_corrections([task.step_correction for task in block]) as correction,
-            ):
-                torch.default_generator.manual_seed(
-                    derive_seed(self._problem.recipe.seed, "training", "together", round, peers[0])
-                )
+            with stack_step_corrections([task.step_correction for task in block]) as correction:
                 losses += self._stepper.train(round, peers, models, correction, steps)
         return losses
 
@@ -100,6 +102,8 @@ class BatchedTrainer:
     def evaluate(self, peers: Sequence[int], vectors: torch.Tensor) -> list[Evaluation]:
         if self._problem.test is None:
             return [Evaluation() for _ in peers]
+        if self._evaluator is not None:
+            return [self._evaluator.evaluate(vector) for vector in vectors]
         evaluations: list[Evaluation] = []
         with torch.no_grad():
             for block in torch.split(vectors, self._block_size):
@@ -108,6 +112,18 @@ class BatchedTrainer:
 
     def local_loss(self, peer: int, vector: Vector) -> float:
         return float(self._local_losses(torch.tensor([peer]), vector[None]))
+
+    @cached_property
+    def _evaluator(self) -> VectorEvaluator | None:
+        """The reference evaluator, or None for a built-in model and loss, which are evaluated in blocks."""
+        problem = self._problem
+        is_built_in = problem.recipe.model != OWN and not is_function_reference(problem.recipe.model)
+        is_simple = is_built_in and problem.loss is loss_for_dataset(problem.recipe.data)
+        return (
+            None
+            if is_simple and not isinstance(problem.test, LazyExamples)
+            else VectorEvaluator(problem, self._dtype, _CPU)
+        )
 
     @cached_property
     def _local_losses(self) -> LocalLossEvaluator:
@@ -129,7 +145,8 @@ class BatchedTrainer:
         losses = self._test_losses(outputs, targets).tolist()
         evaluations = []
         for loss, output in zip(losses, outputs, strict=True):
-            metrics = {name: float(metric(output, targets)) for name, metric in self._metrics.items()}
+            values = {name: metric(output, targets) for name, metric in self._metrics.items()}
+            metrics = {name: float(value) for name, value in values.items() if value is not None}
             accuracy = metrics.pop("accuracy", None)
             if accuracy is None and supports_accuracy(output, targets):
                 accuracy = compute_accuracy(output, targets)

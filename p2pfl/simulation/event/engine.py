@@ -34,13 +34,13 @@ from p2pfl.events import Sink
 from p2pfl.graphs.mixing import mixing_csr
 from p2pfl.graphs.schedule import cache_per_topology
 from p2pfl.learning.learner import Evaluation
-from p2pfl.learning.training.learner_builder import preprocessing_privacy_warning, task_metrics
-from p2pfl.printable import pluralize, without_period
+from p2pfl.learning.training.learner_builder import preprocessing_privacy_warning
+from p2pfl.printable import pluralize
 from p2pfl.protocol.rounds.neighborhood import why_sums_are_unsafe
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.recipe.from_settings import dp_defaults_hint
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules
-from p2pfl.simulation.event.batched import BatchedTrainer
+from p2pfl.simulation.event.batched import BatchedTrainer, batching_failure
 from p2pfl.simulation.event.churn_driver import CRASH_DETECTION_S, ChurnDriver
 from p2pfl.simulation.event.deferred import DeferredWork, PeerTrainer
 from p2pfl.simulation.event.immediate import ImmediateWork
@@ -329,19 +329,15 @@ class _EventRun:
 
 
 def _make_trainer(problem: Problem, recorder: Recorder) -> PeerTrainer:
-    metrics = task_metrics(problem.data)
     # Pairwise peers train one at a time, which is faster without batching.
     is_pairwise = problem.recipe.method.algorithm.exchange == "pairs"
-    if problem.recipe.batched and not problem.of_object and problem.recipe.privacy is None and not is_pairwise:
-        try:
-            return BatchedTrainer(problem, metrics)
-        except Exception as error:  # a custom module can raise anything under torch.func and still work unbatched
-            reason = str(error).strip().partition("\n")[0]
-            recorder.warn(
-                f"the model does not support batched training of many peers ({without_period(reason)}), so the peers "
-                "are trained one by one"
-            )
-    learners = SequentialTrainer(problem, metrics)
+    if problem.recipe.batched and problem.recipe.privacy is None and not is_pairwise:
+        reason = batching_failure(problem)
+        if reason is None:
+            return BatchedTrainer(problem)
+        if reason:
+            recorder.warn(f"peers are trained one at a time, which is slower than batched training: {reason}")
+    learners = SequentialTrainer(problem)
     recipe = problem.recipe
     for message in (
         learners.checkpoint_warning,

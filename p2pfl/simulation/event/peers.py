@@ -126,10 +126,9 @@ class SimulatedPeerGroup:
         )
         initial_peers = [index for index in range(problem.peers) if index not in network_model.initially_absent]
         self.oracle = MembershipOracle(members, initial_peers, round)
-        batches_per_epoch = [-(-len(part) // recipe.batch_size) for part in problem.parts]
         self._sample_counts = [len(part) if recipe.sample_weight_fn is not None else 0 for part in problem.parts]
         self._needs_overlap_average = recipe.overlap and recipe.secure and bool(recipe.churn)
-        self._full_steps = [recipe.steps or recipe.epochs * batches for batches in batches_per_epoch]
+        self._full_steps = [problem.steps(peer) for peer in range(problem.peers)]
         self._prepared = _make_prepared(problem, work, self._topology, self._schedule)
         self._schedules: dict[int, Schedule] = {}  # keyed by number of members
         if recipe.algorithm != "alone":

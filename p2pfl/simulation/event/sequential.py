@@ -1,14 +1,13 @@
 """Trains simulated peers one at a time with separate learners, giving results bitwise identical to live peers."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import count
 
 import torch
 
 from p2pfl.errors import TrainingError
-from p2pfl.learning.learner import Evaluation, Metric
-from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.learning.learner import Evaluation
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
@@ -19,25 +18,10 @@ from p2pfl.vectors.layout import ModelLayout, Vector
 class SequentialTrainer:
     """A trainer that has one `TorchLearner` per peer, configured in the same way as on a live peer."""
 
-    def __init__(self, problem: Problem, metrics: Mapping[str, Metric]) -> None:
-        recipe = problem.recipe
-        dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
-        self._learners = [
-            TorchLearner(
-                problem.build().to(dtype),
-                problem.examples(peer),
-                problem.test,
-                loss=problem.loss,
-                metrics=metrics,
-                seat=str(peer),
-                noise_seed=recipe.seed,
-                **recipe.learner_kwargs,
-            )
-            for peer in range(problem.peers)
-        ]
-        for learner in self._learners:
-            learner.leave_out_frozen(not recipe.share)
-        self._learner_state = allocate_learner_states("learners", recipe, self._learners[0].model, problem.peers)
+    def __init__(self, problem: Problem) -> None:
+        dtype = torch.float64 if problem.recipe.dtype == "float64" else torch.float32
+        self._learners = [problem.make_learner(peer, dtype) for peer in range(problem.peers)]
+        self._learner_state = allocate_learner_states("learners", problem, self._learners[0].model)
 
     @property
     def privacy_notes(self) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ import torch
 from p2pfl.averaging.compression.named import NO_COMPRESSION
 from p2pfl.averaging.mixing.divergence import parameter_element_count
 from p2pfl.averaging.shares.shared_tensors import SharedTensors, select_shared_tensors
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import cache_per_topology
 from p2pfl.learning.devices import choose_device_for_dtype
@@ -107,7 +108,7 @@ class MatrixEngine:
         if problem.of_object and rule is not None and rule.asks_losses:
             return (
                 f"robust rule {rule.name} evaluates neighbors' models, which only the event engine supports for "
-                "models that return an object instead of a tensor. Use --engine event."
+                "this model and data. Use --engine event."
             )
         empty_peer = next((peer for peer, part in enumerate(problem.parts) if not len(part)), None)
         if empty_peer is not None:
@@ -136,7 +137,7 @@ class MatrixEngine:
         # Building a module draws random numbers. Also, a lock that another thread holds during a fork stays locked
         # forever in the child.
         with DEFAULT_RNG_LOCK:
-            module = problem.build().to(dtype)
+            module = problem.build_as(dtype)
             layout = recipe.model_layout(module)
             shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
             path, facts = choose_training_path(problem, dtype, device, recorder, self._path)
@@ -148,7 +149,7 @@ class MatrixEngine:
             metrics = make_metric_arrays(metric_buffer, steps, layout.framed_bytes)
             learner_device = cpu if path == "learners" else device
             learner_state = allocate_learner_states(
-                path, recipe, module, problem.peers, partial(_zeros, workers=workers, device=learner_device)
+                path, problem, module, partial(_zeros, workers=workers, device=learner_device)
             )
             begin = restore_learners(learner_state, begin, recorder)
             rows: ModelRows
@@ -334,6 +335,8 @@ def _choose_worker_count(problem: Problem, path: str, layout: ModelLayout, steps
         return 1
     if requested:
         return max_workers
+    if isinstance(problem.data.train, LazyExamples):  # the Dataset may have open files, or workers of its own
+        return 1
     round_s = steps * (_STEP_OVERHEAD_S[path] + 6 * problem.recipe.batch_size * layout.size / _FLOPS_PER_CORE)
     return (
         max_workers

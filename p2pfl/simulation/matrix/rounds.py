@@ -26,7 +26,6 @@ from p2pfl.simulation.setup.engine_interface import (
     StateTensors,
 )
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.trainers import non_finite_loss_error
 
 
@@ -132,7 +131,7 @@ def mixes_with_neighbors(problem: Problem) -> bool:
 
 def steps_per_peer(problem: Problem) -> PeerCounts:
     """Return the number of local steps that each peer takes in a round with training."""
-    return np.array([steps_per_round(problem.recipe, len(part)) for part in problem.parts], dtype=np.int64)
+    return np.array([problem.steps(peer) for peer in range(problem.peers)], dtype=np.int64)
 
 
 class _ExchangeResult(NamedTuple):

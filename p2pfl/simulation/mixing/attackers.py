@@ -9,7 +9,6 @@ import torch
 from p2pfl.averaging.attacks.attack import Attack, AttackContext
 from p2pfl.averaging.attacks.named import make_attack
 from p2pfl.averaging.attacks.selection import select_byzantine_peers
-from p2pfl.data.examples import Examples
 from p2pfl.errors import RecipeError
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.mixing.strategies import NeighborIndex
@@ -30,20 +29,20 @@ def with_poisoned_labels(problem: Problem) -> Problem:
     poison_labels = make_attack(recipe.attack).poison_labels if recipe.attack else None
     if poison_labels is None:
         return problem
-    if problem.data.task != "classification":
+    if problem.data.train.targets.is_floating_point():
         raise RecipeError(
             f"attack {recipe.attack} modifies class labels, but dataset {problem.data.name} has numeric targets. Use "
             "--attack sign-flip."
         )
     train, parts = problem.data.train, list(problem.parts)
-    inputs, targets, offset = [train.inputs], [train.targets], len(train)
+    indices, targets, offset = [torch.arange(len(train))], [train.targets], len(train)
     for peer in np.flatnonzero(select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed)):
-        samples = train.subset(torch.from_numpy(parts[peer]))
-        inputs.append(samples.inputs)
-        targets.append(poison_labels(samples.targets, problem.data.outputs))
+        samples = torch.from_numpy(parts[peer])
+        indices.append(samples)
+        targets.append(poison_labels(train.targets[samples], problem.data.outputs))
         parts[peer] = np.arange(offset, offset + len(samples))
         offset += len(samples)
-    data = replace(problem.data, train=Examples(torch.cat(inputs), torch.cat(targets)))
+    data = replace(problem.data, train=train.subset(torch.cat(indices)).with_targets(torch.cat(targets)))
     return replace(problem, data=data, parts=tuple(parts))
 
 

@@ -30,9 +30,9 @@ class LocalLossEvaluator:
         self._sample_indices = torch.from_numpy(
             np.stack([np.resize(part, LOCAL_LOSS_SAMPLES) for part in problem.parts])
         )
-        self._module = problem.build().to(device, dtype).eval()
+        self._module = problem.build_as(dtype).to(device).eval()
         self._layout = problem.recipe.model_layout(self._module)
-        self._loss = problem.loss or default_loss
+        self._loss = problem.batch_loss(self._module).loss or default_loss
         self._dtype, self._device, self._merge_with_private = dtype, device, merge_with_private
         self._use_vmap = True  # false once the module has failed under `vmap`
 

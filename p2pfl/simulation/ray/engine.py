@@ -109,11 +109,11 @@ def run_on_cluster(
     recipe = problem.recipe
     dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
     with DEFAULT_RNG_LOCK, single_threaded():
-        module = problem.build().to(dtype)
+        module = problem.build_as(dtype)
         layout = recipe.model_layout(module)
         path, facts = choose_training_path(problem, dtype, _CPU, recorder)
         block_size = make_trainer(path, problem, dtype, _CPU).peers_per_block
-        learner_state = allocate_learner_states(path, recipe, module, problem.peers)
+        learner_state = allocate_learner_states(path, problem, module)
         begin = restore_learners(learner_state, begin, recorder)
     cores = int(ray.cluster_resources().get("CPU", 1))
     shards = _assign_shards(problem, block_size, min(recipe.workers or cores, cores))

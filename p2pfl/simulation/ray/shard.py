@@ -5,7 +5,6 @@ same order. A peer's results therefore do not depend on its shard. A shard does 
 part of each one from the driver.
 """
 
-import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -23,7 +22,8 @@ from p2pfl.data.examples import Data, Examples
 from p2pfl.data.partition import Indices
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
-from p2pfl.learning.learner import Loss
+from p2pfl.learning.learner import Loss, ScheduleFactory
+from p2pfl.learning.modules import copy_module
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.matrix.algorithm_rows import AlgorithmRows
 from p2pfl.simulation.matrix.rounds import needs_algorithm_state
@@ -59,7 +59,7 @@ class ShardSpec:
         blocks: The same peers, grouped into blocks that are trained together.
         data: The dataset, with only the training samples of these peers.
         parts: Indices into these samples for every peer of the simulation. Other shards' peers have a placeholder.
-        model_and_loss: The module with its initial weights, and the loss function or None for the default.
+        model_and_loss: The module with its initial weights, the loss function and the scheduler factory.
         of_object: See `Problem`.
     """
 
@@ -69,7 +69,7 @@ class ShardSpec:
     path: str
     data: Data
     parts: tuple[Indices, ...]
-    model_and_loss: ValueWithCode[tuple[nn.Module, Loss | None]]
+    model_and_loss: ValueWithCode[tuple[nn.Module, Loss | None, ScheduleFactory | None]]
     of_object: bool = False
 
 
@@ -82,7 +82,7 @@ def make_shard_spec(problem: Problem, blocks: Sequence[Sequence[int]], path: str
     for peer in peers:
         parts[peer] = np.searchsorted(sample_indices, problem.parts[peer])
     data = replace(problem.data, train=train, test=problem.test or train)
-    model_and_loss = ValueWithCode((module, problem.loss), msgspec.structs.asdict(problem.recipe))
+    model_and_loss = ValueWithCode((module, problem.loss, problem.scheduler), msgspec.structs.asdict(problem.recipe))
     return ShardSpec(
         problem.recipe, peers, tuple(map(tuple, blocks)), path, data, tuple(parts), model_and_loss, problem.of_object
     )
@@ -102,11 +102,20 @@ class Shard:
             learner_state: The learner state of the shard's peers.
         """
         torch.set_num_threads(1)
-        recipe, (module, loss), peers = spec.recipe, spec.model_and_loss.value, len(spec.parts)
+        recipe, (module, loss, scheduler), peers = spec.recipe, spec.model_and_loss.value, len(spec.parts)
         placeholder_schedule, names = Schedule.from_topology(Topology("shard", 1, ())), tuple(map(str, range(peers)))
-        build = partial(copy.deepcopy, module)
+        build = partial(copy_module, module)
         problem = Problem(
-            recipe, spec.data, spec.parts, test, placeholder_schedule, build, loss, names, of_object=spec.of_object
+            recipe,
+            spec.data,
+            spec.parts,
+            test,
+            placeholder_schedule,
+            build,
+            loss,
+            names,
+            of_object=spec.of_object,
+            scheduler=scheduler,
         )
         layout = recipe.model_layout(module)
         shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
@@ -116,7 +125,7 @@ class Shard:
         local_rows = [self._row_by_peer[peer] for peer in spec.peers]
         self._local_rows, self._local_ranges = row_index(local_rows), _contiguous_ranges(local_rows)
         self._topologies: dict[int, ShardTopology] = {}  # keyed by schedule phase
-        self._learner_state = allocate_learner_states(spec.path, recipe, module, peers)
+        self._learner_state = allocate_learner_states(spec.path, problem, module)
         for name, rows in learner_state.items():
             self._learner_state.arrays[name][self._peers] = torch.tensor(rows)
 
@@ -150,7 +159,7 @@ class Shard:
             self._rows = PlainRows(
                 arrays, current, parameters, metrics, lambda round: mixing(self._phase(round)), reset_optimizer
             )
-        self._tasks = WorkerTasks(problem, spec.path, self._rows, self._learner_state, self._row_by_peer.__getitem__)
+        self._tasks = WorkerTasks(problem, spec.path, self._rows, self._learner_state, self._row_by_peer)
 
     def ready(self) -> bool:
         """Return True, so that the caller can wait until the actor is initialized."""

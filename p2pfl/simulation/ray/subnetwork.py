@@ -13,7 +13,6 @@ from p2pfl.simulation.matrix.rounds import needs_algorithm_state
 from p2pfl.simulation.mixing.row_mixing import MixingMatrix
 from p2pfl.simulation.setup.engine_interface import PeerCounts
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.training.batches import steps_per_round
 
 
 @dataclass(frozen=True)
@@ -137,5 +136,5 @@ def shard_members(problem: Problem, local_peers: Sequence[int]) -> ShardMembers:
         links = [schedule.at(round).links for round in range(schedule.period)]
         senders = [round_links[np.isin(round_links[:, 0], local_peers), 1] for round_links in links]
         peers = np.unique(np.concatenate([np.array(local_peers, dtype=np.int64), *senders]))
-    steps = np.array([steps_per_round(problem.recipe, len(problem.parts[peer])) for peer in peers], dtype=np.int64)
+    steps = np.array([problem.steps(int(peer)) for peer in peers], dtype=np.int64)
     return ShardMembers(tuple(peers.tolist()), steps, problem.radius if algorithm.spectral else 0.0, schedule.period)

@@ -10,9 +10,11 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import Examples
+from p2pfl.data.nested import map_tensors
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Metric
+from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.training.custom_metrics import SINGLE_PEER_KINDS, ArgumentProviders, CustomMetric, copy_for_metrics
 from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -154,7 +156,10 @@ class CustomMetricEvaluator:
                     store(peer, self._validation_scores(vectors[peer]))
                 if self._output_metrics:
                     outputs, targets = self._test_outputs(vectors[peer])
-                    providers |= {"outputs": outputs.clone, "targets": targets.clone}
+                    providers |= {
+                        name: partial(map_tensors, torch.clone, values)
+                        for name, values in (("outputs", outputs), ("targets", targets))
+                    }
                     for metric in self._output_metrics:
                         store(peer, measure(metric, providers))
             if self._network_metrics:
@@ -181,8 +186,7 @@ class CustomMetricEvaluator:
         return module
 
     def _load_batch(self, examples: Examples, indices: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        inputs, targets = examples.batch(indices)
-        return inputs.to(self._layout.torch_dtype), targets
+        return BatchLoss(self._base_model, None).prepare(*examples.batch(indices))
 
     def _test_data(self) -> tuple[torch.Tensor, torch.Tensor]:
         if self._problem.test is None:
@@ -201,6 +205,7 @@ class CustomMetricEvaluator:
             examples,
             loss=self._problem.loss,
             metrics=metrics,
+            batch_size=self._problem.recipe.batch_size,
             buffers=self._problem.recipe.buffers,
         )
         learner.leave_out_frozen(self._layout.whole is not None)
@@ -209,7 +214,7 @@ class CustomMetricEvaluator:
     @cached_property
     def _validation_learner(self) -> TorchLearner:
         assert self._problem.validation is not None
-        return self._make_learner(self._problem.validation, task_metrics(self._problem.data))
+        return self._make_learner(self._problem.validation, task_metrics(self._problem.data, self._problem.loss))
 
     def _validation_scores(self, vector: torch.Tensor) -> dict[str, float]:
         self._validation_learner.load(vector)
@@ -235,8 +240,4 @@ class CustomMetricEvaluator:
         learner, captured = self._output_collector
         learner.load(vector)
         learner.evaluate()
-        if not captured:
-            raise UsageError(
-                "metrics that take model outputs require a model that returns a tensor or an object with logits"
-            )
         return captured[0]

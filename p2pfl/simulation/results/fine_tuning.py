@@ -10,8 +10,6 @@ from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.fine_tuning import fine_tune
-from p2pfl.learning.training.learner_builder import task_metrics
-from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import ModelLayout, Vector
@@ -53,16 +51,7 @@ def fine_tune_models(problem: Problem, vectors: torch.Tensor, layout: ModelLayou
 def _fine_tune_peer(problem: Problem, peer: int, vector: Vector, layout: ModelLayout, round: int) -> Evaluation:
     """Fine-tune one peer's parameter vector in place, and return its evaluation on the test set."""
     recipe = problem.recipe
-    learner = TorchLearner(
-        problem.build().to(vector.dtype),
-        problem.examples(peer) if len(problem.parts[peer]) else None,
-        problem.test,
-        loss=problem.loss,
-        metrics=task_metrics(problem.data),
-        seat=str(peer),
-        device=choose_device_for_dtype(recipe.device, recipe.dtype),
-        **recipe.learner_kwargs,
-    )
+    learner = problem.make_learner(peer, vector.dtype, choose_device_for_dtype(recipe.device, recipe.dtype))
     learner.leave_out_frozen(layout.whole is not None)
     learner.load(vector)
     fine_tune(learner, round, recipe.tune)

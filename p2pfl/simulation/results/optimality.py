@@ -5,15 +5,16 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from p2pfl.learning.devices import choose_device_for_dtype, to_device
-from p2pfl.learning.dry_run import preserve_rng_state
-from p2pfl.learning.learner import default_loss
+from p2pfl.learning.devices import choose_device_for_dtype
+from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.simulation.results.convex_solver import RegressionMinimum
 from p2pfl.simulation.results.convexity import LinearModel, find_convex_minimum
 from p2pfl.simulation.setup.engine_interface import RoundReport
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.resolve import OWN
 from p2pfl.simulation.training.batches import steps_per_round
-from p2pfl.specs import parse_name
+from p2pfl.specs import is_function_reference, parse_name
 from p2pfl.vectors.layout import load_vector_into_module
 
 _MAX_BATCH_SIZE = 1000  # maximum number of samples per batch
@@ -112,17 +113,20 @@ class _FullGradient:
         self._device = choose_device_for_dtype(recipe.device, recipe.dtype)
         self._dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         with preserve_rng_state(self._device):
-            self._module = problem.build().to(self._dtype).to(self._device).eval()
+            self._module = problem.build_as(self._dtype).to(self._device).eval()
         for layer in self._module.modules():
             if isinstance(layer, torch.nn.RNNBase):  # cuDNN computes their gradients only in training mode
                 layer.train().dropout = 0.0
         self._layout = recipe.model_layout(self._module)
         self._trainable = [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         self._examples = problem.data.train
-        self._loss = problem.loss or default_loss
+        self._loss = BatchLoss(self._module, problem.loss)
         self._groups = _group_samples_by_weight(problem)
         sample_elements = self._examples.inputs[:1].numel()
-        self._batch_size = max(recipe.batch_size, min(_MAX_BATCH_SIZE, _MAX_BATCH_ELEMENTS // max(1, sample_elements)))
+        largest = min(_MAX_BATCH_SIZE, _MAX_BATCH_ELEMENTS // max(1, sample_elements))
+        self._batch_size = max(
+            recipe.batch_size, 0 if recipe.model == OWN or is_function_reference(recipe.model) else largest
+        )
 
     @property
     def num_parameters(self) -> int:
@@ -135,10 +139,7 @@ class _FullGradient:
         total = [self._decay * parameter.detach().cpu().double() for parameter in self._trainable]
         for indices, group_weight in self._groups:
             for batch_indices in torch.split(indices, self._batch_size):
-                inputs, targets = self._examples.batch(batch_indices)
-                loss = self._loss(
-                    self._module(inputs.to(self._dtype).to(self._device)), to_device(targets, self._device)
-                )
+                loss = self._loss(*self._loss.prepare(*self._examples.batch(batch_indices)))
                 gradients = torch.autograd.grad(loss, self._trainable, allow_unused=True)
                 for sum_, gradient in zip(total, gradients, strict=True):
                     if gradient is not None:

@@ -214,7 +214,9 @@ class SimulationRecorder:
         self._steps += np.where(report.present, report.steps, 0)
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
-            usual = {*task_metrics(self.problem.data)} - {"accuracy"}  # accuracy has a standard column
+            usual = {*task_metrics(self.problem.data, self.problem.loss)} - {
+                "accuracy"
+            }  # accuracy has a standard column
             self.extra = tuple(sorted(usual.union(report.metrics, self.own.peer_columns)))
         self.last = report
         if report.evaluated:

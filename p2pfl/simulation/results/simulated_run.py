@@ -1,7 +1,7 @@
 """Provides the result of a simulation, with its metrics as DataFrames, and saves its final models to files."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,14 +17,16 @@ from p2pfl.simulation.results.csv_rows import edges_frame, metrics_frame
 from p2pfl.simulation.results.fine_tuning import TunedModels
 from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.data_split import partition_class_counts
+from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import OWN
+from p2pfl.simulation.state.learner_state import integer_buffers
 from p2pfl.storage.models.model_files import ModelMetadata, save_model
 from p2pfl.storage.run_layout import EDGES_FILE, MEAN_MODEL, METRICS_FILE, ROUNDS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import TOGETHER, comparison_rows, describe_run, results_html
 from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS, ROUNDS_COLUMNS
-from p2pfl.vectors.layout import ModelLayout, load_vector_into_module
+from p2pfl.vectors.layout import ModelLayout, load_constants, load_vector_into_module
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -49,6 +51,7 @@ class SimulatedRun:
         record: The recorded rows and warnings from which the tables are built.
         references: The baseline runs by name: alone, pooled or fedavg.
         own: The peers' locally fine-tuned models, or None if the run had no fine-tuning.
+        memory: The final state of the algorithm and the learners, which includes each peer's integer buffers.
     """
 
     problem: Problem
@@ -59,6 +62,7 @@ class SimulatedRun:
     record: SimulationRecorder = field(repr=False)
     references: Mapping[str, "SimulatedRun"] = field(default_factory=dict)
     own: TunedModels | None = None
+    memory: StateTensors = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
         attributes = self.__dict__
@@ -135,6 +139,7 @@ class SimulatedRun:
         Raises:
             UsageError: The peer does not exist.
         """
+        index: str | int = 0  # the average model has the integer buffers of the first peer
         if peer is None:
             vector = self.mean_vector
         else:
@@ -149,6 +154,7 @@ class SimulatedRun:
         module = self.problem.build()
         layout = self.layout if peer is None else self.trained[1]
         load_vector_into_module(module, layout, vector)
+        load_constants(module, integer_buffers(self.memory, int(index)))
         return module.eval()
 
     @cached_property
@@ -199,7 +205,9 @@ def write_models(run: SimulatedRun, each: bool | None) -> None:
         return
     folder = RunFolder(run.folder)
     try:
-        save_model(folder.model_file(MEAN_MODEL), run.mean_vector, run.layout, _model_metadata(run))
+        save_model(
+            folder.model_file(MEAN_MODEL), run.mean_vector, _with_buffers(run.layout, run, 0), _model_metadata(run)
+        )
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")
@@ -216,8 +224,10 @@ def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Pa
     vectors, layout = run.trained
     vectors = vectors if run.own is None else run.own.trained
     try:
-        for peer, vector in zip(names, vectors, strict=True):
-            save_model(file_of(peer), vector, layout, msgspec.structs.replace(metadata, peer=peer))
+        for index, (peer, vector) in enumerate(zip(names, vectors, strict=True)):
+            save_model(
+                file_of(peer), vector, _with_buffers(layout, run, index), msgspec.structs.replace(metadata, peer=peer)
+            )
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")
@@ -226,6 +236,13 @@ def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Pa
 def each_is_written(problem: Problem, asked: bool | None) -> bool:
     """Return whether to save every peer's model: `asked` if it is not None, or else True for up to 16 peers."""
     return asked if asked is not None else problem.peers <= _MAX_PEERS_SAVED_BY_DEFAULT
+
+
+def _with_buffers(layout: ModelLayout, run: SimulatedRun, peer: int) -> ModelLayout:
+    """Return a layout that saves a peer's final integer buffers instead of the initial ones."""
+    buffers = {name: values for name, values in integer_buffers(run.memory, peer).items() if name in layout.rest}
+    whole = None if layout.whole is None else _with_buffers(layout.whole, run, peer)
+    return replace(layout, rest={**layout.rest, **buffers}, whole=whole) if buffers else layout
 
 
 def _model_metadata(run: SimulatedRun) -> ModelMetadata:

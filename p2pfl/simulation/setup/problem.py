@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
+import torch
 from scipy.sparse import csr_array
 from torch import nn
 
@@ -16,8 +17,13 @@ from p2pfl.graphs.sample_weighting import fedavg_csr, sample_weighted_csr
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.spectra import second_eigenvalue_modulus
 from p2pfl.graphs.topology import Topology
-from p2pfl.learning.learner import Loss
+from p2pfl.learning.learner import Loss, ScheduleFactory
+from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.modules import cast_module
 from p2pfl.learning.training.custom_metrics import CustomMetric
+from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.learning.training.training_batches import batches_per_epoch
 from p2pfl.recipe.recipe import Recipe
 
 
@@ -37,13 +43,14 @@ class Problem:
         build: A function that returns a new module, always with the same initial weights.
         loss: A function that maps (outputs, targets) to a mean loss, or None to use the default loss for the task.
         names: The peer names used in the run's files.
-        of_object: Whether the model must be trained by individual learners. This is the case if it returns an object
-            (which may contain its loss) instead of a tensor, or sequence outputs that are too large to hold in memory
-            for many peers.
+        of_object: Whether the model must be trained by individual learners. This is the case if it does not map one
+            tensor to one tensor, if its samples are read lazily, or if it returns sequence outputs that are too large
+            to hold in memory for many peers.
         optimum: The minimum loss, if it is known and the mean over peers equals the mean over samples.
         objective: The peers' joint objective as a function of the parameter vector, if it is known in closed form.
         metrics: The user-defined metrics.
         validation: The training samples that are held out to select the best round and settings.
+        scheduler: A function that creates a learning rate scheduler from the custom optimizer, or None.
     """
 
     recipe: Recipe
@@ -59,6 +66,7 @@ class Problem:
     objective: Objective | None = None
     metrics: tuple[CustomMetric, ...] = ()
     validation: Examples | None = None
+    scheduler: ScheduleFactory | None = None
 
     def weights(self, topology: Topology) -> csr_array:
         """Return the mixing matrix [peers, peers] for a round with the given topology, as live peers compute it.
@@ -98,6 +106,37 @@ class Problem:
 
     def examples(self, peer: int) -> Examples:
         """Return a copy of one peer's training samples."""
-        import torch
-
         return self.data.train.subset(torch.from_numpy(self.parts[peer]))
+
+    def steps(self, peer: int) -> int:
+        """Return the number of gradient steps that a peer takes in a round with training."""
+        recipe = self.recipe
+        return recipe.steps or recipe.epochs * batches_per_epoch(
+            self.data.train, len(self.parts[peer]), recipe.batch_size
+        )
+
+    def build_as(self, dtype: torch.dtype) -> nn.Module:
+        """Return a new module with the initial weights in the given dtype."""
+        return cast_module(self.build(), dtype)
+
+    def batch_loss(self, module: nn.Module) -> BatchLoss:
+        """Return the wrapper that runs a module on batches and computes the problem's loss."""
+        return BatchLoss(module, self.loss, self.recipe.mixed_precision)
+
+    def make_learner(self, peer: int, dtype: torch.dtype, device: torch.device | str = "cpu") -> TorchLearner:
+        """Return the learner of a peer, which is configured in the same way as on a live peer."""
+        learner = TorchLearner(
+            self.build_as(dtype),
+            self.examples(peer) if len(self.parts[peer]) else None,
+            self.test,
+            loss=self.loss,
+            schedule=self.scheduler,
+            metrics=task_metrics(self.data, self.loss),
+            seat=str(peer),
+            device=device,
+            noise_seed=self.recipe.seed,
+            mixed_precision=self.recipe.mixed_precision,
+            **self.recipe.learner_kwargs,
+        )
+        learner.leave_out_frozen(not self.recipe.share)
+        return learner

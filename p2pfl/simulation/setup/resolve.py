@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -15,21 +16,23 @@ from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data import partition
 from p2pfl.data.examples import Data, Examples, is_sequences
 from p2pfl.data.folds import with_fold
-from p2pfl.data.from_python import to_zero_based_classes
-from p2pfl.data.model_call import returns_structured_output
+from p2pfl.data.from_python import to_zero_based_classes, with_stream_length
+from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.text.reading import parse_text_source
-from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
+from p2pfl.errors import DataError, RecipeError, TopologyError
 from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
-from p2pfl.learning.dry_run import InputConversion, modifies_frozen_parameters, preserve_rng_state, try_first_batch
+from p2pfl.learning.dry_run import DryRun, try_first_batch
 from p2pfl.learning.learner import DatasetLike, Loss
+from p2pfl.learning.loss import BatchLoss, InputConversion, check_mixed_precision
+from p2pfl.learning.model_data import initialize_lazy_layers, select_examples
 from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model
-from p2pfl.learning.packed_inputs import PackedInputs, pack_datasets
+from p2pfl.learning.modules import cast_module, check_is_model, copy_module, lazy_tensor_names
 from p2pfl.old_names import lazy_getattr
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS
@@ -82,14 +85,18 @@ def resolve(
         )
     if test is not None and train is None:
         raise RecipeError("test= was passed without train=. Pass both, or select a dataset by name with data=.")
+    if model is not None:
+        check_is_model(model)
     replaced = {"model": model is not None, "data": train is not None}
     check_simulation_size(
         {key: value for key, value in msgspec.structs.asdict(recipe).items() if not replaced.get(key)}
     )
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
-    train, test, packing = (train, test, None) if train is None else pack_datasets(train, test)
-    recipe, data = _resolve_data(recipe, train, test)
+    recipe, data = _resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module))
+    data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
+    if loader_note := batch_size_note(data.train, recipe.batch_size):
+        data = replace(data, notes=(*data.notes, loader_note))
     schedule = schedule_of(recipe, custom_schedule)
     incompatibility = topology_incompatibility(recipe.method, schedule) if recipe.averages_models else ""
     if incompatibility:
@@ -102,22 +109,22 @@ def resolve(
             "the recipe's model was passed as a Python object, which a recipe cannot store. Pass it again with model=."
         )
     recipe = _with_resolved_model(recipe, data, model)
+    is_custom = model is not None or loss is not None or is_function_reference(recipe.model)
     build = _make_model_builder(recipe, data, model)
-    of_object = is_sequences(data.train.targets)  # learners evaluate sequences in small batches
-    if packing is not None:
-        if model is None and not is_function_reference(recipe.model):
-            raise ModelError(
-                f"model {recipe.model} takes a single input tensor, but the dataset has several inputs per sample. "
-                "Pass a module that accepts them with model=."
-            )
-        build = partial(_build_with_unpacking, build, packing)
+    data = _select_data(data, build() if is_custom else None, loss, recipe.batch_size)
     module = build()
+    if lazy_tensor_names(module):
+        build = partial(_build_initialized, build, data.train, recipe.seed)
+        module = build()
     layout = recipe.model_layout(module)  # fail early if the model cannot be built or averaged
-    if model is not None or loss is not None or is_function_reference(recipe.model):
-        data, conversion = _adapt_data_to_model(recipe, data, module, loss)
-        build = build if conversion is None else partial(_build_with_conversion, build, conversion)
-        of_object = of_object or _model_returns_object(build, data)
-        if layout.frozen and _model_changes_frozen(build, data):
+    check_mixed_precision(recipe.mixed_precision, layout.torch_dtype)
+    of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
+    if is_custom:
+        step = BatchLoss(module, loss, recipe.mixed_precision)
+        data, dry_run = _adapt_data_to_model(recipe, data, step)
+        build = build if step.conversion is None else partial(_build_with_conversion, build, step.conversion)
+        of_object = of_object or not dry_run.maps_tensor_to_tensor
+        if layout.frozen and dry_run.modifies_frozen:
             recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
     select_shared_tensors(layout, recipe.share, recipe.buffers)
     recipe = msgspec.structs.replace(recipe, topology=_topology_spec(recipe, custom_schedule))
@@ -157,35 +164,45 @@ def _resolve_loss(recipe: Recipe, loss: Loss | None) -> Loss | None:
     return named or loss
 
 
-def _adapt_data_to_model(
-    recipe: Recipe, data: Data, module: nn.Module, loss: Loss | None
-) -> tuple[Data, InputConversion | None]:
-    """Check that a custom model or loss works on the first batch, and adapt the data if necessary.
+def _select_data(data: Data, module: nn.Module | None, loss: Loss | None, batch_size: int) -> Data:
+    """Decide once for all peers whether a custom module gets the converted samples or those that the user gave."""
+    parts = [
+        copy.copy(part if module is None else select_examples(module, loss, part, batch_size))
+        for part in (data.train, data.test)
+    ]
+    for part in parts:
+        part.given = None
+    return replace(data, train=parts[0], test=parts[1])
+
+
+def _adapt_data_to_model(recipe: Recipe, data: Data, step: BatchLoss) -> tuple[Data, DryRun]:
+    """Check that a custom model or loss works on one batch, and adapt the data if necessary.
 
     Returns:
-        The dataset, with 1-based class labels shifted to start at 0 if the model requires it, and the input conversion,
-        if one is needed.
+        The dataset, with 1-based class labels shifted to start at 0 if the model requires it, and the findings.
 
     Raises:
         ModelError, DataError: The model or loss is incompatible with the data. The message states the expected shape.
     """
 
-    def attempt(data: Data) -> InputConversion | None:
-        inputs, targets = data.train.batch(torch.arange(min(recipe.batch_size, len(data.train))))
-        classes = data.outputs if data.task == "classification" else 0
-        return try_first_batch(module, inputs.to(next(module.parameters()).dtype), targets, loss, num_classes=classes)
+    def attempt(data: Data) -> tuple[Data, DryRun]:
+        test = data.test if len(data.test) else None
+        return data, try_first_batch(step, data.train, test, recipe.batch_size, buffers=recipe.buffers)
 
-    with preserve_rng_state(torch.device("cpu")):
+    try:
+        return attempt(data)
+    except DataError as error:
+        zero_based = to_zero_based_classes(data)
+        if zero_based is None:
+            raise
         try:
-            return data, attempt(data)
-        except DataError as error:
-            zero_based = to_zero_based_classes(data)
-            if zero_based is None:
-                raise
-            try:
-                return zero_based, attempt(zero_based)
-            except DataError:
-                raise error from None
+            return attempt(zero_based)
+        except DataError:
+            raise error from None
+
+
+def _build_initialized(build: Callable[[], nn.Module], examples: Examples, seed: int) -> nn.Module:
+    return initialize_lazy_layers(build(), examples, seed)
 
 
 def _build_with_conversion(build: Callable[[], nn.Module], conversion: InputConversion) -> nn.Module:
@@ -195,27 +212,12 @@ def _build_with_conversion(build: Callable[[], nn.Module], conversion: InputConv
     return module
 
 
-def _model_returns_object(build: Callable[[], nn.Module], data: Data) -> bool:
-    with preserve_rng_state(torch.device("cpu")):
-        model = build()
-        inputs, targets = data.train.batch(torch.arange(1))
-        return returns_structured_output(model, inputs.to(next(model.parameters()).dtype), targets)
-
-
-def _model_changes_frozen(build: Callable[[], nn.Module], data: Data) -> bool:
-    with preserve_rng_state(torch.device("cpu")):
-        model = build()
-        inputs, targets = data.train.batch(torch.arange(min(2, len(data.train))))
-        return modifies_frozen_parameters(model, inputs.to(next(model.parameters()).dtype), targets)
-
-
-def _build_with_unpacking(build: Callable[[], nn.Module], packing: PackedInputs) -> nn.Module:
-    return packing.register_unpack_hook(build())
-
-
-def _resolve_data(recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None) -> tuple[Recipe, Data]:
+def _resolve_data(
+    recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None, *, has_module: bool
+) -> tuple[Recipe, Data]:
     if train is not None:
-        data, fold = to_data(train, test), fold_of(recipe)
+        needs_classes = not has_module or bool(recipe.alpha or recipe.attack) or recipe.split not in ("auto", "iid")
+        data, fold = to_data(train, test, needs_classes=needs_classes), fold_of(recipe)
         recipe = msgspec.structs.replace(recipe, data=train.name if isinstance(train, Data) else OWN)
         return recipe, data if fold is None else with_fold(data, fold)
     if recipe.data == OWN:
@@ -317,10 +319,10 @@ def _make_model_builder(recipe: Recipe, data: Data, model: nn.Module | Builder |
 
     def build() -> nn.Module:
         if isinstance(model, nn.Module):
-            module = copy.deepcopy(model)
+            module = copy_module(model)
         else:
             module = build_model(model or recipe.model, data.input_shape, data.outputs, recipe.seed_for("init"))
-        return module.to(dtype)
+        return cast_module(module, dtype)
 
     return build
 

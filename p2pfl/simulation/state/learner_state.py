@@ -30,6 +30,16 @@ def zeros(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
     return torch.zeros(tuple(shape), dtype=dtype)
 
 
+def integer_buffers(memory: StateTensors, peer: int) -> dict[str, torch.Tensor]:
+    """Return the integer buffers of one peer that a run's state tensors contain, by name."""
+    prefix = f"{LEARNER_STATE_PREFIX}buffers/"
+    return {name.removeprefix(prefix): rows[peer] for name, rows in memory.items() if name.startswith(prefix)}
+
+
+def _has_optimizer_state(state: Mapping[str, torch.Tensor]) -> bool:
+    return any(name.startswith("optimizer/") for name in state)
+
+
 class LearnerStateTable:
     """The optimizer state and integer buffers of all simulated peers, with one tensor [peers, …] per state entry.
 
@@ -52,15 +62,14 @@ class LearnerStateTable:
             module: The untrained module.
             zeros: The function that allocates the tensors.
             builtin_state: The state of a built-in optimizer before its first step.
-            custom_optimizer: A custom optimizer that has taken one step, because it only creates its state in the first
-                step.
+            custom_optimizer: An unused custom optimizer for a copy of the module.
         """
         self.warning = ""
         try:
             self._initial_state = (
                 optimizer_state.capture_state(module, None, None, 0, builtin_state)
                 if custom_optimizer is None
-                else custom_optimizer.state()
+                else custom_optimizer.state_after_first_step()
             )
         except ModelError as error:
             self._initial_state = State()
@@ -101,9 +110,14 @@ class LearnerStateTable:
         """Copy a learner's current state into the given peer's row."""
         state = learner.state().tensors if self.arrays else {}
         for name, values in state.items():
-            self.arrays[name][peer] = values
-        if self._has_state is not None:
-            self._has_state[peer] = state.keys() == self._initial_state.tensors.keys()
+            if name in self.arrays and values.shape == self.arrays[name].shape[1:]:  # a cache may change its size
+                self.arrays[name][peer] = values
+        if self._has_state is not None:  # parameters without a gradient have no state
+            self._has_state[peer] = _has_optimizer_state(state) == _has_optimizer_state(self._initial_state.tensors)
+
+    def buffers(self, peer: int) -> dict[str, torch.Tensor]:
+        """Return a peer's integer buffers by name."""
+        return integer_buffers({f"{LEARNER_STATE_PREFIX}{name}": rows for name, rows in self.arrays.items()}, peer)
 
     def load_into(self, peer: int, learner: Stateful) -> None:
         """Restore a learner's state from the given peer's row."""

@@ -1,7 +1,7 @@
 """Defines the matrix engine's training paths, and selects the fastest path that supports a problem."""
 
-import copy
 from collections.abc import Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Protocol
 
@@ -9,20 +9,18 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.data.examples import is_sequences
 from p2pfl.errors import TrainingError
+from p2pfl.learning.modules import copy_module
 from p2pfl.learning.step_correction import split_step_correction
-from p2pfl.learning.training.optimizer_step import ModuleOptimizer
+from p2pfl.learning.training.optimizer_step import ModuleOptimizer, initial_builtin_state
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable, ZerosFactory, zeros
 from p2pfl.simulation.training.dense import DenseTrainer, extract_dense_layers
 from p2pfl.simulation.training.stacked import StackedTrainer, is_stacking_faster
-from p2pfl.simulation.training.vectorized import VectorizedTrainer, explain_vectorization_error
+from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
+from p2pfl.simulation.training.vectorized import VectorizedTrainer
 
-OBJECT_OUTPUT_REASON = "the model returns an object instead of a tensor"
-CUSTOM_OPTIMIZER_REASON = "the optimizer is custom, and only sgd, adam and adamw can update many peers at once"
 TRAINING_PATHS = {
     "stacked": "handwritten backward pass, applied to a block of peers at once",
     "dense": "handwritten backward pass, applied to one peer at a time so that its weights stay in the CPU cache",
@@ -80,7 +78,7 @@ class PerLearnerTrainer:
     def _train_peer(self, round: int, peer: int, row: torch.Tensor, steering: StepCorrection | None) -> float:
         learner = self._learners.get(peer)
         if learner is None:
-            learner = self._learners[peer] = self._make_learner(peer)
+            learner = self._learners[peer] = self._problem.make_learner(peer, self._dtype, self._device)
             needs_restore = self._learner_states is not None
         else:
             needs_restore = bool(self._problem.recipe.optimizer_config.optimizer.remembers)
@@ -98,34 +96,21 @@ class PerLearnerTrainer:
             self._learner_states.store_from(peer, learner)
         return float("nan") if loss is None else loss
 
-    def _make_learner(self, peer: int) -> TorchLearner:
-        recipe = self._problem.recipe
-        learner = TorchLearner(
-            self._problem.build().to(self._dtype),
-            self._problem.examples(peer),
-            loss=self._problem.loss,
-            seat=str(peer),
-            **recipe.learner_kwargs,
-            device=self._device,
-        )
-        learner.leave_out_frozen(not recipe.share)
-        return learner
-
 
 def fastest_training_path(problem: Problem, dtype: torch.dtype, device: torch.device) -> tuple[str, str]:
-    """Return the name of the fastest training path that supports the problem, and why faster paths do not, if known."""
-    if problem.recipe.optimizer_config.optimizer.own is not None:
-        return "learners", CUSTOM_OPTIMIZER_REASON
+    """Return the fastest training path that passes a trial step, and why faster paths are not used, if known."""
+    reason = reference_only_reason(problem)
+    if reason is not None:
+        return "learners", reason
     layers = extract_dense_layers(problem.build(), problem)
-    if not isinstance(layers, str):
-        return ("stacked" if is_stacking_faster(problem, layers) else "dense"), ""
-    if problem.of_object:
-        return "learners", "" if is_sequences(problem.data.train.targets) else OBJECT_OUTPUT_REASON
-    try:
-        VectorizedTrainer(problem, dtype, device)
-    except Exception as error:  # a custom module that fails when vectorized may still train sequentially
-        return "learners", explain_vectorization_error(error)
-    return "vectorized", layers
+    paths = [] if isinstance(layers, str) else ["stacked" if is_stacking_faster(problem, layers) else "dense"]
+    reason = layers if isinstance(layers, str) else ""
+    for path in (*paths, "vectorized"):
+        failure = trial_failure(problem, partial(make_trainer, path, dtype=dtype, device=device), dtype, device)
+        if not failure:
+            return path, reason
+        reason = failure
+    return "learners", reason
 
 
 def make_trainer(
@@ -140,7 +125,7 @@ def make_trainer(
     `learner_states` stores the peers' learner state. It may be None for a trial run.
     """
     if learner_states is None and not problem.recipe.optimizer_config.optimizer.plain:
-        learner_states = allocate_learner_states(path, problem.recipe, problem.build().to(dtype), problem.peers)
+        learner_states = allocate_learner_states(path, problem, problem.build_as(dtype))
     if path in ("dense", "stacked"):
         layers = extract_dense_layers(problem.build(), problem)
         assert not isinstance(layers, str)  # already checked by `fastest_training_path`
@@ -152,18 +137,21 @@ def make_trainer(
 
 
 def allocate_learner_states(
-    path: str, recipe: Recipe, module: nn.Module, peers: int, zeros: ZerosFactory = zeros
+    path: str, problem: Problem, module: nn.Module, zeros: ZerosFactory = zeros
 ) -> LearnerStateTable:
     """Allocate the per-peer state that persists between rounds, such as optimizer state and integer buffers.
 
     Module buffers are included only for the "learners" path, because the other paths do not allow them to change.
     """
-    layout, optimizer_config = recipe.model_layout(module), recipe.optimizer_config
+    layout, optimizer_config, peers = (
+        problem.recipe.model_layout(module),
+        problem.recipe.optimizer_config,
+        problem.peers,
+    )
     if optimizer_config.optimizer.own is not None:
-        custom_optimizer = ModuleOptimizer(copy.deepcopy(module), optimizer_config)
-        custom_optimizer.warm_up()
+        custom_optimizer = ModuleOptimizer(copy_module(module), optimizer_config, schedule=problem.scheduler)
         return LearnerStateTable(module, peers, zeros, custom_optimizer=custom_optimizer)
-    initial_state = optimizer_config.optimizer.begin(layout.size, layout.torch_dtype, torch.device("cpu"))
+    initial_state = initial_builtin_state(optimizer_config, module, layout, torch.device("cpu"))
     return LearnerStateTable(module if path == "learners" else nn.Module(), peers, zeros, initial_state)
 
 

@@ -30,7 +30,6 @@ _CALL_OVERHEAD_BYTES = 64 << 10  # bytes that take as long to write as the overh
 _MAX_BLOCK_PEERS = 64  # maximum number of peers per block
 # block steps per run from which tracing pays off: a trace costs as much as this many torch.func calls
 _MIN_STEPS_FOR_TRACING = 400
-_GRADIENT_TOLERANCE = {torch.float32: 1e-3, torch.float64: 1e-9}  # gradient tolerance for rounding errors, by dtype
 
 
 class VectorizedTrainer:
@@ -46,30 +45,28 @@ class VectorizedTrainer:
         unoptimized: bool = False,
         learner_states: LearnerStateTable | None = None,
     ) -> None:
-        """Set up vectorized training, and verify the gradients on two peers.
+        """Set up vectorized training. Only `trial.trial_failure` shows whether it is correct for the module.
 
         Args:
             block_size: The maximum number of peers per block, or None to choose it automatically.
             unoptimized: Whether to use `torch.func` without further optimization. The results are then usually
-                bit-identical to a learner's, and the module may use randomness, such as dropout. Otherwise, frequent
-                steps are traced (see `trace_step`).
+                bit-identical to a learner's. Otherwise, frequent steps are traced (see `trace_step`).
             learner_states: The peers' optimizer state. It is only needed to call `train` with a stateful optimizer.
 
         Raises:
-            RuntimeError, ValueError: The module cannot be vectorized. The module's own exceptions also propagate.
+            ValueError: The module has buffers that are part of its vector.
         """
         self._problem = problem
         self._dtype, self._device = dtype, device
         self._parts = [torch.from_numpy(part) for part in problem.parts]
-        self._module = problem.build().to(device, dtype).train()
+        self._module = problem.build_as(dtype).to(device).train()
         self._layout: ModelLayout = problem.recipe.model_layout(self._module)
         if self._layout.buffers:
             raise ValueError("the model has buffers that may change during training")
-        self._loss = problem.loss or default_loss
+        self._loss = problem.batch_loss(self._module).loss or default_loss
         self._trainable_names = [name for name, p in self._module.named_parameters() if p.requires_grad]
         self._buffers = dict(self._module.named_buffers())
-        randomness = "different" if unoptimized else "error"
-        self._gradients = vmap(grad_and_value(self._compute_loss), in_dims=(0, 0, 0, 0), randomness=randomness)
+        self._gradients = vmap(grad_and_value(self._compute_loss), in_dims=(0, 0, 0, 0))
         self._traces: dict[tuple[int, int], TracedStep | None] = {}
         self._block_size = block_size
         self._is_unoptimized = unoptimized
@@ -88,7 +85,6 @@ class VectorizedTrainer:
         max_samples = self.peers_per_block * max_batch_size(problem.recipe, problem.parts)
         self._gatherer = InputGatherer(train, max_samples, dtype, device)
         self._inputs = torch.empty(max_samples, *train.inputs.shape[1:], dtype=dtype, device=device)
-        self._verify_gradients()
 
     @property
     def peers_per_block(self) -> int:
@@ -103,7 +99,7 @@ class VectorizedTrainer:
         train, size = self._problem.data.train, self._problem.recipe.batch_size
         batch_bytes = size * train.inputs[0].numel() * self._dtype.itemsize
         max_peers = _MAX_BLOCK_BYTES // (self._layout.vector_bytes + batch_bytes)
-        module = self._problem.build().to(self._dtype).train()
+        module = self._problem.build_as(self._dtype).train()
         inputs, _ = train.batch(torch.from_numpy(max(self._problem.parts, key=len))[:size])
         with (
             DEFAULT_RNG_LOCK,
@@ -195,7 +191,8 @@ class VectorizedTrainer:
         inputs = self._inputs[: len(indices)]
         self._gatherer.gather(indices, inputs.flatten(1))
         inputs = inputs.view(*shape, *inputs.shape[1:])
-        targets = train.targets[indices].to(self._device).view(*shape, *train.targets.shape[1:])
+        targets = train.targets[indices].view(*shape, *train.targets.shape[1:])
+        targets = targets.to(self._device, self._dtype if targets.is_floating_point() else targets.dtype)
         first, last = selected[0], selected[-1] + 1
         if last - first == len(selected):  # consecutive peers can be sliced without copying
             parameters = {name: values[first:last] for name, values in stack.items()}
@@ -316,65 +313,11 @@ class VectorizedTrainer:
             outputs = functional_call(self._module, {**trainable, **frozen, **self._buffers}, (inputs,))
         return self._loss(outputs, targets)
 
-    def _verify_gradients(self) -> None:
-        """Raise an error if the vectorized gradients of two peers cannot be computed or differ from plain autograd."""
-        before = {name: buffer.clone() for name, buffer in self._buffers.items()}, self._scalar_attributes()
-        initial = {name: p.detach() for name, p in self._module.named_parameters() if name in self._tensors}
-        parts = [part for part in self._parts if len(part)]
-        batches = [self._problem.data.train.batch(part[:2]) for part in (parts[0], parts[-1])]
-        size = min(len(targets) for _, targets in batches)
-        inputs = torch.stack([inputs[:size] for inputs, _ in batches]).to(self._device, self._dtype)
-        targets = torch.stack([targets[:size] for _, targets in batches]).to(self._device)
-        duplicated = {name: torch.stack([p, p]) for name, p in initial.items()}
-        with DEFAULT_RNG_LOCK, torch.random.fork_rng(devices=[]):
-            stacked, _ = self._gradients(*self._split_trainable(duplicated), inputs, targets)
-            self._check_module_unchanged(*before)
-            for k in range(2):
-                rng_state = torch.random.get_rng_state()
-                parameters = [p for p in self._module.parameters() if p.requires_grad]
-                loss = self._loss(self._module(inputs[k]), targets[k])
-                if not torch.equal(torch.random.get_rng_state(), rng_state):
-                    break  # the module is random (dropout), so its gradients cannot be compared
-                reference = torch.autograd.grad(loss, parameters, allow_unused=True)
-                for name, gradient in zip(self._trainable_names, reference, strict=True):
-                    actual = stacked[name][k]
-                    expected = torch.zeros_like(actual) if gradient is None else gradient
-                    if not torch.allclose(
-                        actual, expected, rtol=_GRADIENT_TOLERANCE[self._dtype], atol=_GRADIENT_TOLERANCE[self._dtype]
-                    ):
-                        raise ValueError(
-                            f"the vectorized gradient of {name!r} differs from the gradient computed by plain autograd"
-                        )
-        self._check_module_unchanged(*before)
-
-    def _check_module_unchanged(self, buffers: Mapping[str, torch.Tensor], attributes: list[dict[str, object]]) -> None:
-        """Raise `ValueError` if the module's buffers or attributes changed, since all peers of a block share them."""
-        changed = [name for name, buffer in self._module.named_buffers() if not torch.equal(buffer, buffers[name])]
-        if changed:
-            raise ValueError(f"the model's buffer {changed[0]!r} changes during training")
-        if self._scalar_attributes() != attributes:
-            raise ValueError("the model modifies one of its attributes during training")
-
-    def _scalar_attributes(self) -> list[dict[str, object]]:
-        """Return the bool, int, float and str attributes of every submodule, which the peers of a block would share."""
-        scalar_types = (bool, int, float, str)
-        return [{k: v for k, v in vars(m).items() if isinstance(v, scalar_types)} for m in self._module.modules()]
-
 
 def _slice_step_correction(steering: StepCorrection, peer_slice: slice) -> StepCorrection:
     """Return the step correction for a slice of the peers, using views of the original tensors."""
     pull, velocity = (None if rows is None else rows[peer_slice] for rows in (steering.pull, steering.velocity))
     return replace(steering, pull=pull, velocity=velocity)
-
-
-def explain_vectorization_error(error: Exception) -> str:
-    """Return a one-line explanation of the error that prevents a module from being vectorized."""
-    text = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
-    if "randomness" in text:
-        return "the model's forward pass uses random numbers (for example, dropout)"
-    if "mutate" in text:
-        return "one of the model's buffers changes during training"
-    return text.rstrip(".")
 
 
 class AllocationCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]  # untyped in torch

@@ -219,7 +219,7 @@ def read_vector(path: Path, layout: ModelLayout) -> Vector:
 @contextmanager
 def load_frozen_parameters(layout: ModelLayout) -> Iterator[dict[str, torch.Tensor]]:
     """Yield temporary tensors for reading frozen parameters, and copy them into the module when the block ends."""
-    targets = {name: torch.empty(tensor.shape, dtype=tensor.dtype) for name, tensor in layout.frozen.items()}
+    targets = {name: torch.empty(tensor.shape, dtype=layout.torch_dtype) for name, tensor in layout.frozen.items()}
     yield targets
     for name, tensor in layout.frozen.items():
         tensor.copy_(targets[name])

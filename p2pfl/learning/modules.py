@@ -1,0 +1,79 @@
+"""Copies, converts and inspects a user's module without changing how it trains."""
+
+import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+
+from p2pfl.errors import ModelError
+from p2pfl.learning.devices import fork_default_rng
+from p2pfl.runtime.random_state import fork_global_rngs
+from p2pfl.vectors.layout import HALF_DTYPES
+
+
+def check_is_model(model: object) -> None:
+    """Raise `ModelError` unless `model` is a module or a function, which may build one."""
+    if not callable(model):
+        raise ModelError(
+            f"the model is a {type(model).__name__}, but p2pfl trains PyTorch models. Pass a torch.nn.Module, or the "
+            'name of a built-in model such as "logistic".'
+        )
+
+
+def copy_module(module: nn.Module) -> nn.Module:
+    """Return a deep copy of a module, including what `copy.deepcopy` rejects or drops.
+
+    `deepcopy` rejects attributes that were computed from parameters, as in `weight_norm`, and drops gradient hooks.
+    """
+    attributes = (value for layer in module.modules() for value in (*vars(layer).values(), *layer.buffers(False)))
+    computed = [value for value in attributes if isinstance(value, torch.Tensor) and not value.is_leaf]
+    duplicate = copy.deepcopy(module, {id(value): value.detach().clone() for value in computed})
+    for original, parameter in zip(module.parameters(), duplicate.parameters(), strict=True):
+        for hook in () if nn.parameter.is_lazy(original) else (original._backward_hooks or {}).values():
+            parameter.register_hook(hook)  # type: ignore[no-untyped-call]  # not annotated in torch
+    return duplicate
+
+
+def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """Cast a module's real floating-point tensors in place, except for a frozen half-precision base."""
+    keeps_half = not any(p.requires_grad and p.dtype in HALF_DTYPES for p in module.parameters())
+
+    def cast(tensor: torch.Tensor) -> torch.Tensor:
+        is_kept = not tensor.is_floating_point() or (keeps_half and tensor.dtype in HALF_DTYPES)
+        return tensor if is_kept else tensor.to(dtype)
+
+    return module._apply(cast)  # type: ignore[no-any-return,no-untyped-call]  # `to` would make complex tensors real
+
+
+def has_only_known_layers(module: nn.Module) -> bool:
+    """Return whether a module runs no user code, so that it is known to have no side effects and to scale linearly."""
+    return all(
+        type(layer).__module__.startswith(("torch.nn.", "p2pfl."))
+        and not (layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer))
+        for layer in module.modules()
+    )
+
+
+def lazy_tensor_names(module: nn.Module) -> list[str]:
+    """Return the names of the parameters and buffers that lazy layers have not created yet."""
+    return [
+        name for name, tensor in (*module.named_parameters(), *module.named_buffers()) if nn.parameter.is_lazy(tensor)
+    ]
+
+
+def loss_on_device(loss: Any, device: torch.device, dtype: torch.dtype) -> Any:
+    """Return a loss whose tensors, such as class weights, match the model. A function is returned unchanged."""
+    if not isinstance(loss, nn.Module) or not loss.state_dict():
+        return loss
+    is_trained = any(True for _ in loss.parameters())  # the user's optimizer may refer to these parameters
+    return cast_module(loss if is_trained else copy_module(loss), dtype).to(device)
+
+
+@contextmanager
+def preserve_rng_state(device: torch.device, seed: int | None = None) -> Iterator[None]:
+    """Save the global generators of Python, NumPy, PyTorch and the device, seed them if asked, and restore them."""
+    with fork_global_rngs(seed), fork_default_rng(device, seed):
+        yield

@@ -1,0 +1,117 @@
+"""Counts the correct predictions of a classifier, at exactly the positions that its loss scores."""
+
+import math
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from p2pfl.data.examples import NO_CLASS
+from p2pfl.data.model_call import extract_logits
+from p2pfl.data.nested import map_tensors
+from p2pfl.learning.learner import as_class_indices
+from p2pfl.learning.loss import BatchLoss
+
+_LOSS_TOLERANCE = 0.05  # relative tolerance for recognizing a loss as the cross-entropy
+_MIN_AGREEMENT = 0.9  # fraction of the scored positions at which a loss must favor the target class
+
+
+class ClassScores(NamedTuple):
+    """The number of correct predictions and of scored positions in a batch."""
+
+    correct: int
+    scored: int
+    sequence_classes: int = 0  # the number of classes, if the loss is the cross-entropy over a sequence
+
+
+class _Alignment(NamedTuple):
+    """One way to read logits: the dimension of the classes, and the target class for each remaining position."""
+
+    dim: int
+    classes: torch.Tensor
+
+
+def score_classes(step: BatchLoss, outputs: Any, targets: Any, loss: float) -> ClassScores | None:
+    """Compare a batch's predicted classes with its targets, or return None if the task is not classification.
+
+    Args:
+        loss: The loss of the batch, which shows how a model that computes its own loss reads the targets.
+    """
+    logits = extract_logits(outputs)
+    if logits is None or not isinstance(targets, torch.Tensor) or targets.is_floating_point() or targets.is_complex():
+        return None
+    alignments = list(_alignments(logits, as_class_indices(logits, targets)))
+    if step.loss is not None and alignments:
+        alignments = _favored_by_loss(step, outputs, targets, alignments)
+    is_default_loss = step.loss is None and not step.passes_targets
+    if not alignments:
+        return None
+    chosen, is_entropy = alignments[0], is_default_loss
+    if chosen.classes.ndim > 1 and not is_default_loss:
+        distances = [abs(_cross_entropy(logits, alignment) - loss) for alignment in alignments]
+        chosen = alignments[distances.index(min(distances))]
+        is_entropy = min(distances) <= _LOSS_TOLERANCE * abs(loss) + 1e-6
+        if not is_entropy and len(alignments) > 1 and (chosen.classes != NO_CLASS).any():
+            return None
+    return ClassScores(
+        int((logits.argmax(chosen.dim) == chosen.classes).sum()),
+        int((chosen.classes != NO_CLASS).sum()),
+        logits.shape[chosen.dim] if is_entropy and chosen.classes.ndim > 1 else 0,
+    )
+
+
+def _alignments(logits: torch.Tensor, targets: torch.Tensor) -> Iterator[_Alignment]:
+    """Yield the readings that the shapes allow. A target that is not a valid class, such as 255, is not scored."""
+    candidates = []
+    if logits.ndim > 1 and logits.shape[:1] + logits.shape[2:] == targets.shape:
+        candidates.append((1, targets))
+    if logits.ndim == 3 and targets.ndim == 2 and len(logits) == len(targets) and logits.shape[1] >= targets.shape[1]:
+        # Prompt tuning adds positions before the text. A language model predicts the target of the next position.
+        padded = nn.functional.pad(targets, (logits.shape[1] - targets.shape[1], 1), value=NO_CLASS)
+        candidates += [(2, padded[:, :-1]), (2, padded[:, 1:])]
+    elif logits.ndim > 3 and logits.shape[:-1] == targets.shape:
+        candidates.append((logits.ndim - 1, targets))
+    for dim, classes in candidates:
+        if logits.shape[dim] > 1:
+            yield _Alignment(dim, torch.where((classes >= 0) & (classes < logits.shape[dim]), classes, NO_CLASS))
+
+
+def _favored_by_loss(step: BatchLoss, outputs: Any, targets: Any, alignments: list[_Alignment]) -> list[_Alignment]:
+    """Keep the readings in which the loss favors the target class, without the positions that it ignores.
+
+    A custom loss function does not declare its `ignore_index`, but its gradient is zero at ignored positions. At the
+    other positions, a classification loss has its lowest gradient at the target class.
+    """
+    gradient = _gradient_near_chance(step, outputs, targets)
+    if gradient is None:
+        return alignments
+    favored = []
+    for dim, classes in alignments:
+        is_scored = (gradient != 0).any(dim)
+        agreements = int(((gradient.argmin(dim) == classes) & is_scored).sum())
+        if agreements >= _MIN_AGREEMENT * int(is_scored.sum()):
+            favored.append(_Alignment(dim, torch.where(is_scored, classes, NO_CLASS)))
+    return favored
+
+
+def _gradient_near_chance(step: BatchLoss, outputs: Any, targets: Any) -> torch.Tensor | None:
+    """Return the gradient of the loss for logits that favor no class, or None if it cannot be computed."""
+
+    def neutral(tensor: torch.Tensor) -> torch.Tensor:
+        if not tensor.is_floating_point():
+            return tensor
+        noise = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0))  # so that samples differ
+        return (0.3 + 0.01 * noise).to(tensor.device, step.dtype).requires_grad_()
+
+    try:
+        with torch.enable_grad():
+            probe = map_tensors(neutral, outputs)
+            return torch.autograd.grad(step.compute(probe, None, targets), extract_logits(probe))[0]  # type: ignore[arg-type]
+    except Exception:  # a custom loss can raise any exception
+        return None
+
+
+def _cross_entropy(logits: torch.Tensor, alignment: _Alignment) -> float:
+    entropy = float(nn.functional.cross_entropy(logits.movedim(alignment.dim, 1).float(), alignment.classes))
+    return math.inf if math.isnan(entropy) else entropy

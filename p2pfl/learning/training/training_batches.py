@@ -1,0 +1,61 @@
+"""Draws a peer's training batches in an order that depends only on the seed, the seat and the round."""
+
+from collections.abc import Iterator
+from itertools import count
+
+from p2pfl.data.examples import Batch, Examples
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.errors import DataError
+from p2pfl.learning.learner import shuffle_generator
+
+
+class TrainingBatches:
+    """The source of a learner's training batches.
+
+    Attributes:
+        per_epoch: The number of batches in one pass over the samples.
+    """
+
+    def __init__(self, examples: Examples, batch_size: int, seed: int, seat: str) -> None:
+        self._examples, self._seed, self._seat = examples, seed, seat
+        self._is_stream = isinstance(examples, LazyExamples) and examples.is_stream
+        self._batch_size = batch_size if self._is_stream else min(batch_size, len(examples))
+        self._stream: Iterator[Batch] = iter(())  # the current pass over a stream, which the next round continues
+        self.per_epoch = batches_per_epoch(examples, len(examples), batch_size)
+
+    def of_round(self, round: int, min_size: int) -> Iterator[Batch]:
+        """Yield the batches of a round without end, skipping a last batch with fewer than `min_size` samples.
+
+        Every round starts a new epoch, except that a stream continues where the previous round stopped.
+
+        Raises:
+            DataError: A whole pass over a stream yields no batch.
+        """
+        examples = self._examples
+        drops_last = isinstance(examples, LazyExamples) and examples.loader.drop_last
+        min_size = self._batch_size if drops_last else min(min_size, self._batch_size)
+        if self._is_stream:
+            yield from (batch for batch in self._stream if batch.size >= min_size)
+        for epoch in count():
+            generator, is_empty = shuffle_generator(self._seed, self._seat, round, epoch), True
+            batches = examples.batches(examples.shuffle(generator), self._batch_size, generator)
+            if self._is_stream:
+                self._stream = batches
+            for batch in batches:
+                if batch.size >= min_size:
+                    is_empty = False
+                    yield batch
+            if is_empty:
+                raise DataError(
+                    "the IterableDataset yields too few samples for a batch. Make __iter__ start again on every call, "
+                    "or use a smaller batch size."
+                )
+
+
+def batches_per_epoch(examples: Examples, samples: int, batch_size: int) -> int:
+    """Return the number of batches in one pass over `samples` samples of a dataset."""
+    if isinstance(examples, LazyExamples) and examples.loader.is_batched:
+        return samples
+    if isinstance(examples, LazyExamples) and examples.loader.drop_last:
+        return max(1, samples // batch_size)
+    return -(-samples // batch_size)

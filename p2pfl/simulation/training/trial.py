@@ -1,0 +1,116 @@
+"""Tests whether a fast training path gives the same result as the reference step of `TorchLearner`."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Protocol
+
+import msgspec
+import numpy as np
+import torch
+from torch import nn
+
+from p2pfl.data.examples import is_sequences
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.simulation.setup.problem import Problem
+from p2pfl.vectors.layout import module_to_vector
+
+_TRIAL_SAMPLES = 8
+_WEIGHT_NOISE = 0.01  # added to the weights, because a last layer of zeros would hide all earlier layers
+_TOLERANCE = {torch.float32: 5e-3, torch.float64: 1e-8}  # relative to the change of a tensor in the trial step
+
+
+class _Trainer(Protocol):
+    def train(self, round: int, peers: Sequence[int], rows: Sequence[torch.Tensor]) -> list[float]: ...
+
+
+def reference_only_reason(problem: Problem) -> str | None:
+    """Return why no fast path can be tried, or None. The reason is empty if it is normal for a built-in model."""
+    train = problem.data.train
+    if problem.recipe.optimizer_config.optimizer.own is not None:
+        return "the optimizer is custom, and only sgd, adam and adamw can update many peers at once"
+    if problem.recipe.mixed_precision:
+        return "mixed precision is enabled"
+    if isinstance(train, LazyExamples):
+        return f"batches are read on demand, because {train.reason}"
+    if problem.of_object:
+        return "" if is_sequences(train.targets) else "the model takes the targets or returns more than one tensor"
+    return None
+
+
+def trial_failure(
+    problem: Problem, make_trainer: Callable[[Problem], _Trainer], dtype: torch.dtype, device: torch.device
+) -> str:
+    """Take one step for two peers with a fast path and with the reference, and return how they differ, or "".
+
+    The step uses plain SGD, because Adam would magnify rounding errors. All paths share the optimizer code.
+    """
+    trial = _trial_problem(problem)
+    try:
+        with preserve_rng_state(device, seed=0):
+            return _side_effect(trial, dtype) or _difference(trial, make_trainer(trial), dtype, device)
+    except Exception as error:  # a custom module that fails on a fast path may still train with the reference step
+        text = str(error).strip().partition("\n")[0] or type(error).__name__
+        if "randomness" in text:
+            return "the model's forward pass uses random numbers (for example, dropout)"
+        return text.rstrip(".")
+
+
+def _trial_problem(problem: Problem) -> Problem:
+    parts = [part for part in problem.parts if len(part)]
+    size = min(_TRIAL_SAMPLES, problem.recipe.batch_size)
+    train = problem.data.train.subset(torch.from_numpy(np.concatenate([np.resize(parts[k], size) for k in (0, -1)])))
+    # Weight decay shows whether a path skips parameters without a gradient.
+    optimizer = "sgd:weight_decay=0.5" if problem.recipe.optimizer_config.optimizer.decay else "sgd"
+    recipe = msgspec.structs.replace(
+        problem.recipe, peers=2, rounds=1, steps=1, lr=1.0, optimizer=optimizer, lr_schedule="constant"
+    )
+    data = replace(problem.data, train=train)
+    return replace(problem, recipe=recipe, data=data, parts=tuple(np.split(np.arange(2 * size), 2)), test=None)
+
+
+def _side_effect(trial: Problem, dtype: torch.dtype) -> str:
+    """Return what the forward pass changes in the model or the loss, which the peers of a block would share."""
+    module = trial.build_as(dtype).train()
+    if has_only_known_layers(module) and not isinstance(trial.loss, nn.Module) and not [*module.buffers()]:
+        return ""
+    step = trial.batch_loss(module)
+    inputs, targets = step.prepare(*trial.data.train.batch(torch.from_numpy(trial.parts[0])))
+    watched = nn.ModuleDict({"model": module, **({"loss": step.loss} if isinstance(step.loss, nn.Module) else {})})
+    before = _snapshot(watched)
+    step(inputs, targets)
+    changed = [
+        name for name, (value, state) in _snapshot(watched).items() if before.get(name, (None, None))[1] != state
+    ]
+    return f"the forward pass modifies {changed[0]}" if changed else ""
+
+
+def _snapshot(module: nn.Module) -> dict[str, tuple[object, object]]:
+    """Return each attribute, parameter and buffer, and a value that changes when it is replaced or written to."""
+    snapshot: dict[str, tuple[object, object]] = {}
+    for prefix, layer in module.named_modules():
+        for name, value in {**vars(layer), **layer._parameters, **layer._buffers}.items():
+            if isinstance(value, torch.Tensor) and value.layout == torch.strided:
+                # Keeping the tensor alive prevents a replacement from getting the same address.
+                snapshot[f"{prefix}.{name}"] = value.detach(), (value.data_ptr(), value._version)
+            elif isinstance(value, bool | int | float | str):
+                snapshot[f"{prefix}.{name}"] = value, repr(value)
+    return snapshot
+
+
+def _difference(trial: Problem, trainer: _Trainer, dtype: torch.dtype, device: torch.device) -> str:
+    learners = [trial.make_learner(peer, dtype, device) for peer in range(2)]
+    layout = learners[0].layout
+    start = module_to_vector(learners[0].model, layout).cpu() + _WEIGHT_NOISE * torch.randn(2, layout.size, dtype=dtype)
+    actual, expected = start.to(device, copy=True), torch.empty_like(start)
+    trainer.train(0, (0, 1), actual.unbind())
+    for learner, begin, end in zip(learners, start, expected, strict=True):
+        learner.load(begin)
+        learner.train(0, None, lambda: False)
+        learner.parameters(end)
+    rounding = 10 * torch.finfo(dtype).eps * float(expected.norm())
+    errors, changes = layout.views(actual.cpu() - expected), layout.views(expected - start)
+    for name, error in errors.items():
+        if not float(error.norm()) <= _TOLERANCE[dtype] * float(changes[name].norm()) + rounding:
+            return f"in a trial step, batched training gave {name!r} other values than plain PyTorch"
+    return ""

@@ -1,0 +1,40 @@
+"""Evaluates the flat model vectors of simulated peers with the same code as live peers."""
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+import torch
+
+from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.evaluation import Evaluator
+from p2pfl.learning.training.flat_module import FlatModule
+from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.simulation.setup.problem import Problem
+from p2pfl.vectors.layout import load_constants
+
+
+class VectorEvaluator:
+    """An evaluator that loads model vectors into one module and scores them on the test set."""
+
+    def __init__(self, problem: Problem, dtype: torch.dtype, device: torch.device) -> None:
+        assert problem.test is not None
+        self._flat = FlatModule(problem.build_as(dtype), device, problem.recipe.buffers)
+        self._flat.leave_out_frozen(not problem.recipe.share)
+        step = problem.batch_loss(self._flat.module)
+        self._evaluator = Evaluator(step, problem.test, problem.recipe.batch_size, caches=True)
+        self._metrics = task_metrics(problem.data, problem.loss)
+
+    def evaluate(
+        self,
+        vector: torch.Tensor,
+        buffers: Mapping[str, torch.Tensor] = MappingProxyType({}),
+        *,
+        only_accuracy: bool = False,
+    ) -> Evaluation:
+        """Evaluate a model vector with the given integer buffers. `only_accuracy` skips the task's other metrics."""
+        self._flat.load(vector)
+        if buffers:
+            load_constants(self._flat.module, buffers)
+        return self._evaluator(
+            {name: f for name, f in self._metrics.items() if name == "accuracy" or not only_accuracy}
+        )
