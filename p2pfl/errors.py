@@ -30,7 +30,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Self
 
 
 class UnusedInput(UserWarning):
@@ -43,6 +43,13 @@ class P2pflError(Exception):
 
 class UsageError(P2pflError):
     """Raised when the caller's input is invalid. The message describes the problem and how to fix it."""
+
+    setting = ""  # the recipe setting that can fix the error, if there is one
+
+    def fixed_by(self, setting: str) -> Self:
+        """Record that another value of a recipe setting can fix this error, and return the error."""
+        self.setting = setting
+        return self
 
 
 class TopologyError(UsageError):

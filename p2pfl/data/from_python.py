@@ -229,7 +229,7 @@ def _lazy_data(name: str, train: Scan, test: Scan) -> Data:
         return replace(classes, train=train_part, test=test_part, input_shape=shape, preparation=data.preparation)
     if _is_string_array(train.targets):
         raise DataError(f"{name}: the targets are text, but {reason}. Use class indices as the targets.")
-    targets = torch.as_tensor(train.targets)
+    targets = _to_tensor(train.targets)
     outputs = targets[:1].numel() if targets.is_floating_point() or targets.is_complex() else 1 + int(targets.max())
     return replace(data, outputs=max(1, outputs))
 
@@ -238,14 +238,14 @@ def _nonstandard_reason(scan: Scan) -> str:
     """Return why scanned samples cannot be converted to the standard form, or an empty string if they can."""
     if scan.inputs is None or scan.targets is None:
         return scan.reason
-    inputs = torch.as_tensor(scan.inputs) if scan.given is not None and not _is_string_array(scan.inputs) else None
+    inputs = _to_tensor(scan.inputs) if scan.given is not None and not _is_string_array(scan.inputs) else None
     if inputs is not None and inputs.is_complex():
         return "the inputs are complex numbers"
     if inputs is not None and inputs.dtype in (torch.int32, torch.int64) and (inputs > _MAX_EXACT_FLOAT32_INT).any():
         return f"the inputs contain integers above {_MAX_EXACT_FLOAT32_INT}"
     if scan.has_classes or not len(scan.targets):
         return ""
-    targets = torch.as_tensor(scan.targets)
+    targets = _to_tensor(scan.targets)
     if not targets.is_floating_point() or targets.ndim > 2:
         return f"the targets have shape {list(targets.shape)}, and are neither one class nor one row of numbers each"
     # NaN marks a missing label in a tensor, and the loss may mask it. In a table, it is more likely a mistake.
@@ -264,9 +264,11 @@ def _tensor_examples(arrays: Any) -> LazyExamples:
 
 
 def _to_tensor(array: Array) -> torch.Tensor:
+    if isinstance(array, torch.Tensor):
+        return array
     if _is_string_array(array):
         raise DataError("text is only supported as the targets of an (inputs, targets) pair. Encode it as numbers.")
-    native = np.require(array, np.asarray(array).dtype.newbyteorder("="), requirements=["C", "W"])
+    native = np.require(array, array.dtype.newbyteorder("="), requirements=["C", "W"])
     return torch.from_numpy(native)
 
 

@@ -16,7 +16,6 @@ from p2pfl.runtime.random_state import fork_global_rngs, global_rng_states
 MAX_CACHED_BYTES = 1 << 29  # the largest dataset that is copied into memory
 _REREAD_SAMPLES = 1000  # the number of samples that are read twice, to detect a dataset's private random generator
 _STREAM_ITEMS = 4096  # the number of items of a stream that are read to find its classes
-_IRREGULAR = "the inputs are not one array of the same shape for every sample"
 
 
 @dataclass(frozen=True)
@@ -82,60 +81,70 @@ def _scan_stream(examples: LazyExamples) -> Scan:
 def _scan(examples: LazyExamples, needs_classes: bool) -> Scan:
     count, collate = len(examples), examples.loader.collate
     constant = replace(examples, shuffles_like_loader=False)  # the order must not depend on whether a copy is used
-    reason = "the DataLoader has a collate_fn" if collate else ""
-    reason = "the DataLoader drops the last batch" if examples.loader.drop_last else reason
-    if not reason and type(examples.samples) in (TensorDataset, TensorSamples):
+    reason = "the DataLoader drops the last batch" if examples.loader.drop_last else ""
+    if collate is None and type(examples.samples) in (TensorDataset, TensorSamples):
         x, y = (part if isinstance(part, torch.Tensor) else None for part in examples.batch(torch.arange(count)))
-        return Scan(constant, x, y, _IRREGULAR if x is None else _missing_targets_reason(y))
+        return Scan(constant, x, y, _irregularity(x, y) or reason)
     states = global_rng_states()
-    first_input, first_target = first = read_arrays([examples[0]], collate)
-    if count * sum(array.nbytes for array in first if array is not None) > MAX_CACHED_BYTES:
+    inputs, targets = read_arrays([examples[0]], collate)
+    has_classes = Scan(None, None, targets).has_classes
+    if count * sum(array.nbytes for array in (inputs, targets) if array is not None) > MAX_CACHED_BYTES:
         reason = f"the Dataset is larger than {MAX_CACHED_BYTES >> 20} MiB"
-        has_classes = Scan(None, None, first_target).has_classes
-        if not has_classes or not needs_classes:
-            given = constant if states == global_rng_states() else examples
-            return Scan(given, None if has_classes else first_input, None if has_classes else first_target, reason)
-    inputs = (
-        None if first_input is None else np.empty((1 if reason else count, *first_input.shape[1:]), first_input.dtype)
-    )
+        if has_classes:
+            inputs, targets = (inputs, _read_all(examples, None)[1]) if needs_classes else (None, None)
+        return Scan(constant if states == global_rng_states() else examples, inputs, targets, reason)
+    if inputs is not None and collate is not None:  # a collate function may pad the samples to each other
+        inputs, targets = read_arrays([examples[index] for index in range(count)], collate)
+    elif inputs is not None or has_classes:
+        inputs, targets = _read_all(examples, inputs)
+    is_random = states != global_rng_states() or _changes_between_reads(examples)
+    reason = "the Dataset returns different samples in each epoch" if is_random else reason
+    if targets is not None and targets.dtype.kind == "f":
+        targets = torch.from_numpy(targets)
+    return Scan(examples if is_random else constant, inputs, targets, _irregularity(inputs, targets) or reason)
+
+
+def _read_all(examples: LazyExamples, first_input: npt.NDArray[Any] | None) -> tuple[Any, Any]:
+    """Return the inputs, if they all have the shape of `first_input`, and the targets, with one sample in transit."""
+    inputs = None if first_input is None else np.empty((len(examples), *first_input.shape[1:]), first_input.dtype)
     targets = []
-    for index in range(count):
-        sample_input, sample_target = read_arrays([examples[index]], collate) if index else first
+    for index in range(len(examples)):
+        sample_input, sample_target = read_arrays([examples[index]], examples.loader.collate)
         targets.append(sample_target)
-        if inputs is not None and (sample_input is None or sample_input.shape[1:] != inputs.shape[1:]):
-            inputs = None if collate is None else inputs  # a collate function may pad the samples
-        elif inputs is not None and index < len(inputs):
+        if inputs is None or sample_input is None or sample_input.shape[1:] != inputs.shape[1:]:
+            inputs = None
+        else:
             inputs = inputs.astype(np.result_type(inputs, sample_input), copy=False)
             inputs[index] = sample_input[0]
-    all_targets: Any = _try_concatenate(targets)
-    is_random = states != global_rng_states()
-    if not is_random and not reason and inputs is not None and all_targets is not None:
-        for index in range(0, count, -(-count // _REREAD_SAMPLES)):
-            again = read_arrays([examples[index]], collate)
-            is_random |= not all(map(_are_equal, again, (inputs[index : index + 1], targets[index])))
-    reason = "the Dataset returns different samples in each epoch" if is_random else reason
-    reason = _IRREGULAR if inputs is None else _missing_targets_reason(all_targets) or reason
-    if all_targets is not None and all_targets.dtype.kind == "f":
-        all_targets = torch.from_numpy(all_targets)
-    return Scan(examples if is_random else constant, inputs, all_targets, reason)
+    return inputs, _try_concatenate(targets)
 
 
-def _missing_targets_reason(targets: Any) -> str:
-    return "the targets are not one array of the same shape for every sample" if targets is None else ""
+def _changes_between_reads(examples: LazyExamples) -> bool:
+    """Return whether a sample differs when it is read twice, as it does if the dataset has its own generator."""
+    for index in range(0, len(examples), -(-len(examples) // _REREAD_SAMPLES)):
+        first, second = (read_arrays([examples[index]], examples.loader.collate) for _ in range(2))
+        if any(a is not None and (b is None or a.tobytes() != b.tobytes()) for a, b in zip(first, second, strict=True)):
+            return True
+    return False
 
 
-def _are_equal(a: npt.NDArray[Any] | None, b: npt.NDArray[Any]) -> bool:
-    return a is not None and np.array_equal(a, b, equal_nan=b.dtype.kind == "f")
+def _irregularity(inputs: Any, targets: Any) -> str:
+    part = "inputs" if inputs is None else "targets" if targets is None else ""
+    return part and f"the {part} are not one array of the same shape for every sample"
 
 
 def read_arrays(samples: list[Any], collate: Collate | None) -> tuple[Any, Any]:
     """Return the inputs and the targets of samples as arrays [n, …], with None for a part that is not one array."""
     if collate is not None:
-        inputs, targets = (_try_array(part) for part in split_inputs_and_targets(collate_samples(samples, collate)))
+        batch = split_inputs_and_targets(collate_samples(samples, collate))
+        arrays = (_try_array(part) if isinstance(part, torch.Tensor | np.ndarray) else None for part in batch)
+        inputs, targets = (
+            array if array is not None and array.shape[:1] == (len(samples),) else None for array in arrays
+        )
     else:
         parts = zip(*map(split_inputs_and_targets, samples), strict=True)
-        arrays = ([_try_array(value) for value in values] for values in parts)
-        inputs, targets = (_try_concatenate([a if a is None else a[None] for a in values]) for values in arrays)
+        columns = ([_try_array(value) for value in values] for values in parts)
+        inputs, targets = (_try_concatenate([a if a is None else a[None] for a in values]) for values in columns)
     return None if inputs is None or inputs.dtype.kind in "US" else inputs, targets
 
 
@@ -145,9 +154,10 @@ def _try_concatenate(arrays: list[Any]) -> npt.NDArray[Any] | None:
 
 
 def _try_array(value: Any) -> npt.NDArray[Any] | None:
-    """Convert a tensor, a number, a string, an image or a list of numbers to an array, and anything else to None."""
+    """Convert a tensor, a number, a string, an image or a list of such values of one shape to an array."""
     if isinstance(value, tuple | list) and any(isinstance(item, torch.Tensor | np.ndarray) for item in value):
-        return None
+        items = map(_try_array, value)
+        return _try_concatenate([item if item is None else item[None] for item in items])
     try:
         array = _to_array(value)
     except (ValueError, TypeError, RuntimeError):

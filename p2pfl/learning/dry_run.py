@@ -21,7 +21,7 @@ from p2pfl.learning.modules import copy_module, preserve_rng_state
 from p2pfl.learning.token_ids import has_token_id_cast
 from p2pfl.learning.training.evaluation import Evaluator
 from p2pfl.learning.training.flat_module import UnsharedTensorSnapshot
-from p2pfl.printable import pluralize
+from p2pfl.printable import pluralize, without_period
 from p2pfl.recipe.user_code.loading import error_location_for_object
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import module_layout
@@ -171,9 +171,14 @@ def run_with_conversions(step: BatchLoss, inputs: Any, targets: Any) -> Any:
                 step.conversion = conversion
                 return outputs
         given_targets = f" with targets {describe_tensors(targets)}" if step.passes_targets else ""
+        hint = (
+            ". If one of the keys is the target, name it 'label'."
+            if isinstance(inputs, dict) and targets is None
+            else ""
+        )
         raise ModelError(
             f"{error_location_for_object(model, error)}the model failed on an input batch of {describe_tensors(inputs)}"
-            f"{given_targets}{_describe_failed_layer(model, error)}: {_first_error_line(error)}"
+            f"{given_targets}{_describe_failed_layer(model, error)}: {without_period(_first_error_line(error))}{hint}"
         ) from error
 
 
@@ -286,7 +291,7 @@ def _check_targets(step: BatchLoss, outputs: Any, targets: Any, num_classes: int
     raise DataError(
         f"the targets contain class indices up to {required_outputs - 1}, but the model has "
         f"{pluralize(num_outputs, 'output')}. {fix}."
-    )
+    ).fixed_by("loss" if num_outputs == 1 else "")
 
 
 def _first_error_line(error: Exception) -> str:

@@ -6,6 +6,7 @@ written for plain PyTorch may expect the data as it was given instead. A trial b
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -36,7 +37,8 @@ class _Trial(NamedTuple):
 def select_examples(model: nn.Module, loss: Loss | None, examples: Examples, batch_size: int) -> Examples:
     """Return the converted samples, unless the samples as the user gave them work and give a different loss.
 
-    The converted samples are also kept if the loss function broadcasts the given targets against the outputs.
+    The converted samples are also kept if the loss function broadcasts the given targets against the outputs. They are
+    not kept if the user has a collate function, which may build each batch differently.
     """
     given = examples.given
     if given is None or not len(examples):
@@ -47,12 +49,17 @@ def select_examples(model: nn.Module, loss: Loss | None, examples: Examples, bat
     is_lazy = isinstance(examples, LazyExamples)
     if as_given is not None and (
         converted is None
+        or given.loader.collate is not None
         or not (
             math.isclose(as_given.loss, converted.loss, rel_tol=0 if is_lazy else _LOSS_TOLERANCE)
             or as_given.largest_tensor > converted.largest_tensor
         )
     ):
-        return given
+        return (
+            given
+            if is_lazy
+            else replace(given, reason="the model or the loss needs the samples in their original form")
+        )
     if not is_lazy and any(parameter.dtype == torch.float64 for parameter in model.parameters()):
         return _with_full_precision(examples, given)
     return examples

@@ -161,7 +161,7 @@ def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_froz
                     f"{name or 'the model'} is a {type(module).__name__}, whose running statistics change during "
                     "training. Use --buffers mix to average them or --buffers local to keep them separate on each "
                     "peer, or replace the layer with GroupNorm."
-                )
+                ).fixed_by("buffers")
     included_buffers = {} if buffers == "refuse" else persistent_float_buffers(model)
     every_tensor = [*parameters.values(), *included_buffers.values()]
     full_precision = [tensor for tensor in every_tensor if tensor.requires_grad or tensor.dtype not in HALF_DTYPES]

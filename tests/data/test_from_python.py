@@ -10,11 +10,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, TensorDataset, WeightedRandomSampler
 
 import p2pfl
-from p2pfl.data.batches import batch_at
 from p2pfl.data.examples import Examples
 from p2pfl.data.from_python import to_data, to_learner_datasets
 from p2pfl.errors import DataError, ModelError, UsageError
-from p2pfl.learning.packed_inputs import pack_inputs
 from tests.support.messages import naming
 
 X = torch.linspace(-1, 1, 120).view(40, 3)
@@ -110,8 +108,8 @@ def test_string_classes_are_indexed_across_train_and_test() -> None:
 
 def test_dataset_is_not_copied() -> None:
     dataset = CustomDataset(lambda x, y: (x, y))
-    assert to_learner_datasets(dataset, None).train is dataset
-    assert to_learner_datasets(DataLoader(dataset), None).train is dataset
+    assert to_learner_datasets(dataset, None).train.samples is dataset
+    assert to_learner_datasets(DataLoader(dataset), None).train.samples is dataset
 
 
 def test_data_loader_subset_and_collate_fn_are_preserved() -> None:
@@ -125,7 +123,7 @@ def test_data_loader_subset_and_collate_fn_are_preserved() -> None:
     loader = DataLoader([(torch.ones(1 + index), index) for index in range(3)], collate_fn=padded)  # type: ignore[arg-type]
     dataset = to_learner_datasets(loader, None).train
     assert dataset is not None
-    assert batch_at(dataset, torch.tensor([0, 2]))[0].tolist() == [[1, 0, 0], [1, 1, 1]]
+    assert dataset.batch(torch.tensor([0, 2]))[0].tolist() == [[1, 0, 0], [1, 1, 1]]
     assert to_data(loader).input_shape == (3,)
 
 
@@ -158,8 +156,8 @@ def test_unsupported_data_is_rejected_with_cause(source: Any, facts: tuple[str, 
         (nn.Linear(3, 2), (X, Y + 2), ("up to 3", "2 outputs", "4")),
         (nn.Linear(3, 2), (X, X), ("float32 [32, 3]", "output shape", "[32, 2]")),
         (nn.Linear(3, 3), (X, CLASS_NAMES[Y]), ("no, yes", "3 outputs")),
-        (nn.Linear(3, 2), CustomDataset(lambda x, y: (x, y, 1.0)), ("3 elements", "pair")),
-        (nn.Linear(3, 2), CustomDataset(lambda x, y: {"x": x, "class": y}), ("target", "label")),
+        (nn.Linear(3, 2), CustomDataset(lambda x, y: (x, y, 1.0)), ("targets", "int64 [32], float64 [32]", "loss=")),
+        (nn.Linear(3, 2), CustomDataset(lambda x, y: {"x": x, "class": y}), ("class: int64 [32]", "'label'")),
         (nn.Linear(3, 2), CustomDataset(lambda x, y: (x, "yes")), ("targets", "batch")),
     ],
 )
@@ -176,7 +174,7 @@ def test_collate_fn_error_propagates_unchanged() -> None:
 
     loader = DataLoader([(torch.zeros(4), 0)] * 8, collate_fn=collate)
     with pytest.raises(ValueError, match="2 recordings have different rates"):
-        batch_at(to_learner_datasets(loader, None).train, torch.arange(2))
+        to_learner_datasets(loader, None).train.batch(torch.arange(2))
 
 
 def test_dry_run_checks_custom_loss() -> None:
@@ -227,10 +225,8 @@ def test_multi_tensor_simulation_requires_matching_model() -> None:
     assert run.model()({"a": X, "b": X}).shape == (40, 2)
     with pytest.raises(ModelError, match=naming("mlp", "single input tensor")):
         p2pfl.simulate(train=data, peers=2, rounds=1)
-    with pytest.raises(DataError, match=naming("different tensors")):
+    with pytest.raises(ModelError, match=naming("failed on an input batch", "float32 [32, 3]")):
         p2pfl.simulate(train=data, test=(X, Y), model=TwoInputs(), peers=2, rounds=1)
-    with pytest.raises(DataError, match=naming("multiple tensors", "module")):
-        to_data(data)
 
 
 def test_same_shape_tuple_is_stacked_for_single_input_model() -> None:
@@ -238,18 +234,6 @@ def test_same_shape_tuple_is_stacked_for_single_input_model() -> None:
     assert p2pfl.simulate(
         train=MULTI_TENSOR_FORMS["tuple of one shape"], model=model, peers=2, rounds=1
     ).problem.data.input_shape == (2, 3)
-
-
-def test_packed_inputs_preserve_dtypes_and_shapes() -> None:
-    inputs = {"ids": torch.tensor([[1, 2], [3, 4]]), "mask": torch.tensor([True, False]), "x": torch.rand(2, 2, 3)}
-    rows, layout = pack_inputs(inputs)
-    assert rows.shape == (2, 9)
-    unpacked = layout.unpack(rows)
-    assert all(
-        torch.equal(unpacked[name], inputs[name]) and unpacked[name].dtype == inputs[name].dtype for name in inputs
-    )
-    with pytest.raises(DataError, match="integers above 16777216"):
-        pack_inputs([torch.tensor([1 << 25])])
 
 
 # Input types and shapes that a model expects

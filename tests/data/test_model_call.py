@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.data.model_call import ModelCaller, extract_logits, extract_loss, returns_structured_output
+from p2pfl.data.model_call import ModelCaller, extract_logits, extract_loss
 
 X = torch.linspace(-1, 1, 120).view(40, 3)
 Y = (X[:, 0] > 0).long()
@@ -96,14 +96,15 @@ def test_unused_columns_are_not_passed_to_model_with_loss() -> None:
     call = ModelCaller(WithLoss(OUTPUT_FORMS["dict"]))
     assert call.targets_name == "labels"
     assert call({"x": X, "source": ["a"] * 40})["logits"].shape == (40, 2)
-    assert call.call_with_targets({"x": X, "source": ["a"] * 40}, Y)["loss"].ndim == 0
+    assert call.call({"x": X, "source": ["a"] * 40}, Y)["loss"].ndim == 0
 
 
-def test_structured_output_detection_preserves_training_mode() -> None:
+def test_loss_detection_preserves_training_mode() -> None:
     model = WithLoss(OUTPUT_FORMS["object"]).train()
-    assert returns_structured_output(model, X, Y)
+    call = ModelCaller(model)
+    call.detect_own_loss(X, Y)
+    assert call.passes_targets
     assert model.training
-    assert not returns_structured_output(nn.Linear(3, 2), X, Y)
 
 
 def test_absent_loss_or_logits_are_extracted_as_none() -> None:

@@ -19,7 +19,8 @@ from p2pfl.data.examples import assemble, hold_back
 from p2pfl.data.images import prepare_image, stack_images
 from p2pfl.data.sources.load import Data, Examples, load_data, parts_of
 from p2pfl.data.sources.vision import SOURCES
-from p2pfl.errors import DataError
+from p2pfl.errors import DataError, ModelError
+from p2pfl.learning.models.named import adapt_model_spec
 from tests.support.messages import mentions, naming
 
 
@@ -84,7 +85,7 @@ def test_fingerprint_is_independent_of_memory_layout() -> None:
 @pytest.mark.parametrize(
     ("inputs", "targets", "facts"),
     [
-        (torch.zeros(2, 1, dtype=torch.float64), torch.zeros(2, dtype=torch.int64), ("uint8 or float32",)),
+        (torch.zeros(2, 1, dtype=torch.int64), torch.zeros(2, dtype=torch.int64), ("uint8 or float32",)),
         (torch.zeros(2), torch.zeros(2, dtype=torch.int64), ("uint8 or float32",)),
         (torch.zeros(2, 1), torch.zeros(2), ("int64 with shape [n]", "float32 with shape [n, k]")),
         (torch.zeros(2, 1), torch.zeros(3, dtype=torch.int64), ("2 inputs", "3 targets")),
@@ -353,8 +354,7 @@ def test_data_function_may_return_datasets(custom_module: str) -> None:
     ("function", "facts"),
     [
         ("one", ("Tensor", "Data", "(train, test)")),
-        ("flat", ("Tensor", "Dataset", "(inputs, targets)")),
-        ("ragged", ("(input, target)", "same shape")),
+        ("flat", ("Tensors", "Dataset", "(inputs, targets)")),
         ("wrapped", ("shapes", "[4]", "[1, 28, 28]")),
         ("absent", ("function 'absent'",)),
     ],
@@ -363,6 +363,11 @@ def test_invalid_data_function_is_rejected(custom_module: str, function: str, fa
     with pytest.raises(DataError) as caught:
         load_data(f"{custom_module}:{function}")
     assert mentions(caught.value, *facts)
+
+
+def test_built_in_model_rejects_samples_of_different_sizes(custom_module: str) -> None:
+    with pytest.raises(ModelError, match=naming("mlp", "same shape", "--model")):
+        adapt_model_spec(load_data(f"{custom_module}:ragged"), "mlp")
 
 
 # .npz files

@@ -173,9 +173,8 @@ class TestStep:
         trainer = DPSGDTrainer(
             linear(), torch.optim.SGD(linear().parameters(), 0.1), self.plan(), 16, secure_generator(1)
         )
-        from p2pfl.data.examples import Examples
 
-        sizes = [len(inputs) for inputs, _ in trainer.poisson_batches(Examples(*make_data()), 2000)]
+        sizes = [len(trainer.poisson_sample(len(make_data()[0]))) for _ in range(2000)]
         assert np.mean(sizes) == pytest.approx(16, abs=4 * math.sqrt(12 / 2000))
         assert np.var(sizes) == pytest.approx(12, rel=0.15)
         assert min(sizes) < 8

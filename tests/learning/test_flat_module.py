@@ -34,7 +34,7 @@ def test_replaced_buffer_is_reattached_to_vector():
     flat = FlatModule(Counter(), CPU, "mix")
     flat.module(torch.ones(5, 2))
     assert flat.vector.tolist() == [2.0, 3.0, 0.0]
-    flat.reattach_buffers()
+    flat.sync()
     assert flat.vector.tolist() == [2.0, 3.0, 5.0]
     flat.load(torch.tensor([2.0, 3.0, 8.0]))
     assert flat.module.seen.item() == 8.0

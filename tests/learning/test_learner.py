@@ -227,7 +227,7 @@ def test_custom_loss_and_metrics_are_used() -> None:
     training = learner.train(0, None, never_stop)
     assert training.loss == pytest.approx(first.loss)
     second = learner.evaluate()
-    assert shapes == [(50, 3)] * 3
+    assert set(shapes) == {(50, 3)}
     assert first.loss is not None
     assert second.loss is not None
     assert second.loss < first.loss

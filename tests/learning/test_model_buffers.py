@@ -211,12 +211,12 @@ def test_replaced_buffer_stays_in_sync_with_vector() -> None:
     assert float(learner.model.get_buffer("seen")) == 0
 
 
-def test_changing_non_persistent_buffer_is_rejected() -> None:
+def test_changing_non_persistent_buffer_is_neither_shared_nor_rejected() -> None:
     data = (make_dataset().train.inputs[:20], make_dataset().train.targets[:20])
     for buffers in ("refuse", "mix"):
         learner = TorchLearner(ReplacedBuffer(saved=False), data, buffers=buffers, batch_size=10)
-        with pytest.raises(ModelError, match=naming("buffer 'seen'", "changed", "buffers = mix")):
-            learner.train(0, None, lambda: False)
+        assert learner.train(0, None, lambda: False).steps == 2
+        assert "seen" not in dict(learner.layout.tensors)
 
 
 @pytest.mark.sampled(1)

@@ -124,7 +124,7 @@ def train(path: str, setup: Problem, rows: torch.Tensor, steering: Steering, rou
         if isinstance(matrix_trainer, VectorizedTrainer):
             assert any(matrix_trainer._traces.values())  # the correction must also cover traced steps
         return
-    trainer: PeerTrainer = BatchedTrainer(setup, {}) if path == "batched" else SequentialTrainer(setup, {})
+    trainer: PeerTrainer = BatchedTrainer(setup) if path == "batched" else SequentialTrainer(setup)
     steps = [setup.recipe.epochs * -(-len(setup.parts[peer]) // setup.recipe.batch_size) for peer in PEERS]
     for round in range(rounds):
         task_arguments = zip(PEERS, rows, steps, rows, split_step_correction(steering, len(PEERS)), strict=True)

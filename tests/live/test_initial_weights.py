@@ -67,7 +67,7 @@ def test_private_run_needs_permission_or_same_file(
     network = p2pfl.LocalNetwork(lr=1e-5)
     for name in "abcd":  # the other peers first build their model without the privacy settings
         options = {"init": weights, "share_init": share_init} if name in owners else {}
-        model = frozen_base().requires_grad_() if "noise" in settings else frozen_base()
+        model = frozen_base()
         network.add(name, model, DATA, **options, **(settings if name == "d" else {}))
     assert pretrained_parameters(network) == [[is_used] * 4] * 4
 

@@ -128,7 +128,7 @@ def test_unbatchable_model_trains_sequentially_with_warning() -> None:
 
         def forward(self, inputs: torch.Tensor) -> torch.Tensor:
             outputs: torch.Tensor = self.layer(inputs)
-            return outputs if float(outputs.sum()) > 0 else outputs * 1.0
+            return outputs if outputs.sum() > 0 else outputs * 1.0
 
     def build() -> nn.Module:
         model = DataDependent()
@@ -137,7 +137,7 @@ def test_unbatchable_model_trains_sequentially_with_warning() -> None:
 
     final, recorder = run(problem(build, batched=True))
     assert final.facts["trained"] == "one by one"
-    assert mentions(recorder.warnings[0], "one by one")
+    assert mentions(recorder.warnings[0], "one at a time")
     assert torch.equal(final.vectors, run(problem())[0].vectors)
 
 
@@ -154,7 +154,7 @@ def test_model_with_mutable_attribute_trains_sequentially() -> None:
 
     final, recorder = run(problem(Counting, rounds=2, batched=True))
     assert final.facts["trained"] == "one by one"
-    assert mentions(recorder.warnings[0], "attributes", "training")
+    assert mentions(recorder.warnings[0], "modifies", "model.calls")
     assert run(problem(rounds=1, batched=True))[0].facts["trained"] == "together"
     with_dropout = problem(lambda: module(0.5), rounds=1, batched=True)
     assert run(with_dropout)[0].facts["trained"] == "together"

@@ -9,6 +9,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.averaging.shares.frozen_weights import complete_vector
+from p2pfl.learning.dry_run import DryRun
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.simulation.matrix.engine import MatrixEngine
@@ -158,7 +159,7 @@ def test_release_0_1_0_run_resumes_when_model_modifies_frozen_weights(
     train = torch.randn(64, SIZES[0], generator=generator), torch.randint(SIZES[-1], (64,), generator=generator)
     options = {"model": Taught(), "train": train, "peers": 2, "topology": "complete", "engine": "matrix"}
     with monkeypatch.context() as patch:
-        patch.setattr(resolve, "_model_changes_frozen", lambda build, data: False)
+        patch.setattr(resolve, "try_first_batch", lambda *arguments, **options: DryRun())
         patch.setattr(NetworkRecipe, "model_layout", lambda recipe, model: module_layout(model))
         patch.setattr(TorchLearner, "leave_out_frozen", lambda learner, leave=True: None)
         p2pfl.simulate(**options, rounds=2, out=tmp_path)

@@ -362,6 +362,11 @@ def _load_from_function(spec: str) -> Data:
             f"the data function {spec} returned an object of type {type(result).__name__}. It must return Data or a "
             "(train, test) pair."
         )
+    if all(isinstance(part, torch.Tensor) for part in result) and result[0].shape[1:] != result[1].shape[1:]:
+        raise DataError(
+            f"the data function {spec} returned two Tensors of different shapes. It must return (train, test), each a "
+            "Dataset or an (inputs, targets) pair."
+        )
     return to_data(result[0], result[1], spec)
 
 

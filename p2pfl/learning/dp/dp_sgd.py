@@ -217,9 +217,10 @@ def _validate_with_opacus(model: nn.Module) -> None:
 
 @contextmanager
 def perturbed_weights(model: nn.Module) -> Iterator[None]:
-    """Temporarily add a fixed random perturbation to all weights, and restore the weights on exit."""
+    """Temporarily add a fixed random perturbation to the trainable weights, and restore them on exit."""
     generator = torch.Generator().manual_seed(0)  # leaves the default generator unchanged
-    parameters = list(model.parameters())
+    # Frozen parameters stay unchanged, because a joining peer may be downloading them at the same time.
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     originals = [parameter.detach().clone() for parameter in parameters]
     try:
         with torch.no_grad():

@@ -126,7 +126,7 @@ class UnsharedTensorSnapshot:
                     f"the model's buffer {name!r} changed during training. Set buffers = mix to average buffers "
                     "between peers, or buffers = local to keep a separate copy on each peer. Both settings need real "
                     "numbers. If the buffer is a cache, register it with persistent=False."
-                )
+                ).fixed_by("buffers")
         for name, checksum in _frozen_checksums(self._layout).items():
             if checksum != self._checksums[name]:
                 raise ModelError(

@@ -16,7 +16,6 @@ BuiltinState: TypeAlias = Mapping[str, torch.Tensor]  # state tensors of a built
 
 BUILTIN_STATE_KEY = "remembered"  # name prefix of these tensors in a saved state, followed by a slash
 SKIPPED_KEY = "skipped"  # the number of steps in which each parameter had no gradient; optional in a saved state
-_INTEGER_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool)
 _EMPTY_BUILTIN_STATE: BuiltinState = MappingProxyType({})
 
 
@@ -39,7 +38,11 @@ def capture_state(
     Raises:
         ModelError: The state contains a value that cannot be serialized, such as an instance of a custom class.
     """
-    integer_buffers = {name: buffer for name, buffer in model.named_buffers() if buffer.dtype in _INTEGER_DTYPES}
+    integer_buffers = {
+        name: buffer
+        for name, buffer in model.named_buffers()
+        if not (buffer.is_floating_point() or buffer.is_complex())
+    }
     if optimizer is None and not integer_buffers and not builtin_state:
         return State()
     components = {"optimizer": _class_name_and_state_dict(optimizer), "schedule": _class_name_and_state_dict(schedule)}

@@ -20,7 +20,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.schema import decode_agreed_schema, without_scales
 from p2pfl.data.validation import split_train_validation
-from p2pfl.errors import DataError, ModelError, RecipeError, UsageError
+from p2pfl.errors import ModelError, RecipeError, UsageError
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
     DatasetLike,
@@ -210,12 +210,10 @@ class LearnerSetup:
     warn: Callable[[str], None] = lambda text: None  # shows a warning to the user
 
     def may_be_fixed_by_network(self, error: UsageError, settings: Settings) -> bool:
-        """Return whether the fix that a build error names is a setting that another peer can still request."""
-        fixes = {"buffers": "--buffers", "loss": "loss="}
-        if isinstance(self.model, HasSchema):  # only then does the model follow the network's setting
-            fixes["model"] = "--model"
-        is_open = any(key not in settings and fix in str(error) for key, fix in fixes.items())
-        return is_open and isinstance(error, ModelError | DataError)
+        """Return whether a build error can be fixed by a setting that another peer can still request."""
+        follows_network = isinstance(self.model, HasSchema) and isinstance(error, ModelError)
+        candidates = (error.setting, "model" if follows_network else "")
+        return any(setting and setting not in settings for setting in candidates)
 
     def build(
         self, settings: Settings, agreed_schema: bytes = b"", *, include_frozen: bool = False

@@ -143,7 +143,7 @@ def _as_linear_model(problem: Problem) -> LinearModel | None:
     if len(layers) != 1 or layout.buffers:
         return None
     name, layer = layers[0]
-    if not isinstance(layer, nn.Linear) or {*layer.parameters()} != trainable:
+    if not isinstance(layer, nn.Linear) or {layer.weight, layer.bias} - {None} != trainable:
         return None
     if not problem.data.train.targets.is_floating_point() and layer.out_features < max(2, problem.data.outputs):
         return None
