@@ -7,14 +7,13 @@ import torch
 
 from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.loss import BatchLoss
-from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
 from p2pfl.simulation.results.convex_solver import RegressionMinimum
 from p2pfl.simulation.results.convexity import LinearModel, find_convex_minimum
 from p2pfl.simulation.setup.engine_interface import RoundReport
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.resolve import OWN
 from p2pfl.simulation.training.batches import steps_per_round
-from p2pfl.specs import is_function_reference, parse_name
+from p2pfl.specs import parse_name
 from p2pfl.vectors.layout import load_vector_into_module
 
 _MAX_BATCH_SIZE = 1000  # maximum number of samples per batch
@@ -124,9 +123,7 @@ class _FullGradient:
         self._groups = _group_samples_by_weight(problem)
         sample_elements = self._examples.inputs[:1].numel()
         largest = min(_MAX_BATCH_SIZE, _MAX_BATCH_ELEMENTS // max(1, sample_elements))
-        self._batch_size = max(
-            recipe.batch_size, 0 if recipe.model == OWN or is_function_reference(recipe.model) else largest
-        )
+        self._batch_size = max(recipe.batch_size, largest if has_only_known_layers(self._module) else 0)
 
     @property
     def num_parameters(self) -> int:
