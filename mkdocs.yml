@@ -163,6 +163,7 @@ nav:
           - reference/data_formats.md
           - reference/preprocessing_file.md
           - reference/schema_agreement.md
+          - reference/pytorch.md
           - reference/training.md
           - reference/algorithm_interface.md
           - reference/simulation.md

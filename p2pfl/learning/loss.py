@@ -108,6 +108,8 @@ class BatchLoss:
         return torch.autocast(self.device.type, MIXED_PRECISION_DTYPES[self.mixed_precision])
 
     def _place_input(self, tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.dtype == self.dtype and tensor.device == self.device:
+            return tensor
         is_cast = tensor.is_floating_point() and tensor.dtype not in self._input_dtypes
         return tensor.to(self.device, self.dtype if is_cast else tensor.dtype)
 

@@ -46,7 +46,7 @@ ENGINES: Mapping[str, EngineInfo] = {
         "p2pfl.simulation.matrix.engine:MatrixEngine",
         "all peers' parameters as one array, on all cores or a GPU",
         "none (synchronous rounds, no lost messages)",
-        "modules that torch.func can vectorize",
+        "any PyTorch module; fastest if it can be vectorized",
         "thousands of peers",
         "event, within 1e-10 in float64",
     ),

@@ -126,27 +126,19 @@ class Evaluator:
     def _joined_batches(self) -> Iterator[_Scored]:
         """Run the module on every batch, and join consecutive batches as long as their outputs are small tensors."""
         pending: list[_Scored] = []
+        pending_shapes = None
         for batch in self._prepared_batches():
             part = self._forward(batch)
-            if pending and not self._can_join(pending, part):
+            shapes = None if self._fixed_batch_size else _sample_shapes(part)
+            if pending and not (
+                shapes and shapes == pending_shapes and len(pending) * pending[0].outputs.nbytes < _MAX_JOINED_BYTES
+            ):
                 yield _join(pending)
                 pending = []
             pending.append(part if part.targets is None else part._replace(inputs=None))
+            pending_shapes = shapes
         if pending:
             yield _join(pending)
-
-    def _can_join(self, pending: list[_Scored], part: _Scored) -> bool:
-        first = pending[0]
-        if self._fixed_batch_size or part.loss is not None or part.targets is None:
-            return False
-        if not isinstance(part.outputs, torch.Tensor) or part.outputs.shape[:1] != (part.size,):
-            return False
-        before, now = (tensors_in((scored.outputs, scored.targets)) for scored in (first, part))
-        return (
-            (len(pending) + 1) * first.outputs.nbytes <= _MAX_JOINED_BYTES
-            and [t.shape[1:] for t in before] == [t.shape[1:] for t in now]
-            and all(t.shape[:1] == (part.size,) for t in now)
-        )
 
     def _forward(self, batch: Batch) -> _Scored:
         step = self._step
@@ -193,6 +185,14 @@ class Evaluator:
 
 def _to_cpu(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.to("cpu", torch.float32 if tensor.dtype in HALF_DTYPES else tensor.dtype)
+
+
+def _sample_shapes(part: _Scored) -> list[torch.Size] | None:
+    """Return the shapes of one sample's output and targets, or None if the batch cannot be joined with others."""
+    if part.loss is not None or part.targets is None or not isinstance(part.outputs, torch.Tensor):
+        return None
+    shapes = [tensor.shape for tensor in (part.outputs, *tensors_in(part.targets))]
+    return [shape[1:] for shape in shapes] if all(shape[:1] == (part.size,) for shape in shapes) else None
 
 
 def _join(parts: list[_Scored]) -> _Scored:

@@ -134,7 +134,7 @@ class ModuleOptimizer:
             self._zero_grad()
             loss = compute_loss()
             (loss if self._scaler is None else self._scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
-            losses.append(loss.detach().reshape(()))
+            losses.append(loss.detach().sum() if loss.ndim else loss.detach())
             return loss
 
         if self.torch_optimizer is not None and self.needs_closure:
