@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
@@ -16,9 +16,6 @@ from p2pfl.printable import html_table, pluralize
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
-
-if TYPE_CHECKING:
-    from p2pfl.data.lazy_examples import LazyExamples
 
 Task: TypeAlias = Literal["classification", "regression"]
 JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"  # any JSON value
@@ -54,7 +51,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         given: The same samples as the user provided them, if they were converted. See `learning.model_data`.
     """
 
-    given: "LazyExamples | None" = None
+    given: "Examples | None" = None
 
     def __init__(
         self, inputs: torch.Tensor, targets: torch.Tensor, origin: str = "", held_by: torch.Tensor | None = None

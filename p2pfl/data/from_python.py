@@ -168,7 +168,7 @@ def _scan(role: str, source: Any, needs_classes: bool) -> Scan:
     examples = to_examples(role, source)
     if isinstance(examples, LazyExamples):
         return scan_samples(role, examples, needs_classes=needs_classes)
-    return Scan(examples.given, examples.inputs, examples.targets)
+    return Scan(None, examples.inputs, examples.targets)
 
 
 def _standard_data(name: str, train: Scan, test: Scan) -> Data | None:

@@ -265,7 +265,7 @@ def split_inputs_and_targets(sample: Any) -> tuple[Any, Any]:
 def batch_size_note(examples: Examples | None, batch_size: int) -> str:
     """Return a note that says which batch size applies if the user's DataLoader has another one, or else ""."""
     source = examples if isinstance(examples, LazyExamples) or examples is None else examples.given
-    if source is None or source.loader.batch_size in (0, batch_size):
+    if not isinstance(source, LazyExamples) or source.loader.batch_size in (0, batch_size):
         return ""
     return (
         f"training uses the recipe's batch size of {batch_size}, not the DataLoader's batch size of "

@@ -41,7 +41,7 @@ def select_examples(model: nn.Module, loss: Loss | None, examples: Examples, bat
     not kept if the user has a collate function, which may build each batch differently.
     """
     given = examples.given
-    if given is None or not len(examples):
+    if not isinstance(given, LazyExamples) or not len(examples):
         return examples
     size = min(batch_size, _TRIAL_SAMPLES)
     as_given = _try_examples(model, loss, given, size, may_convert=False)

@@ -157,7 +157,7 @@ def test_model_with_mutable_attribute_trains_sequentially() -> None:
     assert mentions(recorder.warnings[0], "modifies", "model.calls")
     assert run(problem(rounds=1, batched=True))[0].facts["trained"] == "together"
     with_dropout = problem(lambda: module(0.5), rounds=1, batched=True)
-    assert run(with_dropout)[0].facts["trained"] == "together"
+    assert run(with_dropout)[0].facts["trained"] == "one by one"  # batched dropout would draw other masks
 
 
 def test_simulated_time_sums_steps_latency_and_transfers() -> None:

@@ -200,13 +200,13 @@ class LearnerSetup:
     learner_options: LearnerOptions = field(default_factory=LearnerOptions)  # used if `model` is a module
     seat: str = "0"
     init: Path | None = None
-    share_init: bool = False  # whether `init` may be sent in a run with secure aggregation or noise
     resumed: tuple[CheckpointMetadata, CheckpointFiles] | None = None
     encrypted: bool = True  # whether connections are encrypted and authenticated
     has_real_data: bool = False  # whether the data is real, rather than partitioned for a demo
     metrics: Sequence[CustomMetric] = ()  # custom metrics, used if `model` is a module
-    restores_device: bool = False  # whether the module returns to its original device, because the user chose none
     validation: float = 0.0  # fraction of the training samples to hold out, if `model` is a module
+    share_init: bool = False  # whether `init` may be sent in a run with secure aggregation or noise
+    restores_device: bool = False  # whether the module returns to its original device, because the user chose none
     warn: Callable[[str], None] = lambda text: None  # shows a warning to the user
 
     def may_be_fixed_by_network(self, error: UsageError, settings: Settings) -> bool:
