@@ -12,7 +12,7 @@ from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning import devices
 from p2pfl.learning.devices import choose_device, choose_device_for_dtype, fork_default_rng
 from p2pfl.learning.training.torch_learner import TorchLearner
-from tests.support import emulated_gpu
+from tests.support import emulated_gpu, programs
 from tests.support.emulated_gpu import on_gpu
 from tests.support.messages import naming
 
@@ -72,6 +72,13 @@ def test_emulated_gpu_trains_like_cpu_and_has_own_generator() -> None:
             draws.append(nn.functional.dropout(torch.ones(64, device="gpu")).tolist())
     assert draws[0] == draws[1] != draws[2]
     torch.testing.assert_close((torch.get_rng_state(), torch.gpu.get_rng_state()), states)
+
+
+def test_emulated_gpu_works_in_process_that_has_used_autograd() -> None:
+    backward = "torch.ones(1, device='{}', requires_grad=True).sum().backward()"
+    lines = ["import torch", backward.format("cpu"), "from tests.support.emulated_gpu import install", "install()"]
+    process = programs.python("-c", "\n".join([*lines, backward.format("gpu")]), within_s=60)
+    assert process.returncode == 0, process.stderr
 
 
 def test_emulated_gpu_does_not_exist_in_test_process() -> None:

@@ -9,6 +9,7 @@ PyTorch cannot unregister a device, so only call `install` in a separate process
 process if a Python exception is raised while it runs a backward function on the device.
 """
 
+import contextvars
 import functools
 import importlib
 import os
@@ -36,6 +37,8 @@ _METADATA_OPERATIONS = (
     *("as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "is_set_to"),
     *("set_.source_Storage", "set_.source_Tensor", "set_.source_Storage_storage_offset"),
 )
+# Operations whose default kernels for a new device would not reach the fallback, or would pass it a wrong output size.
+_UNDECOMPOSED_OPERATIONS = ("convolution", "convolution_backward", "mse_loss", "smooth_l1_loss")
 _INDEXING_OPERATIONS = ("aten::index", "aten::index_put_", "aten::_index_put_impl_")  # these accept CPU indices
 _AUTOCAST_OPERATIONS = ("linear", "conv1d", "conv2d", "matmul", "mm", "bmm", "addmm")
 _FLOAT32_OPERATIONS = ("cross_entropy_loss", "nll_loss", "mse_loss", "binary_cross_entropy_with_logits")
@@ -97,6 +100,7 @@ def install(*, like_mps: bool = True) -> None:
     if _libraries:
         return
     _setup_privateuseone_for_python_backend("gpu", _DeviceModule())
+    torch.autograd._engine_run_backward = _run_backward
     torch.UntypedStorage.clone = _clone_storage
     library, fallbacks = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
     _libraries.extend([library, fallbacks])
@@ -105,7 +109,7 @@ def install(*, like_mps: bool = True) -> None:
         "_copy_from": _copy,
         "_to_copy": _to_copy,
         "native_dropout": _dropout,
-        **{name: functools.partial(_run_on_host, _operation(name)) for name in ("convolution", "convolution_backward")},
+        **{name: functools.partial(_run_on_host, _operation(name)) for name in _UNDECOMPOSED_OPERATIONS},
     }
     for name, kernel in kernels.items():
         library.impl(name, kernel, "PrivateUse1")
@@ -152,6 +156,16 @@ def _device_view(host: torch.Tensor, tensor: torch.Tensor | None = None) -> torc
     set_storage = aten.set_.source_Storage_storage_offset
     set_storage.redispatch(_CPU_KERNEL, tensor, storage, host.storage_offset(), host.shape, host.stride())
     return tensor
+
+
+def _run_backward(*args: Any, **kwargs: Any) -> Any:
+    """Run a backward pass in the calling thread, but without its context variables, as a GPU's own thread would.
+
+    Autograd has no thread for the device if it ran before the device was added, possibly in the fork server's parent.
+    """
+    context = contextvars.Context() if torch._C._is_multithreading_enabled() else contextvars.copy_context()
+    with torch.autograd.set_multithreading_enabled(False):
+        return context.run(torch.autograd.graph._engine_run_backward, *args, **kwargs)
 
 
 def _clone_storage(storage: torch.UntypedStorage) -> torch.UntypedStorage:

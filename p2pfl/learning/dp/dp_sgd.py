@@ -142,7 +142,8 @@ class DPSGDTrainer:
 
     def step(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
         """Take one DP-SGD step on a batch, which may be empty."""
-        with suppress_warnings("Full backward hook is firing"):  # the inputs do not require gradients
+        # The inputs do not require gradients. A GPU's autograd thread would not suppress the warning about that.
+        with suppress_warnings("Full backward hook is firing"), torch.autograd.set_multithreading_enabled(False):
             if self._clipping is None and len(inputs):
                 with perturbed_weights(self._model):
                     self._clipping = self._select_clipping(inputs, targets)
