@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
@@ -26,6 +27,7 @@ from p2pfl.learning.learner import (
     OptimizerFactory,
     ScheduleFactory,
 )
+from p2pfl.learning.loss import check_mixed_precision
 from p2pfl.learning.modules import check_is_model
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
@@ -113,6 +115,7 @@ class Peer:
         validation: float = 0.0,
         keep: str = "",
         device: str = "auto",
+        mixed_precision: str = "",
         seat: str | None = None,
         interface: str | None = None,
         port: int | None = None,
@@ -171,6 +174,8 @@ class Peer:
             validation: The fraction of the training samples to hold out for selecting the best round.
             keep: The rounds whose models are also saved, for example "10,20,best" or "every=10".
             device: The compute device: "auto", "cpu", "cuda" or "mps".
+            mixed_precision: "bfloat16" or "float16" to train with automatic mixed precision on this peer. The weights
+                remain float32, so other peers may choose differently.
             seat: The key by which members are ordered: an index, or a string that is unique in the network. Defaults to
                 `name`.
             interface: The name or address of the network interface to use. Defaults to all interfaces.
@@ -226,6 +231,8 @@ class Peer:
         rounds_to_keep = parse_keep_setting(keep, validation or getattr(model, "validation", 0.0))
         if keep and out is None:
             raise UsageError(f"keep = {keep} requires a folder for the saved models. Pass the folder as out.")
+        if mixed_precision and not isinstance(model, nn.Module | str):
+            raise UsageError("mixed_precision has no effect if model is a function. Pass it to TorchLearner there.")
         if isinstance(model, str):
             table_options = {
                 "target": target,
@@ -240,7 +247,7 @@ class Peer:
                     "loss, optimizer and schedule objects cannot be used with a model name. Pass a torch module as "
                     "model."
                 )
-            builder.metrics, builder.validation = custom_metrics, validation
+            builder.metrics, builder.validation, builder.mixed_precision = custom_metrics, validation, mixed_precision
             asked, facts = {"model": model, **asked}, facts or builder.facts
             model, train, test = builder, None, None
         elif isinstance(train, str) or (target, task, preparation, missing, *ignore) != (None, None, None, "refuse"):
@@ -249,6 +256,7 @@ class Peer:
                 "module, pass tensors or a Dataset as train."
             )
         check_is_model(model)
+        check_mixed_precision(mixed_precision, torch.float32)  # the model's dtype is checked when it is built
         if not name or len(name) > 64:
             raise UsageError("the peer name must have 1 to 64 characters")
         if attack_the_network is not None:
@@ -297,6 +305,7 @@ class Peer:
                 "schedule": schedule,
                 "metrics": {item.name: item.function for item in custom_metrics if item.plain},
                 "device": choose_device(device),
+                "mixed_precision": mixed_precision,
             },
             seat=self.seat,
             init=Path(init) if init is not None else None,

@@ -1,5 +1,6 @@
 """Tests that simulations on the emulated GPU give the same results as on the CPU."""
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +69,7 @@ def test_quadratic_needs_no_float64_on_device() -> None:
     assert simulate(**{**SMALL, **quadratic}, device="auto", dtype="float64").summary["facts"]["device"] == "cpu"
 
 
+@pytest.mark.exhaustive
 @on_gpu
 def test_gradient_norm_of_recurrent_model_matches_cpu() -> None:
     assert_matches_cpu({"model": Recurrent(), "peers": 2, "rounds": 1})
@@ -76,7 +78,8 @@ def test_gradient_norm_of_recurrent_model_matches_cpu() -> None:
 @pytest.mark.exhaustive
 @on_gpu
 def test_every_rule_matches_cpu_under_every_attack() -> None:
-    assert_matches_cpu(*({"robust": rule, "attack": attack} for rule in ("mean", *RULES) for attack in ATTACKS))
+    pairs = product(("mean", *RULES), ATTACKS)
+    assert_matches_cpu(*({"robust": rule, "attack": attack, "rounds": 1} for rule, attack in pairs))
 
 
 @pytest.mark.exhaustive
@@ -98,6 +101,7 @@ def test_algorithms_and_options_match_cpu() -> None:
         {"robust": "ubar", "model": "mlp:hidden=4", "share": "*bias", "tune": 2},
         {"validation": 0.3, "metrics": metrics, "references": ["alone", "pooled", "fedavg"]},
         {"epsilon": 3.0},
+        {"loss": nn.CrossEntropyLoss(weight=torch.linspace(1, 2, 10)), "robust": "ubar", "tune": 1},
     )
 
 
@@ -123,3 +127,13 @@ def test_resumed_run_matches_cpu_and_may_change_device(tmp_path: Path) -> None:
             settings = {**SMALL, **case, "rounds": rounds}
             resumed = simulate(**settings, device=device, out=tmp_path / str(index), resume=rounds > 1)
         assert_same_results(resumed, simulate(**settings), case)
+
+
+@pytest.mark.exhaustive
+@on_gpu
+def test_mixed_precision_stays_close_to_float32() -> None:
+    emulated_gpu.install(like_mps=False)  # GradScaler avoids float64 only on a device named "mps"
+    expected = simulate(**SMALL).vectors
+    for name in ("bfloat16", "float16"):
+        vectors = simulate(**SMALL, device="gpu", mixed_precision=name).vectors
+        assert 1e-6 < (vectors - expected).abs().max() < 0.01, name

@@ -4,7 +4,7 @@ import socket
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 from rich.console import Console
@@ -140,6 +140,12 @@ def command(
             metavar="TEXT", help="Device to train on: auto, cpu, cuda or mps.", hidden=True, rich_help_panel=TRAINING
         ),
     ] = "auto",
+    mixed_precision: Annotated[
+        Literal["bfloat16", "float16"] | None,
+        typer.Option(
+            metavar="NAME", help=SETTINGS["mixed_precision"].about.text, hidden=True, rich_help_panel=TRAINING
+        ),
+    ] = None,
     threads: Annotated[
         int | None,
         typer.Option(
@@ -287,6 +293,7 @@ def command(
             **read_options,
             preparation=declared or preparation,
             device=choose_device(device),
+            mixed_precision=mixed_precision or "",
             seat=str(data_part[0] - 1) if data_part else peer_name,
             own_model=None if model is None else str(model),
             metrics=load_custom_metrics(

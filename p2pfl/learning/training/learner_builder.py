@@ -75,6 +75,7 @@ class LearnerBuilder:
     ignore: Sequence[str] = ()  # columns to exclude
     metrics: Sequence[CustomMetric] = ()  # user-defined metrics
     validation: float = 0.0  # fraction of the training samples held out for validation
+    mixed_precision: str = ""  # see `TorchLearner`
     loaded: Data | None = field(default=None, init=False)
     local_schema: LocalSchema | None = field(default=None, init=False)  # the schema of the local data
     kept: Mapping[str, Scale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
@@ -306,6 +307,7 @@ class LearnerBuilder:
             seat=self.seat,
             **recipe.learner_kwargs,
             device=self.device,
+            mixed_precision=self.mixed_precision,
         )
         self.plan = learner.plan
         attach_metrics(learner, self.metrics, validation_set)

@@ -186,6 +186,7 @@ class LearnerOptions(TypedDict, total=False):
     schedule: ScheduleFactory | None
     metrics: Mapping[str, Metric]
     device: str | torch.device
+    mixed_precision: str
 
 
 @dataclass(frozen=True)
