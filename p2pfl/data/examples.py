@@ -48,7 +48,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     uint8 inputs are converted to float32 one batch at a time.
 
     Attributes:
-        given: The same samples as the user provided them, if they were converted. See `learning.model_data`.
+        given: The same samples as the user provided them, if they were converted. See `learning.step.model_data`.
     """
 
     given: "Examples | None" = None

@@ -198,7 +198,7 @@ def _assemble_targets(name: str, train: Scan, test: Scan) -> Data:
 
 def _converted_on_demand(name: str, scan: Scan, targets: torch.Tensor, reason: str) -> LazyExamples:
     """Return samples that are converted to the standard form one batch at a time."""
-    given = scan.given or LazyExamples.wrap(list(zip(scan.inputs, scan.targets, strict=True)))
+    given = LazyExamples.wrap(list(zip(scan.inputs, scan.targets, strict=True))) if scan.given is None else scan.given
     loader = replace(given.loader, collate=partial(_collate_standard, name, given.loader.collate))
     are_known = len(targets) == len(given) and not given.is_stream
     given = replace(given, targets=targets if are_known else given.targets, reason=reason)

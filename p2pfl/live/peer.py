@@ -27,8 +27,8 @@ from p2pfl.learning.learner import (
     OptimizerFactory,
     ScheduleFactory,
 )
-from p2pfl.learning.loss import check_mixed_precision
 from p2pfl.learning.modules import check_is_model
+from p2pfl.learning.step.loss import check_mixed_precision
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
     SINGLE_PEER_KINDS,

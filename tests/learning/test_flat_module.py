@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from p2pfl.learning.training.flat_module import FlatModule
+from p2pfl.learning.step.flat_module import FlatModule
 
 CPU = torch.device("cpu")
 

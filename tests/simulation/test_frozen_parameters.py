@@ -9,7 +9,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.averaging.shares.frozen_weights import complete_vector
-from p2pfl.learning.dry_run import DryRun
+from p2pfl.learning.step.dry_run import DryRun
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.simulation.matrix.engine import MatrixEngine

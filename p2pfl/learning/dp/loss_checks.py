@@ -11,10 +11,10 @@ from torch import nn
 from p2pfl.data.examples import Examples
 from p2pfl.data.nested import tensors_in
 from p2pfl.errors import DataError, ModelError
-from p2pfl.learning.dry_run import trial_batch
 from p2pfl.learning.learner import Loss
-from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.modules import copy_module, preserve_rng_state
+from p2pfl.learning.step.dry_run import trial_batch
+from p2pfl.learning.step.loss import BatchLoss
 
 _CHECKED_SAMPLES = 128  # enough to include rare targets, such as the events of a survival study
 _MIN_GROUP_SIZE = 8

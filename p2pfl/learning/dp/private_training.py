@@ -18,10 +18,10 @@ from p2pfl.learning.dp.loss_checks import (
     join_samples,
     keeping_class_weights,
 )
-from p2pfl.learning.dry_run import try_first_batch
-from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
-from p2pfl.learning.training.optimizer_step import ModuleOptimizer
+from p2pfl.learning.step.dry_run import try_first_batch
+from p2pfl.learning.step.loss import BatchLoss
+from p2pfl.learning.step.optimizer_step import ModuleOptimizer
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy, privatize_update
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.seeds import derive_seed

@@ -20,7 +20,6 @@ from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.model_call import extract_logits
 from p2pfl.errors import DataError, ModelError, RecipeError, TrainingError
 from p2pfl.learning.devices import fork_default_rng
-from p2pfl.learning.dry_run import try_first_batch
 from p2pfl.learning.learner import (
     DEFAULT_RNG_LOCK,
     DatasetLike,
@@ -33,15 +32,16 @@ from p2pfl.learning.learner import (
     Training,
     is_classification,
 )
-from p2pfl.learning.loss import BatchLoss, check_mixed_precision
-from p2pfl.learning.model_data import initialize_lazy_layers, select_examples
 from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.learning.step.dry_run import try_first_batch
+from p2pfl.learning.step.evaluation import Evaluator
+from p2pfl.learning.step.flat_module import FlatModule, UnsharedTensorSnapshot, check_no_unfrozen_parameters
+from p2pfl.learning.step.loss import BatchLoss, check_mixed_precision
+from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples
+from p2pfl.learning.step.optimizer_step import ModuleOptimizer
+from p2pfl.learning.step.training_batches import TrainingBatches
 from p2pfl.learning.step_correction import step_corrector
-from p2pfl.learning.training.evaluation import Evaluator
-from p2pfl.learning.training.flat_module import FlatModule, UnsharedTensorSnapshot, check_no_unfrozen_parameters
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
-from p2pfl.learning.training.optimizer_step import ModuleOptimizer
-from p2pfl.learning.training.training_batches import TrainingBatches
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Buffers

@@ -14,7 +14,7 @@ from p2pfl.data.nested import map_tensors
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Metric
-from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.training.custom_metrics import SINGLE_PEER_KINDS, ArgumentProviders, CustomMetric, copy_for_metrics
 from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 
 from p2pfl.learning.devices import choose_device_for_dtype
-from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.simulation.results.convex_solver import RegressionMinimum
 from p2pfl.simulation.results.convexity import LinearModel, find_convex_minimum
 from p2pfl.simulation.setup.engine_interface import RoundReport

@@ -18,12 +18,12 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.spectra import second_eigenvalue_modulus
 from p2pfl.graphs.topology import Topology
 from p2pfl.learning.learner import Loss, ScheduleFactory
-from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.modules import cast_module
+from p2pfl.learning.step.loss import BatchLoss
+from p2pfl.learning.step.training_batches import batches_per_epoch
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.learning.training.training_batches import batches_per_epoch
 from p2pfl.recipe.recipe import Recipe
 
 

@@ -27,12 +27,12 @@ from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
-from p2pfl.learning.dry_run import DryRun, try_first_batch
 from p2pfl.learning.learner import DatasetLike, Loss
-from p2pfl.learning.loss import BatchLoss, InputConversion, check_mixed_precision
-from p2pfl.learning.model_data import initialize_lazy_layers, select_examples
 from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model
 from p2pfl.learning.modules import cast_module, check_is_model, copy_module, lazy_tensor_names
+from p2pfl.learning.step.dry_run import DryRun, try_first_batch
+from p2pfl.learning.step.loss import BatchLoss, InputConversion, check_mixed_precision
+from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples
 from p2pfl.old_names import lazy_getattr
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS

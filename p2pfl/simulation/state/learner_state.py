@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from p2pfl.errors import ModelError
-from p2pfl.learning.training import optimizer_state
-from p2pfl.learning.training.optimizer_step import ModuleOptimizer
+from p2pfl.learning.step import optimizer_state
+from p2pfl.learning.step.optimizer_step import ModuleOptimizer
 from p2pfl.printable import without_period
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.vectors.state import State, Stateful

@@ -11,8 +11,8 @@ from torch import nn
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.errors import TrainingError
 from p2pfl.learning.modules import copy_module
+from p2pfl.learning.step.optimizer_step import ModuleOptimizer, initial_builtin_state
 from p2pfl.learning.step_correction import split_step_correction
-from p2pfl.learning.training.optimizer_step import ModuleOptimizer, initial_builtin_state
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable, ZerosFactory, zeros

@@ -11,7 +11,7 @@ from p2pfl.data.examples import NO_CLASS
 from p2pfl.data.model_call import extract_logits
 from p2pfl.data.nested import map_tensors
 from p2pfl.learning.learner import as_class_indices
-from p2pfl.learning.loss import BatchLoss
+from p2pfl.learning.step.loss import BatchLoss
 
 _LOSS_TOLERANCE = 0.05  # relative tolerance for recognizing a loss as the cross-entropy
 _MIN_AGREEMENT = 0.9  # fraction of the scored positions at which a loss must favor the target class

@@ -14,9 +14,9 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.model_call import extract_logits
 from p2pfl.data.nested import concatenate, map_tensors, tensors_in
 from p2pfl.learning.learner import Evaluation, Metric
-from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
-from p2pfl.learning.training.class_scores import score_classes
+from p2pfl.learning.step.class_scores import score_classes
+from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.vectors.layout import HALF_DTYPES
 
 _MAX_BATCH_SIZE = 1000

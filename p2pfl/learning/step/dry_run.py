@@ -16,11 +16,11 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import describe_tensors, tensors_in
 from p2pfl.errors import DataError, ModelError, P2pflError
 from p2pfl.learning.learner import as_class_indices, is_classification
-from p2pfl.learning.loss import BatchLoss, InputConversion
 from p2pfl.learning.modules import copy_module, preserve_rng_state
+from p2pfl.learning.step.evaluation import Evaluator
+from p2pfl.learning.step.flat_module import UnsharedTensorSnapshot
+from p2pfl.learning.step.loss import BatchLoss, InputConversion
 from p2pfl.learning.token_ids import has_token_id_cast
-from p2pfl.learning.training.evaluation import Evaluator
-from p2pfl.learning.training.flat_module import UnsharedTensorSnapshot
 from p2pfl.printable import pluralize, without_period
 from p2pfl.recipe.user_code.loading import error_location_for_object
 from p2pfl.types import Buffers

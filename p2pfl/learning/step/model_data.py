@@ -18,10 +18,10 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import ModelError, suppress_warnings
-from p2pfl.learning.dry_run import run_with_conversions, trial_batch
 from p2pfl.learning.learner import Loss
-from p2pfl.learning.loss import BatchLoss
 from p2pfl.learning.modules import copy_module, lazy_tensor_names, preserve_rng_state
+from p2pfl.learning.step.dry_run import run_with_conversions, trial_batch
+from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.seeds import derive_seed
 
 _TRIAL_SAMPLES = 8
