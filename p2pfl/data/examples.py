@@ -27,6 +27,7 @@ Pair: TypeAlias = tuple[Array, Array]  # inputs and targets of equal length
 
 NO_CLASS = -100  # target value to ignore, the default `ignore_index` of PyTorch's cross-entropy loss
 
+UINT8_SHAPE = "uint8_shape"  # key in `Data.preparation`: the input shape of a model that scales its own pixels
 _TARGET_DIMENSIONS = {torch.int64: (1, 2), torch.float32: (2,), torch.float64: (2,)}
 _CHUNK_BYTES = 1 << 22
 _TEST_KEY_THRESHOLD = (1 << 63) // 5  # one fifth of the value range of `derive_seed`

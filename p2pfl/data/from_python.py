@@ -34,6 +34,7 @@ from p2pfl.errors import DataError
 
 _MAX_TEST_STREAM_ITEMS = 100_000  # a test stream with more items is assumed to be endless
 _MAX_EXACT_FLOAT32_INT = 1 << 24  # float32 represents all integers up to this value exactly
+_UNLABELED = 255  # the usual value of a pixel without a label in a segmentation mask
 _WORKER_ARGUMENTS = ("num_workers", "worker_init_fn", "prefetch_factor", "timeout", "multiprocessing_context")
 
 
@@ -229,9 +230,18 @@ def _lazy_data(name: str, train: Scan, test: Scan) -> Data:
         return replace(classes, train=train_part, test=test_part, input_shape=shape, preparation=data.preparation)
     if _is_string_array(train.targets):
         raise DataError(f"{name}: the targets are text, but {reason}. Use class indices as the targets.")
-    targets = _to_tensor(train.targets)
-    outputs = targets[:1].numel() if targets.is_floating_point() or targets.is_complex() else 1 + int(targets.max())
-    return replace(data, outputs=max(1, outputs))
+    return replace(data, outputs=max(1, _count_outputs(_to_tensor(train.targets))))
+
+
+def _count_outputs(targets: torch.Tensor) -> int:
+    """Return the number of model outputs for targets such as masks, several labels or several time steps."""
+    if targets.is_floating_point() or targets.is_complex():
+        return targets[:1].numel()
+    classes = np.unique(targets.numpy()).tolist()
+    if targets.ndim == 2 and set(classes) <= {0, 1}:  # one output per label
+        return targets.shape[1]
+    is_unlabeled = classes[-1] == _UNLABELED and _UNLABELED - 1 not in classes and len(classes) > 1
+    return 1 + int(classes[-2 if is_unlabeled else -1])
 
 
 def _nonstandard_reason(scan: Scan) -> str:

@@ -269,5 +269,6 @@ def batch_size_note(examples: Examples | None, batch_size: int) -> str:
         return ""
     return (
         f"training uses the recipe's batch size of {batch_size}, not the DataLoader's batch size of "
-        f"{source.loader.batch_size}. To use the DataLoader's value, set batch_size={source.loader.batch_size}."
+        f"{source.loader.batch_size}. To change that, set batch_size={source.loader.batch_size} (--batch-size on the "
+        "command line)."
     )

@@ -52,6 +52,11 @@ class ModelCaller:
         as `forward` requires.
         """
         has_fields = isinstance(targets, Fields)
+        if self.targets_name == "y" and self.passes_targets and not self._confirmed_modes:
+            count = len(targets) if has_fields else len(inputs) if isinstance(inputs, tuple | list) else 1
+            if count == self._max_inputs + 1:  # in forward(x, y), `y` is the second input
+                self.targets_name, self.passes_targets, self._unpacks = "", False, True
+                self._required_inputs = self._max_inputs = count
         if not has_fields and (self._required_inputs < 2 or targets is None or not isinstance(inputs, torch.Tensor)):
             return inputs, targets
         elements = (inputs, *targets) if has_fields else (inputs, targets)

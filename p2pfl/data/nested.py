@@ -1,6 +1,9 @@
 """Operates on the tensors in a batch, which may be a tensor or nested dicts, tuples and lists of tensors."""
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import is_dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -14,10 +17,20 @@ def map_tensors(function: Callable[[torch.Tensor], Any], value: Any, other: Call
     if isinstance(value, torch.Tensor):
         return function(value)
     if isinstance(value, Mapping):
-        return {name: map_tensors(function, item, other) for name, item in value.items()}
+        entries = {name: map_tensors(function, item, other) for name, item in value.items()}
+        is_model_output = hasattr(value, "__dataclass_fields__")  # as returned by Hugging Face models
+        return type(value)(**entries) if is_model_output else entries
     if isinstance(value, tuple | list) and not isinstance(value, PackedSequence):
         items = [map_tensors(function, item, other) for item in value]
         return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)  # named or plain sequence
+    if (
+        (is_dataclass(value) or isinstance(value, SimpleNamespace))
+        and hasattr(value, "__dict__")
+        and not hasattr(value, "to")
+    ):
+        duplicate = copy.copy(value)
+        vars(duplicate).update(map_tensors(function, vars(value), other))
+        return duplicate
     return value if other is None else other(value)
 
 

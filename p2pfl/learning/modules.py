@@ -1,6 +1,7 @@
 """Copies, converts and inspects a user's module without changing how it trains."""
 
 import copy
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -53,6 +54,7 @@ def has_only_known_layers(module: nn.Module) -> bool:
     return all(
         type(layer).__module__.startswith(("torch.nn.", "p2pfl."))
         and not (layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer))
+        and getattr(layer, "max_norm", None) is None  # such an embedding modifies the rows that it looks up
         for layer in module.modules()
     )
 
@@ -77,3 +79,22 @@ def preserve_rng_state(device: torch.device, seed: int | None = None) -> Iterato
     """Save the global generators of Python, NumPy, PyTorch and the device, seed them if asked, and restore them."""
     with fork_global_rngs(seed), fork_default_rng(device, seed):
         yield
+
+
+@contextmanager
+def perturbed_weights(model: nn.Module) -> Iterator[None]:
+    """Temporarily add a fixed random perturbation to the trainable weights, and restore them on exit."""
+    generator = torch.Generator().manual_seed(0)  # leaves the default generator unchanged
+    # Frozen parameters stay unchanged, because a joining peer may be downloading them at the same time.
+    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    originals = [parameter.detach().clone() for parameter in parameters]
+    try:
+        with torch.no_grad():
+            for parameter in parameters:
+                scale = min(0.1, math.prod(parameter.shape[1:]) ** -0.5)  # preserves the scale of activations
+                parameter.add_((scale * torch.randn(parameter.shape, generator=generator)).to(parameter))
+        yield
+    finally:
+        with torch.no_grad():
+            for parameter, original in zip(parameters, originals, strict=True):
+                parameter.copy_(original)

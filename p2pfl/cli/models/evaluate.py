@@ -215,6 +215,7 @@ def _load_evaluation_data(
 ) -> "Data":
     import torch
 
+    from p2pfl.data.lazy_examples import LazyExamples
     from p2pfl.data.schema.drift_check import drift_warnings
     from p2pfl.data.sources.heart_and_voices import HEART
     from p2pfl.data.sources.load import NAMES, load_data
@@ -258,6 +259,11 @@ def _load_evaluation_data(
         raise ModelError(
             f"{file} was trained on a different table than {name}. Set --data to the table that the model was trained "
             "on."
+        )
+    if isinstance(data.test, LazyExamples) and not data.test.is_standard:
+        raise UsageError(
+            f"evaluate needs one input and one class or row of numbers per sample, but in {name}, {data.test.reason}. "
+            "Load the model with p2pfl.load_model(), and evaluate it in Python."
         )
     notes = data.notes
     if table_preprocessing is not None:

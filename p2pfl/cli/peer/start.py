@@ -502,10 +502,14 @@ def _print_dataset_summary(console: Console, builder: Any) -> None:
     classes = "1 class (other peers may have more)" if len(data.labels) == 1 else f"{len(data.labels)} classes"
     kind = classes if data.labels else f"{data.outputs} numeric value{'s' * (data.outputs > 1)}"
     kind = "the next word" if data.preparation.get("predicts") == "next word" else kind
-    partition_note = f" (this peer uses partition {builder.part[0]}/{builder.part[1]})" if builder.part else ""
-    sample_counts = (
-        f"{pluralize(len(data.train), 'training sample')}{partition_note}, {pluralize(len(data.test), 'test sample')}"
+    kind = kind if getattr(data.train, "is_standard", True) else "custom targets"
+    training = (
+        "a training stream"
+        if getattr(data.train, "is_stream", False)
+        else pluralize(len(data.train), "training sample")
     )
+    partition_note = f" (this peer uses partition {builder.part[0]}/{builder.part[1]})" if builder.part else ""
+    sample_counts = f"{training}{partition_note}, {pluralize(len(data.test), 'test sample')}"
     console.print(Text(f"{data.name}: {sample_counts}, {kind} to predict"))
     print_column_summary(console, data)
     if data.preparation.get("kind") != "table":  # the table summary above already includes the notes

@@ -14,9 +14,7 @@ computed (`per_sample_gradients`), which is correct for any module. A module can
 These checks run with randomly perturbed weights, because a zero-initialized last layer would hide all earlier layers.
 """
 
-import math
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import torch
@@ -25,6 +23,7 @@ from torch import nn
 from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.dp.per_sample_gradients import PerSampleClipping
 from p2pfl.learning.learner import Loss, as_class_indices, is_classification
+from p2pfl.learning.modules import perturbed_weights
 from p2pfl.privacy.differential import PrivacyPlan
 from p2pfl.privacy.secure_random import SecureGenerator
 
@@ -90,6 +89,7 @@ class DPSGDTrainer:
             "expected_batch_size": expected_batch_size,
             "loss_reduction": "mean",
         }
+        self.before_update: Callable[[], None] = lambda: None  # called between the backward pass and the update
         self._clipping: _Clipping | None = None  # selected on the first non-empty batch
 
     def check_sample_independence(self, inputs: torch.Tensor) -> None:
@@ -180,6 +180,7 @@ class DPSGDTrainer:
 
     def _add_noise(self, optimizer: Any) -> None:
         """Add Gaussian noise to the gradients after they have been clipped, summed and divided by the batch size."""
+        self.before_update()
         if not self._noise_std:
             return
         for parameter in optimizer.params:
@@ -214,25 +215,6 @@ def _validate_with_opacus(model: nn.Module) -> None:
             f"{_describe_mixing_layers(model)}. Replace the unsupported layers with "
             f"opacus.validators.ModuleValidator.fix(model). Opacus reports: {problems[0]}"
         )
-
-
-@contextmanager
-def perturbed_weights(model: nn.Module) -> Iterator[None]:
-    """Temporarily add a fixed random perturbation to the trainable weights, and restore them on exit."""
-    generator = torch.Generator().manual_seed(0)  # leaves the default generator unchanged
-    # Frozen parameters stay unchanged, because a joining peer may be downloading them at the same time.
-    parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    originals = [parameter.detach().clone() for parameter in parameters]
-    try:
-        with torch.no_grad():
-            for parameter in parameters:
-                scale = min(0.1, math.prod(parameter.shape[1:]) ** -0.5)  # preserves the scale of activations
-                parameter.add_((scale * torch.randn(parameter.shape, generator=generator)).to(parameter))
-        yield
-    finally:
-        with torch.no_grad():
-            for parameter, original in zip(parameters, originals, strict=True):
-                parameter.copy_(original)
 
 
 def make_per_sample_loss(loss: Loss | None) -> PerSampleLoss:

@@ -75,7 +75,7 @@ class PerSampleClipping:
 
     def _clip_and_accumulate(self, gradients: list[torch.Tensor]) -> None:
         """Clip per-sample gradients and add them to the accumulated gradients of the current step."""
-        norms = torch.stack([gradient.flatten(1).norm(dim=1) for gradient in gradients]).norm(dim=0)
+        norms = torch.stack([gradient.reshape(len(gradient), -1).norm(dim=1) for gradient in gradients]).norm(dim=0)
         finite = norms.isfinite()
         factors = (
             torch.where(finite, (self._max_grad_norm / (norms + 1e-6)).clamp(max=1.0), 0.0) / self._expected_batch_size

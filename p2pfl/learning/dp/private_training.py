@@ -11,14 +11,15 @@ from p2pfl.averaging.optimizers.losses import LOSSES, NamedLoss
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError, ModelError, TrainingError
-from p2pfl.learning.dp.dp_sgd import NUM_CHECK_SAMPLES, DPSGDTrainer, perturbed_weights
+from p2pfl.learning.dp.dp_sgd import NUM_CHECK_SAMPLES, DPSGDTrainer
 from p2pfl.learning.dp.loss_checks import (
+    StateGuard,
     check_loss_decomposes,
     check_state_ignores_data,
     join_samples,
     keeping_class_weights,
 )
-from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.learning.modules import has_only_known_layers, perturbed_weights, preserve_rng_state
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
@@ -70,6 +71,7 @@ class PrivateTraining:
         self._examples, num_samples = examples, len(examples)
         self._loss = BatchLoss(loss.model, keeping_class_weights(loss.loss))
         self._maps_tensor_to_tensor = True
+        self._guard: StateGuard | None = None  # for a model with custom code
         self._batch_size = min(batch_size, num_samples)
         self.plan = plan_privacy(settings, samples=num_samples, batch_size=self._batch_size, steps=steps, rounds=rounds)
         self._rng = SecureGenerator(secrets.token_bytes(KEY_BYTES))
@@ -123,11 +125,13 @@ class PrivateTraining:
         assert self.dp_sgd is not None
         indices = self.dp_sgd.poisson_sample(len(self._examples))
         if self._maps_tensor_to_tensor and not isinstance(self._examples, LazyExamples):
-            self.dp_sgd.step(*prepare(*self._examples.batch(indices)))
-            return
-        # Each sample is collated on its own, because a collate function may mix samples or pad them to each other.
-        samples = [prepare(*self._examples.batch(index[None])) for index in indices]
-        batch = join_samples(samples) if samples else (torch.empty(0), torch.empty(0))
+            samples = [prepare(*self._examples.batch(indices))]
+            batch: Any = samples[0]
+        else:  # collate each sample on its own, because a collate function may mix samples or pad them to each other
+            samples = [prepare(*self._examples.batch(index[None])) for index in indices]
+            batch = join_samples(samples) if samples else (torch.empty(0), torch.empty(0))
+        if self._guard is not None and len(indices):
+            self._guard.watch(*samples[0])
         if self._maps_tensor_to_tensor and batch is not None:
             self.dp_sgd.step(*batch)
         else:
@@ -155,6 +159,8 @@ class PrivateTraining:
             )
         if not has_only_known_layers(model):
             check_state_ignores_data(step, examples)
+            self._guard = StateGuard(step)
+            dp_sgd.before_update = self._guard.check
         with preserve_rng_state(step.device, seed=0):
             samples = [examples.batch(index[None]) for index in torch.arange(min(NUM_CHECK_SAMPLES, len(examples)))]
             if self._maps_tensor_to_tensor:

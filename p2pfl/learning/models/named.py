@@ -155,7 +155,13 @@ def _import_builder(spec: str) -> Builder:
 def _call_builder(function: Builder, spec: str, shape: tuple[int, ...], outputs: int) -> nn.Module:
     signature = inspect.signature(function)
     if _accepts_arguments(signature, shape, outputs):
-        model = function(shape, outputs)
+        try:
+            model = function(shape, outputs)
+        except Exception:  # the parameters may be other options with defaults, such as (classes=3, hidden=16)
+            first_name = next(iter(signature.parameters))
+            if not _accepts_arguments(signature) or "shape" in first_name:
+                raise
+            model = function()
     elif _accepts_arguments(signature):
         model = function()
     else:

@@ -1,7 +1,7 @@
 """Counts the correct predictions of a classifier, at exactly the positions that its loss scores."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -9,7 +9,7 @@ from torch import nn
 
 from p2pfl.data.examples import NO_CLASS
 from p2pfl.data.model_call import extract_logits
-from p2pfl.data.nested import map_tensors
+from p2pfl.data.nested import map_tensors, tensors_in
 from p2pfl.learning.learner import as_class_indices
 from p2pfl.learning.step.loss import BatchLoss
 
@@ -38,14 +38,11 @@ def score_classes(step: BatchLoss, outputs: Any, targets: Any, loss: float) -> C
     Args:
         loss: The loss of the batch, which shows how a model that computes its own loss reads the targets.
     """
-    logits = extract_logits(outputs)
-    if logits is None or not isinstance(targets, torch.Tensor) or targets.is_floating_point() or targets.is_complex():
+    if not isinstance(targets, torch.Tensor) or targets.is_floating_point() or targets.is_complex():
         return None
-    alignments = list(_alignments(logits, as_class_indices(logits, targets)))
-    if step.loss is not None and alignments:
-        alignments = _favored_by_loss(step, outputs, targets, alignments)
+    logits, alignments = _find_logits(step, outputs, targets)
     is_default_loss = step.loss is None and not step.passes_targets
-    if not alignments:
+    if logits is None or not alignments:
         return None
     chosen, is_entropy = alignments[0], is_default_loss
     if chosen.classes.ndim > 1 and not is_default_loss:
@@ -77,15 +74,30 @@ def _alignments(logits: torch.Tensor, targets: torch.Tensor) -> Iterator[_Alignm
             yield _Alignment(dim, torch.where((classes >= 0) & (classes < logits.shape[dim]), classes, NO_CLASS))
 
 
-def _favored_by_loss(step: BatchLoss, outputs: Any, targets: Any, alignments: list[_Alignment]) -> list[_Alignment]:
+def _find_logits(step: BatchLoss, outputs: Any, targets: torch.Tensor) -> tuple[torch.Tensor | None, list[_Alignment]]:
+    """Return the output that the loss treats as class scores, and the ways in which it may be read."""
+    named = extract_logits(outputs)
+    tensors = [tensor for tensor in tensors_in(outputs) if tensor.is_floating_point()]
+    readings = [list(_alignments(tensor, as_class_indices(tensor, targets))) for tensor in tensors]
+    gradients = _gradients_near_chance(step, outputs, targets) if step.loss is not None and any(readings) else None
+    if gradients is None:
+        is_ambiguous = step.loss is not None and isinstance(outputs, tuple | list) and len(tensors) > 1
+        return named, [] if named is None or is_ambiguous else list(
+            _alignments(named, as_class_indices(named, targets))
+        )
+    candidates = sorted(zip(tensors, readings, gradients, strict=True), key=lambda item: item[0] is not named)
+    for tensor, alignments, gradient in candidates:
+        if gradient is not None and (favored := _favored_by_loss(gradient, alignments)):
+            return tensor, favored
+    return None, []
+
+
+def _favored_by_loss(gradient: torch.Tensor, alignments: list[_Alignment]) -> list[_Alignment]:
     """Keep the readings in which the loss favors the target class, without the positions that it ignores.
 
     A custom loss function does not declare its `ignore_index`, but its gradient is zero at ignored positions. At the
     other positions, a classification loss has its lowest gradient at the target class.
     """
-    gradient = _gradient_near_chance(step, outputs, targets)
-    if gradient is None:
-        return alignments
     favored = []
     for dim, classes in alignments:
         is_scored = (gradient != 0).any(dim)
@@ -95,19 +107,21 @@ def _favored_by_loss(step: BatchLoss, outputs: Any, targets: Any, alignments: li
     return favored
 
 
-def _gradient_near_chance(step: BatchLoss, outputs: Any, targets: Any) -> torch.Tensor | None:
-    """Return the gradient of the loss for logits that favor no class, or None if it cannot be computed."""
+def _gradients_near_chance(step: BatchLoss, outputs: Any, targets: Any) -> Sequence[torch.Tensor | None] | None:
+    """Return the loss's gradient for each floating-point output at values that favor no class, or None on failure."""
+    probes = []
 
     def neutral(tensor: torch.Tensor) -> torch.Tensor:
         if not tensor.is_floating_point():
             return tensor
         noise = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0))  # so that samples differ
-        return (0.3 + 0.01 * noise).to(tensor.device, step.dtype).requires_grad_()
+        probes.append((0.3 + 0.01 * noise).to(tensor.device, step.dtype).requires_grad_())
+        return probes[-1]
 
     try:
         with torch.enable_grad():
-            probe = map_tensors(neutral, outputs)
-            return torch.autograd.grad(step.compute(probe, None, targets), extract_logits(probe))[0]  # type: ignore[arg-type]
+            loss = step.compute(map_tensors(neutral, outputs), None, targets)
+            return torch.autograd.grad(loss, probes, allow_unused=True)
     except Exception:  # a custom loss can raise any exception
         return None
 

@@ -46,11 +46,13 @@ class DryRun:
             network that tracks its student does.
         maps_tensor_to_tensor: Whether the model takes one tensor and returns one tensor, from which the loss follows.
         returns_loss: Whether the model computes its own loss.
+        loss_parameters: The ids of the tensors that the loss was differentiated for.
     """
 
     modifies_frozen: bool = False
     maps_tensor_to_tensor: bool = True
     returns_loss: bool = False
+    loss_parameters: frozenset[int] = frozenset()
 
 
 def try_first_batch(
@@ -134,7 +136,17 @@ def _try_training(
         any(not torch.equal(model.get_parameter(name), values) for name, values in frozen.items()),
         not trial.passes_targets and all(isinstance(part, torch.Tensor) for part in (inputs, outputs, targets)),
         trial.own_loss(outputs, targets) is not None,
+        _graph_leaves(loss),
     )
+
+
+def _graph_leaves(loss: torch.Tensor) -> frozenset[int]:
+    nodes, pending = set(), [loss.grad_fn]
+    while pending:
+        if (node := pending.pop()) is not None and node not in nodes:
+            nodes.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+    return frozenset(id(node.variable) for node in nodes if hasattr(node, "variable"))
 
 
 def _try_evaluation(trial: BatchLoss, examples: Examples, batch_size: int, labels: Sequence[str]) -> None:

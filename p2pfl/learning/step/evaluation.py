@@ -1,6 +1,7 @@
 """Evaluates a module on a dataset, in batches that need no more memory than training does."""
 
 import math
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import cached_property
@@ -12,11 +13,13 @@ from torch import nn
 from p2pfl.data.examples import Batch, Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.model_call import extract_logits
-from p2pfl.data.nested import concatenate, map_tensors, tensors_in
+from p2pfl.data.nested import concatenate, describe_tensors, map_tensors, tensors_in
+from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Evaluation, Metric
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
 from p2pfl.learning.step.class_scores import score_classes
 from p2pfl.learning.step.loss import BatchLoss
+from p2pfl.printable import without_period
 from p2pfl.vectors.layout import HALF_DTYPES
 
 _MAX_BATCH_SIZE = 1000
@@ -58,7 +61,7 @@ class Evaluator:
         self._is_predictable = not isinstance(examples, LazyExamples) and has_only_known_layers(step.model)
         self._vocabulary_sizes = {m.num_embeddings for m in step.model.modules() if isinstance(m, nn.Embedding)}
         self._cached: list[Batch] | None = None
-        self._needs_gradients = self._needs_training_mode = False
+        self._needs_gradients = self._needs_training_mode = self._loss_reads_model = False
         self._is_mode_known = self._is_predictable
 
     def __call__(self, metrics: Mapping[str, Metric]) -> Evaluation:
@@ -124,15 +127,14 @@ class Evaluator:
         return iter(self._cached)
 
     def _joined_batches(self) -> Iterator[_Scored]:
-        """Run the module on every batch, and join consecutive batches as long as their outputs are small tensors."""
+        """Run the module on every batch, and join consecutive batches as long as their outputs are small."""
         pending: list[_Scored] = []
         pending_shapes = None
         for batch in self._prepared_batches():
             part = self._forward(batch)
+            batch_bytes = sum(tensor.nbytes for tensor in tensors_in(part.outputs))
             shapes = None if self._fixed_batch_size else _sample_shapes(part)
-            if pending and not (
-                shapes and shapes == pending_shapes and len(pending) * pending[0].outputs.nbytes < _MAX_JOINED_BYTES
-            ):
+            if pending and not (shapes and shapes == pending_shapes and len(pending) * batch_bytes < _MAX_JOINED_BYTES):
                 yield _join(pending)
                 pending = []
             pending.append(part if part.targets is None else part._replace(inputs=None))
@@ -147,7 +149,7 @@ class Evaluator:
             if self._needs_training_mode:
                 with _training_outputs(step.model):
                     loss: torch.Tensor | None = step(batch.inputs, batch.targets)
-            elif self._needs_gradients:
+            elif self._needs_gradients or self._loss_reads_model:
                 loss = step.compute(outputs, batch.inputs, batch.targets).detach()
                 outputs = map_tensors(torch.Tensor.detach, outputs)
             else:
@@ -166,13 +168,23 @@ class Evaluator:
             try:
                 part = self._forward(batch)
                 if part.loss is None:
-                    self._step.compute(*part[:3])
+                    self._loss_reads_model = self._changes_with_next_batch(part, self._step.compute(*part[:3]))
             except Exception as error:  # a custom module can raise any exception
                 errors.append(error)
             else:
                 self._is_mode_known = True
                 return
         raise errors[0]
+
+    def _changes_with_next_batch(self, part: _Scored, loss: torch.Tensor) -> bool:
+        """Return whether the loss uses values that the model keeps from its latest forward pass."""
+        if self._step.loss is None:
+            return False
+        try:
+            self._step.forward(*self._step.prepare(*self._examples.batch(torch.tensor([len(self._examples) - 1]))))
+            return not torch.allclose(self._step.compute(*part[:3]), loss, equal_nan=True)
+        except Exception:  # a custom module or loss can raise any exception
+            return True
 
     def _for_metrics(self, part: _Scored) -> _Scored:
         """Return what metric functions receive. For a model that also returns its loss, these are the logits."""
@@ -189,9 +201,10 @@ def _to_cpu(tensor: torch.Tensor) -> torch.Tensor:
 
 def _sample_shapes(part: _Scored) -> list[torch.Size] | None:
     """Return the shapes of one sample's output and targets, or None if the batch cannot be joined with others."""
-    if part.loss is not None or part.targets is None or not isinstance(part.outputs, torch.Tensor):
+    is_plain = isinstance(part.outputs, torch.Tensor | tuple | list) or type(part.outputs) in (dict, OrderedDict)
+    if part.loss is not None or part.targets is None or not is_plain:
         return None
-    shapes = [tensor.shape for tensor in (part.outputs, *tensors_in(part.targets))]
+    shapes = [tensor.shape for tensor in tensors_in((part.outputs, part.targets))]
     return [shape[1:] for shape in shapes] if all(shape[:1] == (part.size,) for shape in shapes) else None
 
 
@@ -206,8 +219,18 @@ def _compute_metrics(metrics: Mapping[str, Metric], parts: list[_Scored]) -> dic
     if not parts:
         return {}
     joined = _join(parts)
-    values = {name: metric(joined.outputs, joined.targets) for name, metric in metrics.items()}
-    return {name: float(value) for name, value in values.items() if value is not None}
+    scores = {}
+    for name, metric in metrics.items():
+        try:
+            if (value := metric(joined.outputs, joined.targets)) is not None:
+                scores[name] = float(value)
+        except (ValueError, TypeError, RuntimeError, IndexError) as error:
+            raise UsageError(
+                f"metric {name} failed: {without_period(error)}. It receives the raw outputs "
+                f"{describe_tensors(joined.outputs)} and the targets {describe_tensors(joined.targets)}, and must "
+                "return one number."
+            ) from error
+    return scores
 
 
 @contextmanager

@@ -76,7 +76,7 @@ class BatchLoss:
     def forward(self, inputs: Any, targets: Any) -> Any:
         """Run the module on a prepared batch and return its outputs. The targets are passed only if it needs them."""
         with self._autocast():
-            if self._may_compute_loss and targets is not None:
+            if self._may_compute_loss and self._call.targets_name and targets is not None:
                 self._may_compute_loss = False
                 with preserve_rng_state(self.device):
                     self._call.detect_own_loss(inputs, targets)

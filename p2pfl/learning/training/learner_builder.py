@@ -43,6 +43,7 @@ from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.learner import Loss, Metric
 from p2pfl.learning.models.named import adapt_model_spec, build_model
 from p2pfl.learning.models.next_word import top3_accuracy
+from p2pfl.learning.step.model_data import with_input_form
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -309,7 +310,7 @@ class LearnerBuilder:
             device=self.device,
             mixed_precision=self.mixed_precision,
         )
-        self.plan = learner.plan
+        self.loaded, self.plan = with_input_form(data, learner.training_examples), learner.plan
         attach_metrics(learner, self.metrics, validation_set)
         return learner
 

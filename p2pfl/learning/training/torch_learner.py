@@ -164,10 +164,8 @@ class TorchLearner:
         train_part = None if datasets.train is None else with_stream_length(datasets.train, batch_size * (steps or 0))
         self._converted_train = datasets.train  # identifies the data in the privacy ledger
         self._may_run_on_samples = getattr(model, "mixes", "") is not None  # see `try_first_batch`
-        self._train, self._test = (
-            select_examples(model, loss, part, batch_size) if part is not None and self._may_run_on_samples else part
-            for part in (_require_nonempty(train_part, "training"), _require_nonempty(datasets.test, "test"))
-        )
+        parts = [_require_nonempty(train_part, "training"), _require_nonempty(datasets.test, "test")]
+        self._train, self._test = select_examples(model, loss, parts, batch_size) if self._may_run_on_samples else parts
         initialize_lazy_layers(model, self._test if self._train is None else self._train, seed)
         self._original_device = next((parameter.device for parameter in model.parameters()), self._device)
         self._flat = FlatModule(model, self._device, buffers)
@@ -400,7 +398,8 @@ class TorchLearner:
         """
         evaluator = self._evaluator if examples is self._test else None
         if evaluator is None:
-            selected = select_examples(self.model, self._loss.loss, to_examples("test", examples), self._batch_size)
+            [selected] = select_examples(self.model, self._loss.loss, [to_examples("test", examples)], self._batch_size)
+            assert selected is not None
             evaluator = Evaluator(self._loss, selected, self._batch_size, self._eval_batch_size)
             self._evaluator = evaluator if examples is self._test else self._evaluator
         return evaluator(self._metrics if metrics is None else metrics)

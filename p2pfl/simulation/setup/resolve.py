@@ -4,6 +4,7 @@ import copy
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -22,7 +23,7 @@ from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.text.reading import parse_text_source
-from p2pfl.errors import DataError, RecipeError, TopologyError
+from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
 from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
@@ -32,7 +33,7 @@ from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model
 from p2pfl.learning.modules import cast_module, check_is_model, copy_module, lazy_tensor_names
 from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, InputConversion, check_mixed_precision
-from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples
+from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
 from p2pfl.old_names import lazy_getattr
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS
@@ -122,6 +123,11 @@ def resolve(
     if is_custom:
         step = BatchLoss(module, loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
+        if isinstance(model, nn.Module) and not dry_run.loss_parameters.isdisjoint(map(id, model.parameters())):
+            raise ModelError(
+                "the loss function uses the parameters of the module that was passed, but simulated peers train copies "
+                "of it. Compute that term in forward(), and return it with the outputs."
+            )
         build = build if step.conversion is None else partial(_build_with_conversion, build, step.conversion)
         of_object = of_object or not dry_run.maps_tensor_to_tensor
         if layout.frozen and dry_run.modifies_frozen:
@@ -166,10 +172,11 @@ def _resolve_loss(recipe: Recipe, loss: Loss | None) -> Loss | None:
 
 def _select_data(data: Data, module: nn.Module | None, loss: Loss | None, batch_size: int) -> Data:
     """Decide once for all peers whether a custom module gets the converted samples or those that the user gave."""
-    parts = [
-        copy.copy(part if module is None else select_examples(module, loss, part, batch_size))
-        for part in (data.train, data.test)
-    ]
+    selected: Any = [data.train, data.test]
+    if module is not None:
+        selected = select_examples(module, loss, selected, batch_size)
+        data = with_input_form(data, selected[0])
+    parts = [copy.copy(part) for part in selected]
     for part in parts:
         part.given = None
     return replace(data, train=parts[0], test=parts[1])
