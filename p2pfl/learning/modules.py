@@ -33,9 +33,20 @@ def copy_module(module: nn.Module) -> nn.Module:
     computed = [value for value in attributes if isinstance(value, torch.Tensor) and not value.is_leaf]
     duplicate = copy.deepcopy(module, {id(value): value.detach().clone() for value in computed})
     for original, parameter in zip(module.parameters(), duplicate.parameters(), strict=True):
-        for hook in () if nn.parameter.is_lazy(original) else (original._backward_hooks or {}).values():
-            parameter.register_hook(hook)  # type: ignore[no-untyped-call]  # not annotated in torch
+        for register, hook in gradient_hooks(original):
+            register(parameter, hook)
     return duplicate
+
+
+def gradient_hooks(parameter: torch.Tensor) -> list[tuple[Any, Any]]:
+    """Return each gradient hook of a parameter, after the method that registers it."""
+    if nn.parameter.is_lazy(parameter):
+        return []
+    kinds = {
+        torch.Tensor.register_hook: parameter._backward_hooks,
+        torch.Tensor.register_post_accumulate_grad_hook: parameter._post_accumulate_grad_hooks,
+    }
+    return [(register, hook) for register, hooks in kinds.items() for hook in (hooks or {}).values()]
 
 
 def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:

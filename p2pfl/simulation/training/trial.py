@@ -11,7 +11,7 @@ from torch import nn
 
 from p2pfl.data.examples import is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
+from p2pfl.learning.modules import gradient_hooks, has_only_known_layers, preserve_rng_state
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import module_to_vector
 
@@ -72,6 +72,8 @@ def _trial_problem(problem: Problem) -> Problem:
 def _side_effect(trial: Problem, dtype: torch.dtype) -> str:
     """Return what the forward pass changes in the model or the loss, which the peers of a block would share."""
     module = trial.build_as(dtype).train()
+    if any(map(gradient_hooks, module.parameters())):  # a hook such as clipping may have no effect in the trial step
+        return "a parameter has a gradient hook"
     if has_only_known_layers(module) and not isinstance(trial.loss, nn.Module) and not [*module.buffers()]:
         return ""
     step = trial.batch_loss(module)
