@@ -38,7 +38,7 @@ from p2pfl.simulation.matrix.rows import (
 )
 from p2pfl.simulation.matrix.worker_tasks import WorkerTasks
 from p2pfl.simulation.mixing.row_mixing import MixingMatrix
-from p2pfl.simulation.ray.ship_code import ValueWithCode
+from p2pfl.simulation.ray.ship_code import PortableModule, ValueWithCode
 from p2pfl.simulation.ray.subnetwork import ShardMembers, ShardTopology, make_shard_problem
 from p2pfl.simulation.setup.engine_interface import InitialState, PeerFloats
 from p2pfl.simulation.setup.problem import Problem
@@ -69,7 +69,7 @@ class ShardSpec:
     path: str
     data: Data
     parts: tuple[Indices, ...]
-    model_and_loss: ValueWithCode[tuple[nn.Module, Loss | None, ScheduleFactory | None]]
+    model_and_loss: ValueWithCode[tuple[PortableModule, Loss | None, ScheduleFactory | None]]
     of_object: bool = False
 
 
@@ -82,7 +82,9 @@ def make_shard_spec(problem: Problem, blocks: Sequence[Sequence[int]], path: str
     for peer in peers:
         parts[peer] = np.searchsorted(sample_indices, problem.parts[peer])
     data = replace(problem.data, train=train, test=problem.test or train)
-    model_and_loss = ValueWithCode((module, problem.loss, problem.scheduler), msgspec.structs.asdict(problem.recipe))
+    model_and_loss = ValueWithCode(
+        (PortableModule(module), problem.loss, problem.scheduler), msgspec.structs.asdict(problem.recipe)
+    )
     return ShardSpec(
         problem.recipe, peers, tuple(map(tuple, blocks)), path, data, tuple(parts), model_and_loss, problem.of_object
     )
@@ -102,9 +104,9 @@ class Shard:
             learner_state: The learner state of the shard's peers.
         """
         torch.set_num_threads(1)
-        recipe, (module, loss, scheduler), peers = spec.recipe, spec.model_and_loss.value, len(spec.parts)
+        recipe, (portable, loss, scheduler), peers = spec.recipe, spec.model_and_loss.value, len(spec.parts)
         placeholder_schedule, names = Schedule.from_topology(Topology("shard", 1, ())), tuple(map(str, range(peers)))
-        build = partial(copy_module, module)
+        module, build = portable.module, partial(copy_module, portable.module)
         problem = Problem(
             recipe,
             spec.data,

@@ -10,6 +10,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
+from torch import nn
+from torch.nn.utils import parametrize
+
+from p2pfl.learning.modules import copy_module, gradient_hooks
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, loaded_user_modules
 from p2pfl.recipe.user_code.objects import collect_custom_functions, register_received
 
@@ -31,6 +35,29 @@ class ValueWithCode(Generic[_T]):
 def _unpickle_with_code(value: _T, functions: Mapping[str, Callable[..., Any]]) -> ValueWithCode[_T]:
     register_received(functions)
     return ValueWithCode(value, {})
+
+
+class PortableModule:
+    """A wrapper that serializes a module with its gradient hooks, which PyTorch drops, and its parametrizations."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        packed = copy_module(self.module)
+        for layer in filter(parametrize.is_parametrized, packed.modules()):  # their classes cannot be serialized
+            layer.__class__ = parametrize.type_before_parametrizations(layer)
+        return _unpack_module, (packed, [(p, *hook) for p in packed.parameters() for hook in gradient_hooks(p)])
+
+
+def _unpack_module(module: Any, hooks: list[Any]) -> PortableModule:
+    for parameter, register, hook in hooks:
+        register(parameter, hook)
+    for layer in filter(parametrize.is_parametrized, module.modules()):
+        parametrize._inject_new_class(layer)
+        for name in layer.parametrizations:
+            parametrize._inject_property(layer, name)
+    return PortableModule(module)
 
 
 def _rebuild_cached_function(function: Callable[..., Any], options: Mapping[str, Any]) -> Callable[..., Any]:
