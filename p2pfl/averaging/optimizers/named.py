@@ -44,9 +44,8 @@ def make_optimizer(spec: str) -> Optimizer:
     function_and_options = plugins.split_function_spec(spec) if parse_name(spec) not in OPTIMIZERS else None
     if function_and_options is None:
         return create_from_spec("optimizer", spec, OPTIMIZERS)
-    first_parameter = next(
-        iter(inspect.signature(plugins.get_function("optimizer", function_and_options[0])).parameters), None
-    )
+    function = plugins.get_function("optimizer", function_and_options[0])
+    first_parameter = next(iter(inspect.signature(function).parameters), None)
     if first_parameter is None:
         raise RecipeError(
             f"optimizer function {function_and_options[0]} takes no arguments. Its first argument must be the model's "
@@ -54,6 +53,7 @@ def make_optimizer(spec: str) -> Optimizer:
         )
 
     def make(parameters: Sequence[torch.nn.Parameter], lr: float) -> torch.optim.Optimizer:
+        lr = getattr(function, "keywords", {}).get("lr", lr)  # `functools.partial` may have set its own
         arguments: dict[str, Any] = {first_parameter: parameters, "lr": lr}
         result: object = create_from_spec("optimizer", spec, {}, **arguments)
         if not isinstance(result, torch.optim.Optimizer):
