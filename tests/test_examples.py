@@ -39,6 +39,14 @@ def test_csv_regression_beats_mean_baseline() -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("example", ["segmentation", "detection"])
+def test_torchvision_model_lowers_its_loss_on_three_peers(example: str) -> None:
+    losses = re.findall(r"^\w+: test loss ([\d.]+) -> ([\d.]+)", run(f"own_model/{example}.py", "3"), re.MULTILINE)
+    assert len(losses) == 3
+    assert all(float(last) < 0.9 * float(first) for first, last in losses)
+
+
+@pytest.mark.exhaustive
 def test_language_model_shares_only_adapters_and_beats_local_training(tmp_path: Path) -> None:
     output = run("own_model/language_model.py", _small_language_model(tmp_path))
     adapters = int(re.search(r"adapters: (\d+) bytes", output)[1])
