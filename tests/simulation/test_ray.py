@@ -19,14 +19,13 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import import_user_function, register_custom_functions
 from p2pfl.simulation.matrix.engine import MatrixEngine
 from p2pfl.simulation.ray.cluster import connect_to_cluster
-from p2pfl.simulation.ray.engine import RayEngine, run_on_cluster
+from p2pfl.simulation.ray.engine import RayEngine
 from p2pfl.simulation.ray.shard import make_shard_spec
 from p2pfl.simulation.ray.ship_code import ValueWithCode, pickle_user_code_by_value
 from p2pfl.simulation.setup.engine_interface import (
     Engine,
     FinalState,
     InitialState,
-    Recorder,
     RoundReport,
     StateTensors,
 )
@@ -34,6 +33,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.sweeps.jobs import Row, create_job, run_job, run_remote_job
 from p2pfl.simulation.sweeps.on_ray import run_on_ray
+from tests.support.fake_ray import InProcessRayEngine
 from tests.support.messages import mentions, naming
 
 pytestmark = [
@@ -106,62 +106,6 @@ def run(
     recorder = recorder or MemoryRecorder()
     assert engine.objection(case) == ""
     return engine.run(case, recorder, initial_state or InitialState(0)), recorder
-
-
-class FakeRay:
-    """A synchronous, in-process fake of the Ray API, which makes it cheap to test many variants."""
-
-    def __init__(self, cores: int) -> None:
-        self._cores = cores
-
-    def remote(self, **_: object) -> "Callable[[type], FakeRay.ActorClass]":
-        return FakeRay.ActorClass
-
-    def cluster_resources(self) -> dict[str, float]:
-        return {"CPU": float(self._cores)}
-
-    def nodes(self) -> list[dict[str, object]]:
-        return [{"NodeID": "here", "Alive": True}]
-
-    def put(self, value: object) -> object:
-        return value
-
-    def get(self, value: object) -> object:
-        return value
-
-    def wait(self, promises: list[object], **_: object) -> tuple[list[object], list[object]]:
-        return promises, []
-
-    class ActorClass:
-        def __init__(self, kind: type) -> None:
-            self._kind = kind
-
-        def remote(self, *arguments: object) -> "FakeRay.Actor":
-            return FakeRay.Actor(self._kind(*arguments))
-
-    class Actor:
-        def __init__(self, actor: object) -> None:
-            self._actor = actor
-
-        def __getattr__(self, method: str) -> "FakeRay.Method":
-            return FakeRay.Method(getattr(self._actor, method))
-
-    class Method:
-        def __init__(self, method: Callable[..., object]) -> None:
-            self.remote = method
-
-
-class InProcessRayEngine:
-    """The Ray engine with all shards in this process."""
-
-    def __init__(self, cores: int) -> None:
-        self._cores = cores
-
-    def objection(self, problem: Problem) -> str:
-        return MatrixEngine().objection(problem)
-
-    def run(self, problem: Problem, recorder: Recorder, begin: InitialState) -> FinalState:
-        return run_on_cluster(FakeRay(self._cores), [], problem, recorder, begin)
 
 
 def assert_matches_matrix_engine(engine: Engine, case: Problem) -> FinalState:
