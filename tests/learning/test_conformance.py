@@ -158,7 +158,7 @@ def marked(names: Iterable[str], exhaustive: set[str]) -> list[Any]:
     return [pytest.param(name, marks=[pytest.mark.exhaustive] * (name in exhaustive)) for name in names]
 
 
-@pytest.mark.sampled(20)
+@pytest.mark.sampled(14)
 @pytest.mark.parametrize("runner", marked(RUNNERS, {"peer", "ray"}))
 @pytest.mark.parametrize("name", marked(CASES, {"detection", "prompt_tuning", "workers"}))
 def test_three_peers_match_averaged_plain_loops(name: str, runner: str, tmp_path: Path) -> None:

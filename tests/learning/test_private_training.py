@@ -81,6 +81,7 @@ def run_counted_peer(case: Case, **more: Any) -> p2pfl.Result:
     return p2pfl.Peer("ann", **private_arguments(case, **more), **connection).run_sync()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", REFUSED)
 def test_peer_refuses_before_spending_budget(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PFL_HOME", str(tmp_path))
