@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pfl.data.examples import is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.errors import suppress_warnings
 from p2pfl.learning.modules import gradient_hooks, has_only_known_layers, preserve_rng_state
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import module_to_vector
@@ -47,7 +48,7 @@ def trial_failure(
     """
     trial = _trial_problem(problem)
     try:
-        with preserve_rng_state(device, seed=0):
+        with preserve_rng_state(device, seed=0), suppress_warnings("Converting a tensor with requires_grad"):
             return _side_effect(trial, dtype) or _difference(trial, make_trainer(trial), dtype, device)
     except Exception as error:  # a custom module that fails on a fast path may still train with the reference step
         text = str(error).strip().partition("\n")[0] or type(error).__name__
