@@ -16,8 +16,8 @@ from p2pfl.vectors.layout import HALF_DTYPES
 
 
 def check_is_model(model: object) -> None:
-    """Raise `ModelError` unless `model` is a module or a function, which may build one."""
-    if not callable(model):
+    """Raise `ModelError` unless `model` is a module, a name, or a function that may build a module."""
+    if not callable(model) and not isinstance(model, str):
         raise ModelError(
             f"the model is a {type(model).__name__}, but p2pfl trains PyTorch models. Pass a torch.nn.Module, or the "
             'name of a built-in model such as "logistic".'

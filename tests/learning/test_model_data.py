@@ -161,3 +161,10 @@ def test_private_training_rejects_embedding_with_max_norm() -> None:
     model = nn.Sequential(nn.Embedding(3, 3, max_norm=9.0), nn.Flatten())
     with pytest.raises(ModelError, match=naming("max_norm", "tokens")):
         p2pfl.TorchLearner(model, (Y[:, None], Y), **PRIVATE)
+
+
+def test_simulation_copies_module_that_function_returns_every_time() -> None:
+    model = nn.Linear(3, 3)
+    options = {"train": (X, Y), "test": (X, Y), "peers": 2, "rounds": 1}
+    expected = p2pfl.simulate(model=model, **options).vectors
+    assert torch.equal(p2pfl.simulate(model=lambda: model, **options).vectors, expected)

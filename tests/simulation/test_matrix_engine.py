@@ -186,8 +186,8 @@ class Assigning(Counting):
     ("model", "facts"),
     [
         (lambda: nn.Sequential(nn.Flatten(), nn.Linear(12, 9), nn.Dropout(0.5), nn.Linear(9, 3)), ("random",)),
-        (Counting, ("buffers", "changes")),
-        (Assigning, ("buffer 'calls'", "changes")),
+        (Counting, ("modifies", "model.calls")),
+        (Assigning, ("modifies", "model.calls")),
         (Peeking, ("vmap",)),
     ],
 )

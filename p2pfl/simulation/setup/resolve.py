@@ -331,6 +331,10 @@ def _make_model_builder(recipe: Recipe, data: Data, model: nn.Module | Builder |
             module = build_model(model or recipe.model, data.input_shape, data.outputs, recipe.seed_for("init"))
         return cast_module(module, dtype)
 
+    if not isinstance(model, nn.Module) and (model is not None or is_function_reference(recipe.model)):
+        first = build()
+        if not {*first.parameters()}.isdisjoint(build().parameters()):  # as with `lambda: module`
+            return partial(copy_module, first)
     return build
 
 

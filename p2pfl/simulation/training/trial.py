@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 import msgspec
@@ -12,7 +13,7 @@ from torch import nn
 from p2pfl.data.examples import is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import suppress_warnings
-from p2pfl.learning.modules import gradient_hooks, has_only_known_layers, preserve_rng_state
+from p2pfl.learning.modules import copy_module, gradient_hooks, has_only_known_layers, preserve_rng_state
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import module_to_vector
 
@@ -67,6 +68,7 @@ def _trial_problem(problem: Problem) -> Problem:
         problem.recipe, peers=2, rounds=1, steps=1, lr=1.0, optimizer=optimizer, lr_schedule="constant"
     )
     data = replace(problem.data, train=train)
+    problem = replace(problem, build=partial(copy_module, problem.build()))  # the trial must not change any real module
     return replace(problem, recipe=recipe, data=data, parts=tuple(np.split(np.arange(2 * size), 2)), test=None)
 
 
