@@ -29,7 +29,7 @@ def keeping_class_weights(loss: Any) -> Loss | None:
     PyTorch divides a weighted mean by the sum of the weights, which would cancel the weight of a single sample.
     """
     if not isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or loss.weight is None or loss.reduction != "mean":
-        return loss  # type: ignore[no-any-return]
+        return loss  # type: ignore[no-any-return]  # a user's loss is untyped
     unreduced = copy.deepcopy(loss)
     unreduced.reduction, unreduced.weight = "none", loss.weight / loss.weight.mean()
     return lambda outputs, targets: unreduced(outputs, targets).mean()

@@ -91,7 +91,7 @@ class BatchLoss:
         with self._autocast():
             if self.loss is not None:
                 arguments = (inputs if targets is None else targets,) if self._takes_targets else ()
-                return self.loss(outputs, *arguments)  # type: ignore[no-any-return]
+                return self.loss(outputs, *arguments)  # type: ignore[no-any-return]  # a user's loss is untyped
             own_loss = self.own_loss(outputs, targets)
             return default_loss(*_default_loss_arguments(outputs, inputs, targets)) if own_loss is None else own_loss
 

@@ -133,7 +133,8 @@ class ModuleOptimizer:
         def closure() -> torch.Tensor:
             self._zero_grad()
             loss = compute_loss()
-            (loss if self._scaler is None else self._scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
+            scaled = loss if self._scaler is None else self._scaler.scale(loss)
+            scaled.backward()  # type: ignore[no-untyped-call]  # not annotated in torch
             losses.append(loss.detach().sum() if loss.ndim else loss.detach())
             return loss
 
