@@ -5,9 +5,9 @@ The format is detected from the file content. Ambiguous content is either reject
 
 import io
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from csv import QUOTE_NONE
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -46,6 +46,7 @@ class TableFile:
         column_errors: An error message for each column that is numeric except for a few cells, or whose number format
             is ambiguous.
         notes: Messages about parsing decisions that the user may not expect.
+        column_notes: Such messages about single columns, by column name.
     """
 
     name: str
@@ -53,6 +54,13 @@ class TableFile:
     rows: NormalizedRows
     column_errors: Mapping[str, str]
     notes: tuple[str, ...]
+    column_notes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+
+    def cells(self, name: str) -> Sequence[str]:
+        """Return the text of a column before any cleaning, with one cell for each row of `rows`."""
+        header = _parse_frame(self.rows.text[: self.rows.text.index(ROW_TERMINATOR.encode()) + 1], [])
+        column = _parse_frame(self.rows.text, [], [[*header.columns].index(name)], as_text=True)
+        return column.iloc[:, 0].fillna("").tolist()
 
     def chunks(self, rows: int) -> "Iterator[pd.DataFrame]":
         """Yield the table as DataFrames of strings with at most `rows` rows each.
@@ -84,9 +92,9 @@ class TableFile:
                     )
                 dropped.add(name)
         column_errors = {name: message for name, message in self.column_errors.items() if name not in dropped}
-        return (
-            replace(self, frame=self.frame.drop(columns=[*dropped]), column_errors=column_errors) if dropped else self
-        )
+        column_notes = {name: notes for name, notes in self.column_notes.items() if name not in dropped}
+        frame = self.frame.drop(columns=[*dropped]) if dropped else self.frame
+        return replace(self, frame=frame, column_errors=column_errors, column_notes=column_notes)
 
     def check_columns(self, names: Iterable[str], *, required: bool = False) -> None:
         """Raise `DataError` if any of the named columns has invalid or ambiguous numbers.
@@ -100,7 +108,17 @@ class TableFile:
                 raise DataError(f"{self.name}: {self.column_errors[name]}{hint}")
 
 
-def read_table(path: Path, *, keep: Collection[str] = (), string_columns: Collection[str] = ()) -> TableFile:
+def read_table(
+    path: Path,
+    *,
+    keep: Collection[str] = (),
+    string_columns: Collection[str] = (),
+    sheet: str = "",
+    header_row: int | None = None,
+    target: str = "",
+    replacements: Callable[[str], Mapping[str, str]] | None = None,
+    legacy: bool = False,
+) -> TableFile:
     """Read a CSV, TSV, Excel or Parquet file into a table with typed columns.
 
     Args:
@@ -108,6 +126,11 @@ def read_table(path: Path, *, keep: Collection[str] = (), string_columns: Collec
             "Unnamed: 0".
         string_columns: The columns in which strings such as "None" are always ordinary values, not missing-value
             markers.
+        sheet: The name or 1-based number of the Excel sheet. By default, the sheet is detected.
+        header_row: The 1-based row of the column names, 0 if there is none, or None to detect it.
+        target: The column to predict.
+        replacements: A function that maps a column name to the replacements (old text to new text) for its cells.
+        legacy: Whether to read the file as releases up to 0.2 did, without cleaning it.
 
     Raises:
         DataError: If the file cannot be read or its structure is ambiguous.
