@@ -118,7 +118,13 @@ def stack_images(
     return pixels
 
 
-def load_image_folder(folder: Path, shape: tuple[int, int, int] | None = None) -> Data:
+def load_image_folder(
+    folder: Path,
+    shape: tuple[int, int, int] | None = None,
+    *,
+    size: tuple[int, int] | None = None,
+    target: str | None = None,
+) -> Data:
     """Load an image classification dataset from a folder with one subfolder per class.
 
     The class subfolders may also be inside train/ and test/. The test folder may be named val/, valid/ or validation/
@@ -141,7 +147,8 @@ def load_image_folder(folder: Path, shape: tuple[int, int, int] | None = None) -
     files = [file for part in labeled_files for file, _ in part]
     targets = np.array([target for part in labeled_files for _, target in part], dtype=np.int64)
     shapes = _read_image_shapes(files)
-    _, height, width = shapes[0]
+    height, width = size or shapes[0][1:]
+    shape = (shape[0], *size) if shape and size else shape
     common_shape = shape or (max(channels for channels, _, _ in shapes), height, width)
     pixels = stack_images(folder.name, len(files), lambda index: _open_image(files[index]), common_shape)
     if len(split_folders) > 1:
@@ -152,7 +159,7 @@ def load_image_folder(folder: Path, shape: tuple[int, int, int] | None = None) -
     notes = tuple(_folder_layout_notes(folder, split_folders))
     if shape is not None:
         return replace(data, notes=notes)
-    if (sizes := len({image_shape[1:] for image_shape in shapes})) > 1:
+    if size is None and (sizes := len({image_shape[1:] for image_shape in shapes})) > 1:
         notes = (
             f"the images have {sizes} different sizes and were resized to {width}×{height}, the size of the first "
             "image",

@@ -6,6 +6,7 @@ small here and are reported later by the code that uses them.
 
 import math
 import os
+import re
 import sys
 from collections.abc import Mapping, Sized
 from contextlib import suppress
@@ -136,6 +137,22 @@ def check_image_size(shape: tuple[int, int, int]) -> None:
             f"{MAX_IMAGE_BYTES >> 30} GiB for all images together. Use a smaller shape, such as 3x224x224."
         )
     require_memory(description, 4 * math.prod(shape), "Use a smaller shape.", DataError)  # model inputs are float32
+
+
+def parse_image_size(text: str) -> tuple[int, int]:
+    """Parse an --image-size value, such as "64" or "640x480" (width first), into (height, width).
+
+    Raises:
+        DataError: If the value is malformed or too large.
+    """
+    parsed = re.fullmatch(r"([1-9][0-9]{0,5})(?: *[x×] *([1-9][0-9]{0,5}))?", text.strip().lower())
+    if parsed is None or max(size := (int(parsed[2] or parsed[1]), int(parsed[1]))) > MAX_IMAGE_SIDE:
+        raise DataError(
+            f"--image-size {text!r} is not a size of 1 to {MAX_IMAGE_SIDE:,} pixels per side. Use one number for a "
+            "square, such as 64, or WIDTHxHEIGHT, such as 96x64."
+        )
+    require_memory(f"--image-size {text}", 4 * math.prod(size), "Use a smaller size.", DataError)
+    return size
 
 
 def check_simulation_size(settings: Mapping[str, Any]) -> None:
