@@ -11,6 +11,7 @@ import numpy.typing as npt
 import torch
 from torch.utils.data import Dataset
 
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.errors import DataError
 from p2pfl.printable import html_table, pluralize
 from p2pfl.seeds import derive_seed
@@ -50,9 +51,11 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
 
     Attributes:
         given: The same samples as the user provided them, if they were converted. See `learning.step.model_data`.
+        rows: The table rows that the samples were encoded from, if there are any.
     """
 
     given: "Examples | None" = None
+    rows: SourceRows | None = None
 
     def __init__(
         self, inputs: torch.Tensor, targets: torch.Tensor, origin: str = "", held_by: torch.Tensor | None = None
@@ -114,11 +117,18 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         held_by = None if self.held_by is None else self.held_by[indices]
         part = Examples(self.inputs[indices], self.targets[indices], self.origin, held_by)
         part.given = None if self.given is None else self.given.subset(indices)
+        part.rows = None if self.rows is None else self.rows.subset(indices.numpy())
         return part
+
+    def with_tensors(self, inputs: torch.Tensor, targets: torch.Tensor) -> "Examples":
+        """Return the same samples in another encoding."""
+        encoded = Examples(inputs, targets, self.origin, self.held_by)
+        encoded.rows = self.rows
+        return encoded
 
     def with_targets(self, targets: torch.Tensor) -> "Examples":
         """Return the same inputs with other targets."""
-        relabeled = Examples(self.inputs, targets, self.origin)
+        relabeled = self.with_tensors(self.inputs, targets)
         relabeled.given = None if self.given is None else self.given.with_targets(targets)
         return relabeled
 
@@ -126,7 +136,9 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         """Return a new dataset with these samples and then those of `other`."""
         held_by = None if self.held_by is None or other.held_by is None else torch.cat([self.held_by, other.held_by])
         inputs, targets = torch.cat([self.inputs, other.inputs]), torch.cat([self.targets, other.targets])
-        return Examples(inputs, targets, self.origin, held_by)
+        pooled = Examples(inputs, targets, self.origin, held_by)
+        pooled.rows = None if self.rows is None else self.rows.followed_by(other.rows)
+        return pooled
 
     def shuffle(self, generator: torch.Generator) -> torch.Tensor:
         """Return the indices of all samples in the random order of one epoch."""

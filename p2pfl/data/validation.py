@@ -21,15 +21,18 @@ def validation_mask(examples: Examples, fraction: float, seed: int) -> npt.NDArr
     The selection depends only on the seed and a hash of each sample's input. Identical inputs therefore stay in the
     same set, and peers with the same file hold out the same samples. Adding or removing a sample does not affect the
     others, as differential privacy requires. Samples that are read lazily are selected by their position instead.
+    Table rows that are split by group or time are selected by their group, or are the latest ones.
 
     Raises:
         DataError: If no training sample would remain.
     """
-    rows = examples.indices if isinstance(examples, LazyExamples) else examples.inputs
-    keys = np.array([_sample_key(row, seed) for row in rows], dtype=np.int64)
-    is_validation = keys < fraction * _KEY_RANGE
-    if len(keys) and not is_validation.any():
-        is_validation = keys == keys.min()
+    if examples.rows is not None and examples.rows.times is not None:
+        is_validation = latest_mask(examples.rows.times, fraction)
+    else:
+        keys = np.array(_selection_keys(examples, seed), dtype=np.int64)
+        is_validation = keys < fraction * _KEY_RANGE
+        if len(keys) and not is_validation.any():
+            is_validation = keys == keys.min()
     if is_validation.all():
         raise DataError(
             f"validation = {fraction:g} holds out all {len(examples)} training samples. Use a smaller fraction, or "
@@ -42,6 +45,22 @@ def split_train_validation(examples: Examples, fraction: float, seed: int) -> tu
     """Split samples into a training set and a validation set, or raise `DataError` if no training sample remains."""
     is_validation = torch.from_numpy(validation_mask(examples, fraction, seed))
     return examples.subset(torch.nonzero(~is_validation)[:, 0]), examples.subset(torch.nonzero(is_validation)[:, 0])
+
+
+def latest_mask(times: npt.NDArray[np.float64], fraction: float) -> npt.NDArray[np.bool_]:
+    """Return a mask of about the latest `fraction` of the times. Equal times stay together."""
+    distinct, counts = np.unique(times, return_counts=True)
+    if len(distinct) < 2:
+        return np.ones(len(times), dtype=np.bool_)
+    later_counts = len(times) - counts.cumsum()[:-1]
+    return times > float(distinct[np.abs(later_counts - fraction * len(times)).argmin()])
+
+
+def _selection_keys(examples: Examples, seed: int) -> list[int]:
+    if examples.rows is not None and (groups := examples.rows.groups) is not None:
+        return [derive_seed(seed, "validation part", group) for group in groups.tolist()]
+    rows = examples.indices if isinstance(examples, LazyExamples) else examples.inputs
+    return [_sample_key(row, seed) for row in rows]
 
 
 def _sample_key(inputs: torch.Tensor, seed: int) -> int:

@@ -6,7 +6,6 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
@@ -51,6 +50,7 @@ from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.transport import Transport
 from p2pfl.recipe.checks import check_attack
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
+from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
 from p2pfl.recipe.recipe import learning_rate_increase_warning
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.topology_files import TopologyLike
@@ -103,7 +103,7 @@ class Peer:
         task: Task | None = None,
         missing: Missing = "refuse",
         ignore: Sequence[str] = (),
-        preparation: Mapping[str, JSON] | None = None,
+        preparation: Mapping[str, JSON] | Path | str | None = None,
         network: str | None = None,
         key: str | NetworkKey | KeyRing | None = None,
         insecure: bool = False,
@@ -216,7 +216,8 @@ class Peer:
             topology: The graph that defines which peers average with each other: a topology name, a file, a networkx
                 graph or a matrix. It is a recipe setting like those in `asked`.
             asked: Training settings for the recipe, for example `rounds=10`. The manual page "Settings" lists them.
-                Settings that are not specified are adopted from the network.
+                Settings that are not specified are adopted from the network. The options of `p2pfl.load_data` for
+                reading a file, such as `group="patient_id"`, are accepted too.
 
         Raises:
             UsageError: If an argument is invalid.
@@ -233,15 +234,11 @@ class Peer:
             raise UsageError(f"keep = {keep} requires a folder for the saved models. Pass the folder as out.")
         if mixed_precision and not isinstance(model, nn.Module | str):
             raise UsageError("mixed_precision has no effect if model is a function. Pass it to TorchLearner there.")
+        table = {"target": target, "task": task, "missing": missing, "ignore": ignore, "preparation": preparation}
+        options = read_options({**asked, **table})
+        asked = {key: value for key, value in asked.items() if key not in READ_SETTINGS}
         if isinstance(model, str):
-            table_options = {
-                "target": target,
-                "task": task,
-                "missing": missing,
-                "ignore": ignore,
-                "preparation": preparation,
-            }
-            builder = _named_model_builder(model, train, test, device, seat or name, **table_options)
+            builder = _named_model_builder(model, train, test, device, seat or name, options)
             if any(item is not None for item in (loss, optimizer, schedule)):
                 raise UsageError(
                     "loss, optimizer and schedule objects cannot be used with a model name. Pass a torch module as "
@@ -250,7 +247,7 @@ class Peer:
             builder.metrics, builder.validation, builder.mixed_precision = custom_metrics, validation, mixed_precision
             asked, facts = {"model": model, **asked}, facts or builder.facts
             model, train, test = builder, None, None
-        elif isinstance(train, str) or (target, task, preparation, missing, *ignore) != (None, None, None, "refuse"):
+        elif isinstance(train, str) or options:
             raise UsageError(
                 'a dataset name and table options can only be used with a model name such as "mlp". For a torch '
                 "module, pass tensors or a Dataset as train."
@@ -517,20 +514,20 @@ class Peer:
 
 
 def _named_model_builder(
-    model: str, train: DatasetLike | str | None, test: DatasetLike | None, device: str, seat: Seat, **table_options: Any
+    model: str, train: DatasetLike | str | None, test: DatasetLike | None, device: str, seat: Seat, options: ReadOptions
 ) -> LearnerBuilder:
     """Return a learner builder for a model given by name, with data given in memory or by name."""
     if train is None:
         raise UsageError('a model given by name requires training data. Pass it as train, for example "patients.csv".')
     if isinstance(train, str) and test is not None:
         raise UsageError(f"the dataset {train} provides its own test split. Remove the test argument.")
-    if not isinstance(train, str) and table_options["preparation"] is not None:
+    if not isinstance(train, str) and (unused := sorted(options.keys() - {"target", "task", "missing", "ignore"})):
         raise UsageError(
-            "preparation only applies to a dataset given by name, but train is already loaded. Pass preparation to "
+            f"{unused[0]} only applies to a dataset given by name, but train is already loaded. Pass {unused[0]} to "
             "load_data instead."
         )
     data = train if isinstance(train, str) else to_data(train, test)
-    return LearnerBuilder(data=data, device=choose_device(device), seat=seat, own_model=model, **table_options)
+    return LearnerBuilder(data=data, device=choose_device(device), seat=seat, own_model=model, options=options)
 
 
 def _random_id() -> str:

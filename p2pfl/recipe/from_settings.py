@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar, get_args, get_type_hints
 
 import msgspec
@@ -20,6 +21,7 @@ from p2pfl.recipe.checks import (
     setting_error,
 )
 from p2pfl.recipe.folds import parse_fold
+from p2pfl.recipe.read_options import option_entries
 from p2pfl.recipe.recipe import AVERAGING_SETTINGS, NetworkRecipe, Recipe
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.settings import ATTACK, SETTINGS, drop_new_defaults, settings_in_group
@@ -33,6 +35,7 @@ from p2pfl.types import Setting
 DP_SGD_DEFAULTS: Mapping[str, Any] = {"model": "scattering", "lr": 1.0, "batch_size": 128}
 ATTACK_SETTINGS = settings_in_group(ATTACK)
 _LIST_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.about.listed)
+_STRING_SETTINGS = ("sheet", "missing_code", "image_size", "preparation")
 MAX_SETTING_LENGTH = 1 << 14  # maximum characters per setting, as limited by the `Hello` message
 _R = TypeVar("_R", bound=NetworkRecipe)
 
@@ -203,10 +206,7 @@ def _convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
     """
     settings = _convert_numpy_scalars(settings)
     settings = {**dependent_defaults(settings), **settings}
-    lists = {
-        name: value for name, value in settings.items() if name in _LIST_SETTINGS and isinstance(value, list | tuple)
-    }
-    settings = {**settings, **{name: join_names(map(str, value)) for name, value in lists.items()}}
+    settings = {name: _to_setting(name, value) for name, value in settings.items()}
     try:
         recipe = msgspec.convert(dict(settings), recipe_type, strict=True)
     except msgspec.ValidationError as error:
@@ -226,6 +226,13 @@ def _convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
         if isinstance(value, float) and not math.isfinite(value):
             raise setting_error(name, f"expected a finite number, got {value!r}")
     return recipe
+
+
+def _to_setting(name: str, value: Any) -> Any:
+    """Convert a list, mapping, path or number to a string for the settings that accept these forms."""
+    if name in _LIST_SETTINGS and isinstance(value, list | tuple | Mapping):
+        return join_names(option_entries(value))
+    return str(value) if name in _STRING_SETTINGS and isinstance(value, int | float | Path) else value
 
 
 def _convert_and_check(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:

@@ -12,6 +12,7 @@ from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
 
 _PATH_SETTINGS = (
     "data",
+    "preparation",
     "model",
     "topology",
     "latency",

@@ -26,6 +26,7 @@ SIMULATOR = "Simulator"
 SIMULATION_COMMANDS = ("simulate", "sweep", "audit")  # these accept every setting
 LIVE_COMMANDS = (*SIMULATION_COMMANDS, "start", "demo")
 PROPOSAL_COMMANDS = (*LIVE_COMMANDS, "propose")
+READING_COMMANDS = (*LIVE_COMMANDS, "describe", "evaluate", "predict", "recipe new", "topology compare")
 
 MAX_SEED = 1 << 62
 MAX_COUNT = 1 << 31  # upper bound for all counts
@@ -50,6 +51,7 @@ class SettingInfo:
         needs_neighbors: Whether the setting has no effect on a peer that trains alone.
         listed: Whether the value is a comma-separated list of names, and the flag can be repeated.
         any_names: Whether those names may contain commas, as column names can. Each name then needs a separate flag.
+        reads: Whether the setting controls how this machine reads its data file, and is an argument of `load_data`.
         since: The release that introduced the setting, or "" for 0.1.0. For compatibility with earlier releases, a
             newer setting that has its default value is not sent to other peers or included in fingerprints.
     """
@@ -63,7 +65,13 @@ class SettingInfo:
     needs_neighbors: bool = False
     listed: bool = False
     any_names: bool = False
+    reads: bool = False
     since: str = ""
+
+
+def _reading(text: str, *, listed: bool = False, shown: tuple[str, ...] = ("describe",)) -> SettingInfo:
+    """Return the metadata of a setting that controls how a data file is read."""
+    return SettingInfo(text, DATA, READING_COMMANDS, shown, listed=listed, any_names=listed, reads=True, since="0.2.0")
 
 
 class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, repr_omit_defaults=True):
@@ -424,28 +432,71 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             shown=SIMULATION_COMMANDS,
         ),
     ] = "mnist10k"
-    target: Annotated[str, SettingInfo("Column of a .csv file to predict.", DATA)] = ""
+    target: Annotated[
+        str,
+        SettingInfo(
+            "Column of a table to predict.",
+            DATA,
+            READING_COMMANDS,
+            shown=("start", "demo", "describe", "evaluate", "recipe new"),
+            reads=True,
+        ),
+    ] = ""
     task: Annotated[
         Literal["auto", "classification", "regression"],
-        SettingInfo(
-            "Whether to predict the target as a class (classification) or as a number (regression).",
-            DATA,
-            since="0.2.0",
-        ),
+        _reading("Whether to predict the target as a class (classification) or as a number (regression)."),
     ] = "auto"
     missing: Annotated[
         Missing,
-        SettingInfo(
-            "How to handle empty cells in a .csv file: report an error (refuse), drop their rows (drop), fill in the "
+        _reading(
+            "How to handle empty cells in a table: report an error (refuse), drop their rows (drop), fill in the "
             "mean of numeric columns (mean), or also treat empty text as a category (category).",
-            DATA,
-            since="0.2.0",
+            shown=("describe", "evaluate", "predict"),
         ),
     ] = "refuse"
-    ignore: Annotated[
+    ignore: Annotated[str, _reading("Columns of a table to exclude, such as id,name.", listed=True)] = ""
+    group: Annotated[
         str,
-        SettingInfo(
-            "Columns of a .csv file to exclude, such as id,name.", DATA, since="0.2.0", listed=True, any_names=True
+        _reading(
+            "Column whose rows with equal values stay on one side of the test and validation splits, such as "
+            "patient_id. Defaults to an ID column with repeated values. Use none to split single rows."
+        ),
+    ] = ""
+    time: Annotated[
+        str,
+        _reading(
+            "Column of dates or numbers by which the latest rows become the test set. With date:from=2025-01-01, "
+            "the test set starts on that day."
+        ),
+    ] = ""
+    sheet: Annotated[str, _reading("Name or number of the Excel sheet that contains the table.")] = ""
+    header_row: Annotated[
+        int,
+        Meta(ge=-1, le=MAX_COUNT),
+        _reading("Row that contains the column names: 0 if there is none (column1, column2, …), -1 to detect it."),
+    ] = -1
+    missing_code: Annotated[
+        str, _reading("Value that stands for an empty cell, such as -999, or weight=0 for one column.", listed=True)
+    ] = ""
+    rename: Annotated[str, _reading("Name that a column has in the network, such as Alter=age.", listed=True)] = ""
+    recode: Annotated[
+        str, _reading("Replacements for the values of a column, such as diagnosis:B=benign,M=malignant.", listed=True)
+    ] = ""
+    factor: Annotated[
+        str, _reading("Factor that converts a column to another unit, such as weight=0.4536.", listed=True)
+    ] = ""
+    if_present: Annotated[
+        bool, _reading("Skip options such as --ignore and --group if the table lacks their column.", shown=())
+    ] = False
+    image_size: Annotated[
+        str,
+        _reading("Size in pixels that images are reduced to while they are read, such as 64 or 128x96.", shown=()),
+    ] = ""
+    preparation: Annotated[
+        str,
+        _reading(
+            "TOML file that describes the columns of a table, as written by p2pfl describe --out. It can also declare "
+            "scales, categories or an image shape, which --epsilon requires."
         ),
     ] = ""
     fold: Annotated[

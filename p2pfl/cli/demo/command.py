@@ -77,10 +77,7 @@ def command(
         typer.Option("--insecure", help="Disable encryption between the peers.", hidden=True, rich_help_panel=NETWORK),
     ] = False,
     data: Annotated[str | None, setting_option("data")] = None,
-    target: options.Target = None,
-    task: options.Task = "auto",
-    missing: options.Missing = "refuse",
-    ignore: options.Ignore = None,
+    read_settings: Settings,
     settings: Settings,
     preset: options.Preset = None,
     baselines: Annotated[
@@ -121,14 +118,8 @@ def command(
     console = printing.console(json)
     check_finite_rounds(settings)
     if scenario.lower() not in (DIGITS, *SCENARIOS) and is_project_path(scenario):
-        project = read_project(Path(scenario), context, settings)
-        data, target, task, missing, ignore = (
-            project.data,
-            project.target,
-            project.task,
-            project.missing,
-            project.ignore,
-        )
+        project = read_project(Path(scenario), context, settings, read_settings)
+        data, read_settings = project.data, project.read_settings
         metrics, validation, keep = metrics or project.metrics, validation or project.validation, keep or project.keep
         peers, settings, scenario = project.peers, {"alpha": 0.0, **project.settings}, DIGITS
         if peers > _MAX_PEERS:
@@ -147,7 +138,7 @@ def command(
         "rounds": SETTINGS["rounds"].default,
         "seed": SETTINGS["seed"].default,
         # Label skew is off by default for tables, texts and scenarios, which may have no classes.
-        "alpha": 0.3 if target is None and selected is None and not _is_text(data) else 0.0,
+        "alpha": 0.3 if not read_settings.get("target") and selected is None and not _is_text(data) else 0.0,
         "min_peers": peers,
     }
     from p2pfl.live.processes.pool import start_fork_server
@@ -183,13 +174,11 @@ def command(
             tracked = TrackerSink(resolve_tracker(track), lambda text: console.print(Text(text)), folder)
             stack.callback(tracked.close)
             sinks = (*sinks, tracked)
-        table_options = checks.table_read_options(task, missing, ignore)
         demo = Demo(
             settings,
             names,
             data,
-            target,
-            table_options,
+            read_settings,
             folder,
             console,
             insecure,

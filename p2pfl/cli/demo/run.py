@@ -13,16 +13,17 @@ from p2pfl.cli.demo.gains import measure_members, measure_privacy_cost
 from p2pfl.cli.demo.page import DemoPage
 from p2pfl.cli.demo.peers import DemoPeers
 from p2pfl.cli.demo.scenarios import Scenario
-from p2pfl.cli.options.checks import EvaluationOptions, TableReadOptions, evaluation_options
+from p2pfl.cli.options.checks import EvaluationOptions, evaluation_options
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.options.suggested_commands import predict_command
-from p2pfl.cli.options.table_options import TableOptions, suggest_table_options
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output.live_table import LiveTable
 from p2pfl.cli.output.printing import OVERLAP_NOTICE, print_prose
 from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.printable import shell_join, shell_quote
+from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.specs import is_function_reference
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import DemoSummary, mean_and_worst
@@ -46,8 +47,7 @@ class Demo:
     settings: dict[str, Setting]
     names: list[str]  # peer names
     data: str
-    target: str | None
-    table_options: TableReadOptions
+    read_settings: dict[str, Setting]  # how the data file is read
     folder: Path
     console: Console
     insecure: bool
@@ -81,8 +81,7 @@ class Demo:
                 network=network,
                 key=key,
                 data=self.data,
-                target=self.target,
-                **self.table_options,
+                read_settings=self.read_settings,
                 part=(index + 1, self.peers),
                 settings=self.settings,
                 own_model=str(self.settings["model"]) if "model" in self.settings else None,
@@ -157,10 +156,9 @@ class Demo:
                 self.console, f"accuracy: fraction of correct predictions on the test {self.scenario.everybodys}"
             )
         if is_table(self.data):  # report an invalid table once here, rather than from every peer
-            with suggest_table_options(
-                self.data, self.target, TableOptions(self.table_options["missing"], self.table_options["ignore"])
-            ):
-                print_column_summary(self.console, load_data(self.data, target=self.target, **self.table_options))
+            options = read_options(self.read_settings)
+            with suggest_table_options(self.data, options):
+                print_column_summary(self.console, load_data(self.data, **options))
         privacy_warning = preprocessing_privacy_warning(self.data, recipe.privacy)
         if privacy_warning:
             self.console.print(Text(f"warning: {privacy_warning}"))
@@ -327,8 +325,7 @@ class Demo:
 
         model = self.model_path(self.names[0])
         arguments = ["p2pfl", "evaluate", str(model), "--data", self.data]
-        arguments += ["--target", self.target] if self.target else []
-        arguments += ["--missing", self.table_options["missing"]] if self.table_options["missing"] != "refuse" else []
+        arguments += read_arguments(self.read_settings)
         model_spec = str(self.settings.get("model", ""))
         arguments += ["--model", model_spec] if is_function_reference(model_spec) else []
         kind = read_model_metadata(model).preparation.get("kind") if model.exists() else None

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 
 from p2pfl.cli.experiments import project_templates
 from p2pfl.cli.options.table_options import infer_table_options
-from p2pfl.errors import DataError, UsageError
+from p2pfl.errors import UsageError
+from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
 from p2pfl.recipe.text_files import read_text
 from p2pfl.specs import join_names, split_path
 from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
 from p2pfl.storage.run_layout import RECIPE_FILE
+from p2pfl.types import Setting
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import Data
@@ -32,7 +34,7 @@ class UserDataset:
 
     kind: str  # description for messages, such as "table"
     dataset: "Data"
-    settings: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, Setting] = field(default_factory=dict)
     ignored_columns: tuple[str, ...] = ()  # ignored columns: names, IDs, dates, long texts and empty columns
 
 
@@ -77,8 +79,13 @@ def write_project(folder: Path, user_data: UserDataset | None, data: str | None,
     return [folder / name for name in contents]
 
 
-def load_user_dataset(data: str, target: str | None) -> UserDataset:
+def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset:
     """Load the user's dataset and determine the recipe settings needed to train on it.
+
+    In a table, columns of names, IDs and dates are ignored, and empty cells are filled in.
+
+    Args:
+        settings: The settings for reading the data that the user has passed.
 
     Raises:
         DataError: The data cannot be used for training, or a required target column is not specified.
@@ -87,31 +94,17 @@ def load_user_dataset(data: str, target: str | None) -> UserDataset:
     from p2pfl.data.tables.decoding import is_table
     from p2pfl.data.text.reading import parse_text_source
 
-    if parse_text_source(data, target) is not None:
-        return UserDataset("texts", load_data(data, target=target), {"target": target} if target else {})
-    if is_table(data):
-        return _load_user_table(data, target)
-    if target is not None:
-        raise DataError(f"--target selects a column of a table, but {data} is not a table. Remove --target.")
-    dataset = load_data(data)
-    return UserDataset("images" if Path(data).expanduser().is_dir() else "data", dataset)
-
-
-def _load_user_table(data: str, target: str | None) -> UserDataset:
-    """Load a table, ignoring columns of names, IDs and dates, and filling in missing values."""
-    from p2pfl.data.sources.load import load_data
-    from p2pfl.data.tables.files import read_table
-
-    path = Path(data).expanduser()
-    if not path.exists() or target is None or target not in read_table(path).frame:
-        load_data(data, target=target)  # raises an error that explains the problem
-        raise AssertionError("load_data unexpectedly accepted a table without its target column")
-    table_options = infer_table_options(path, target)
-    settings = {"target": target}
-    settings |= {"missing": table_options.missing} if table_options.missing != "refuse" else {}
-    settings |= {"ignore": join_names(table_options.ignore)} if table_options.ignore else {}
-    dataset = load_data(data, target=target, missing=table_options.missing, ignore=table_options.ignore)
-    return UserDataset("table", dataset, settings, table_options.ignore)
+    options, path = read_options(settings), Path(data).expanduser()
+    if parse_text_source(data, options.get("target")) is not None:
+        return UserDataset("texts", load_data(data, **options), settings)
+    if not (is_table(data) and path.exists()):
+        return UserDataset("images" if path.is_dir() else "data", load_data(data, **options), settings)
+    inferred = infer_table_options(path, options)
+    dataset, ignored = load_data(data, **(options | inferred)), tuple(inferred.get("ignore", ()))
+    assert dataset.train.rows is not None
+    added = {"missing": inferred.get("missing"), "ignore": join_names(ignored)}
+    added["group"] = next(iter(dataset.train.rows.schema.names("group")), "")
+    return UserDataset("table", dataset, {**settings, **{key: value for key, value in added.items() if value}}, ignored)
 
 
 def _render_files(folder: Path, user_data: UserDataset | None, data: str | None) -> dict[str, str]:
@@ -144,6 +137,8 @@ def _render_files(folder: Path, user_data: UserDataset | None, data: str | None)
         "data": _data_path_for_recipe(folder, data),
         **user_data.settings,
     }
+    if "preparation" in settings:
+        settings["preparation"] = _data_path_for_recipe(folder, str(settings["preparation"]))
     settings |= {"peers": peers, "topology": "ring", "rounds": 20}
     settings |= {
         "epochs": max(1, min(_MAX_EPOCHS, _TARGET_SAMPLES_PER_ROUND * peers // max(1, sample_count))),

@@ -3,6 +3,8 @@
 import textwrap
 from collections.abc import Mapping, Sequence
 
+from p2pfl.recipe.settings import SETTINGS
+
 MODEL = '''"""The model that the peers train together. You can replace it with any PyTorch module."""
 
 import math
@@ -81,6 +83,7 @@ _SETTING_COMMENTS: Mapping[str, str] = {
     "task": "whether to predict classes or numeric values",
     "missing": "how to handle empty cells: refuse, drop (the row), mean, or category",
     "ignore": "columns to ignore",
+    "group": "rows with the same value stay together in the training or the test set",
     "peers": "number of peers that split the data in a simulation or demo",
     "topology": "communication graph: ring, torus, complete, … (see p2pfl topology list)",
     "alpha": "class balance across peers: 0.1 is very uneven, 100 is nearly even",
@@ -110,6 +113,7 @@ def render_recipe(settings: Mapping[str, str | int | float], *, has_user_data: b
     ]
     width = max(len(line) for line in lines if len(line) <= 40)
     comments = {
+        **{name: SETTINGS[name].about.text for name in settings},
         **_SETTING_COMMENTS,
         **({"data": _USER_DATA_COMMENT} if has_user_data else {"data": _BUILT_IN_DATA_COMMENT} if is_built_in else {}),
     }

@@ -10,12 +10,14 @@ from p2pfl.cli.experiments.new_project import denotes_folder, is_local_path, loa
 from p2pfl.cli.experiments.simulate import describe_run
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.checks import check_size_limits
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_join, shell_quote
+from p2pfl.recipe.read_options import read_arguments
 
 if TYPE_CHECKING:
     from p2pfl.recipe.recipe import Recipe
@@ -32,7 +34,9 @@ app = CommandApp(
     epilog="Examples:\n\np2pfl recipe new my-project/ && p2pfl simulate my-project/\n\n"
     "p2pfl recipe new my-project/ --data patients.csv --target ill\n\np2pfl recipe new recipe.toml"
 )
+@with_settings("recipe new")
 def new(
+    *,
     file: Annotated[
         str,
         typer.Argument(
@@ -49,9 +53,7 @@ def new(
             show_default=False,
         ),
     ] = None,
-    target: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="Column of the table to predict.", show_default=False)
-    ] = None,
+    read_settings: Settings,
     sweep: Annotated[
         bool, typer.Option("--sweep", help="Write a sweep file, in which a setting can have a list of values.")
     ] = False,
@@ -69,11 +71,11 @@ def new(
                 "--sweep writes a single file, not a project folder. To sweep the settings of a project, run: p2pfl "
                 f'sweep {shell_quote(file)} --grid "alpha=.1 10"'
             )
-        _create_project(path, data, target, force)
+        _create_project(path, data, read_settings, force)
         return
     if path.is_dir():
         raise UsageError(f"{file} is a folder. To create a project in it, end the name with a slash: {file}/")
-    if data is not None or target is not None:
+    if data is not None or read_settings:
         raise UsageError(f"--data and --target require a project folder. End the name with a slash: {file}/")
     from p2pfl.recipe.toml import recipe_template
 
@@ -93,15 +95,16 @@ def new(
         )
 
 
-def _create_project(folder: Path, data: str | None, target: str | None, force: bool) -> None:
+def _create_project(folder: Path, data: str | None, read_settings: Settings, force: bool) -> None:
     """Create a starter project, from the user's data if provided, and print the files written and the next command."""
     console = printing.console(False)
-    if data is None and target is not None:
-        raise UsageError("--target selects a column of a table, but no table was specified. Add --data FILE.")
+    if data is None and read_settings:
+        flag = read_arguments(read_settings)[:1] or ["--target"]
+        raise UsageError(f"{flag[0]} applies to a data file, but none was specified. Add --data FILE.")
     user_data = None
     if data is not None:
         with console.status(f"reading {data} …"):
-            user_data = load_user_dataset(data, target)
+            user_data = load_user_dataset(data, read_settings)
         console.print(
             Text(
                 f"{data}: {pluralize(len(user_data.dataset.train), 'training sample')}, "

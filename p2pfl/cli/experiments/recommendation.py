@@ -12,11 +12,11 @@ from typer.models import OptionInfo
 
 from p2pfl.cli.options.checks import check_size_limits
 from p2pfl.cli.options.recipe_flags import setting_option
-from p2pfl.cli.options.table_options import TableOptions, suggest_table_options
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_key_values, print_table, text_column
-from p2pfl.specs import split_names
+from p2pfl.recipe.read_options import read_options
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
@@ -61,9 +61,6 @@ def run_recommendation(
         return True
 
     deadline = time.monotonic() + limit_s
-    # validated later
-    table_options = TableOptions(settings.get("missing", "refuse"), tuple(split_names(str(settings.get("ignore", "")))))  # type: ignore[arg-type]
-    target = settings.get("target")
     with error_console.status("reading the data …") as status:
 
         def show_progress(text: str) -> None:
@@ -71,7 +68,7 @@ def run_recommendation(
             status.update(f"{text}  (at most {remaining_s:.0f} s left; press Ctrl-C for the best result so far)")
 
         with (
-            suggest_table_options(str(settings["data"]), str(target) if target else None, table_options),
+            suggest_table_options(str(settings["data"]), read_options(settings)),
             handle_interrupts(
                 stop, error_console.print, "stopping the trials (press Ctrl-C again to quit immediately)"
             ),

@@ -4,6 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
+import msgspec
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn
@@ -17,7 +18,7 @@ from p2pfl.cli.options.page import AllowHost, OptionalPage, check_page_options, 
 from p2pfl.cli.options.project_folder import table_setting_overrides
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.run_folders import create_run_folder, safe_file_name
-from p2pfl.cli.options.table_options import TableOptions, suggest_table_options
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import (
@@ -32,8 +33,8 @@ from p2pfl.cli.output.printing import (
 )
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_join, shell_quote
+from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import SIMULATOR
-from p2pfl.specs import split_names
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_rows
 
@@ -131,7 +132,6 @@ def command(
         return
     topology = safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)
-    table_options = TableOptions(full_recipe.missing, tuple(split_names(full_recipe.ignore)))
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(min(40, max(_MIN_BAR_WIDTH, console.width - _MAX_TEXT_WIDTH))),
@@ -139,7 +139,7 @@ def command(
     )
     try:
         with (
-            suggest_table_options(full_recipe.data, full_recipe.target or None, table_options),
+            suggest_table_options(full_recipe.data, read_options(msgspec.structs.asdict(full_recipe))),
             serve_run_page(console, folder, "simulation", page, allow_host),
             progress_bars(console, columns, silent=json) as bars,
         ):

@@ -25,6 +25,7 @@ from p2pfl.cli.output.tables import TableColumn, number_column, print_column_sum
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.folds import expand_folds
+from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
 
@@ -196,7 +197,7 @@ def _describe_tables(console: Console, plan: "Sweep") -> None:
 
     described: set[tuple[str, ...]] = set()
     for recipe in plan.recipes():
-        table_key = (recipe.data, recipe.target, recipe.task, recipe.missing, recipe.ignore)
+        table_key = (recipe.data, *(str(getattr(recipe, name)) for name in READ_SETTINGS))
         if is_table(recipe.data) and table_key not in described and len(described) < _MAX_TABLES_DESCRIBED:
             described.add(table_key)
             with suppress(DataError):

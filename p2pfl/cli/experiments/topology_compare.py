@@ -28,10 +28,10 @@ from p2pfl.cli.experiments.topology import (
     print_legend,
 )
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import UsageError
-from p2pfl.specs import join_names
 
 EXAMPLES = """Examples:
 
@@ -42,7 +42,9 @@ p2pfl topology compare --data digits --peers 16 --alpha 0.1
 p2pfl topology compare ring torus --data digits --peers 16 --bandwidth 1 --latency .05 --seconds 60"""
 
 
+@with_settings("topology compare")
 def command(
+    *,
     names: Annotated[
         list[str] | None,
         typer.Argument(
@@ -93,10 +95,7 @@ def command(
     limit: Annotated[
         float, typer.Option(help="Time limit for the trials, in seconds.", rich_help_panel=RECOMMENDATION_PANEL)
     ] = 60.0,
-    target: Annotated[str | None, recommendation_option("target", hidden=True)] = None,
-    task: Annotated[str | None, recommendation_option("task", hidden=True)] = None,
-    missing: Annotated[str | None, recommendation_option("missing", hidden=True)] = None,
-    ignore: Annotated[list[str] | None, recommendation_option("ignore", hidden=True)] = None,
+    read_settings: Settings,
     split: Annotated[str | None, recommendation_option("split", hidden=True)] = None,
     steps: Annotated[int | None, recommendation_option("steps", hidden=True)] = None,
     epochs: Annotated[int | None, recommendation_option("epochs", hidden=True)] = None,
@@ -110,10 +109,7 @@ def command(
         "alpha": alpha,
         "model": model,
         "rounds": rounds,
-        "target": target,
-        "task": task,
-        "missing": missing,
-        "ignore": join_names(ignore or ()) or None,
+        **read_settings,
         "split": split,
         "steps": steps,
         "epochs": epochs,

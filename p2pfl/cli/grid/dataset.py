@@ -109,7 +109,9 @@ def add(
         source = make_dataset_source(
             data,
             target=target,
-            **checks.table_read_options(task, missing, ignore),
+            task=None if task == "auto" else task,
+            missing=missing,
+            ignore=tuple(ignore or ()),
             part=partition,
             alpha=alpha or None,
             columns=columns,

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, get_args
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.cells import cell_len
@@ -13,12 +13,13 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli.models.evaluate_text import evaluate_next_word_model, load_text_dataset
-from p2pfl.cli.options import checks
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import pluralize, printable
+from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs import parse_name
 from p2pfl.types import Missing
 
@@ -37,6 +38,8 @@ p2pfl evaluate alice.safetensors --data prices.csv --missing drop --json
 p2pfl evaluate alice.safetensors --data patients.csv --case died
 
 p2pfl evaluate alice.safetensors --data digits.npz --model my_models:net"""
+
+MODEL_MISSING_DEFAULT = "mean, for empty cells only; passing mean also allows entire columns to be missing"
 
 _MAX_MATRIX_CLASSES = 20  # a confusion matrix with more classes is unreadable
 _MAX_MISCLASSIFICATIONS = 10
@@ -58,7 +61,9 @@ CustomModelOption = Annotated[
 ]
 
 
+@with_settings("evaluate", missing=MODEL_MISSING_DEFAULT)
 def command(
+    *,
     file: ModelFile,
     data: Annotated[
         str,
@@ -68,19 +73,8 @@ def command(
             show_default=False,
         ),
     ],
-    target: options.Target = None,
+    read_settings: Settings,
     model: CustomModelOption = None,
-    missing: Annotated[
-        str | None,
-        typer.Option(
-            metavar="refuse|drop|mean|category",
-            help="How to handle empty cells in a .csv file. Passing mean explicitly also allows entire columns to be "
-            "missing.",
-            show_default="mean, for empty cells only",
-        ),
-    ] = None,
-    task: options.Task = "auto",
-    ignore: options.Ignore = None,
     case: Annotated[
         str | None,
         typer.Option(
@@ -96,18 +90,9 @@ def command(
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata
 
-    if missing not in (None, *get_args(Missing)):
-        raise UsageError(f"--missing {missing!r} is not valid. Choose refuse, drop, mean or category.")
     metadata = read_model_metadata(file)
-    missing_policy = missing or _default_missing_policy(metadata, data)
-    dataset = _load_evaluation_data(
-        data,
-        file,
-        metadata,
-        target,
-        checks.table_read_options(task, missing_policy, ignore),
-        all_columns=missing is None,
-    )
+    reading = read_options({"missing": _default_missing_policy(metadata, data), **read_settings})
+    dataset = _load_evaluation_data(data, file, metadata, reading, all_columns="missing" not in read_settings)
     is_chat_data = dataset.preparation.get("kind") == "next word"
     if is_chat_data:
         _check_compatibility(file, metadata, dataset)
@@ -208,8 +193,7 @@ def _load_evaluation_data(
     name: str,
     file: Path,
     metadata: "ModelMetadata",
-    target: str | None,
-    read_options: checks.TableReadOptions,
+    reading: ReadOptions,
     *,
     all_columns: bool,
 ) -> "Data":
@@ -222,7 +206,7 @@ def _load_evaluation_data(
     from p2pfl.data.tables.decoding import is_table
     from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 
-    kind = metadata.preparation.get("kind")
+    kind, target = metadata.preparation.get("kind"), reading.get("target")
     if kind == "text":
         return load_text_dataset(file, metadata, name, target)
     is_tabular = is_table(name)
@@ -246,10 +230,9 @@ def _load_evaluation_data(
     )
     data = load_data(
         name,
-        target=target,
-        preparation=table_preprocessing or image_preprocessing,
+        **reading,
+        encoding=table_preprocessing or image_preprocessing,
         all_columns=all_columns,
-        **read_options,
     )
     if (
         not is_tabular

@@ -4,20 +4,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.models.evaluate import CustomModelOption, ModelFile
-from p2pfl.cli.options import checks
+from p2pfl.cli.models.evaluate import MODEL_MISSING_DEFAULT, CustomModelOption, ModelFile
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.errors import DataError, ModelError, UsageError
 from p2pfl.printable import printable, shell_quote
+from p2pfl.recipe.read_options import read_options
 from p2pfl.specs import did_you_mean_suffix
+from p2pfl.specs.matching import find_name
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
@@ -40,7 +42,9 @@ p2pfl predict alice.safetensors letter.txt"""
 _MAX_PRINTED_ROWS = 1000  # maximum number of predictions that are printed as a table
 
 
+@with_settings("predict", missing=MODEL_MISSING_DEFAULT)
 def command(
+    *,
     file: ModelFile,
     inputs: Annotated[
         list[str],
@@ -64,18 +68,7 @@ def command(
         int | None,
         typer.Option(min=1, help="Number of most likely classes or words to show.", show_default="1 class, 3 words"),
     ] = None,
-    target: Annotated[str | None, typer.Option(help="The column that the model predicts.", hidden=True)] = None,
-    task: options.Task = "auto",
-    missing: Annotated[
-        Missing | None,
-        typer.Option(
-            metavar="refuse|drop|mean|category",
-            help="How to handle empty cells in a .csv file. Passing mean explicitly also allows entire columns to be "
-            "missing.",
-            show_default="mean, for empty cells only",
-        ),
-    ] = None,
-    ignore: options.Ignore = None,
+    read_settings: Settings,
     json: options.Json = False,
 ) -> None:
     """Make predictions with a saved model on images, texts or the rows of a .csv file."""
@@ -94,12 +87,11 @@ def command(
     elif kind == "image":
         predictions = _predict_images(saved, files, invert, top or 1)
     elif kind == "table":
-        read_options = checks.table_read_options(task, missing or "mean", ignore)
         cells = [text for text, path in zip(inputs, files, strict=True) if "=" in text and not path.exists()]
         if cells and len(cells) == len(inputs):
             predictions = [_predict_single_row(saved, cells, top or 1)]
         else:
-            predictions = _predict_tables(saved, files, top or 1, target, read_options, missing or "refuse")
+            predictions = _predict_tables(saved, files, top or 1, read_settings)
     else:
         problem = (
             (f"expects inputs of type {printable(str(kind))[:32]!r}")
@@ -189,22 +181,17 @@ def _predict_tables(
     model: "SavedModel",
     paths: Sequence[Path],
     top: int,
-    target: str | None,
-    read_options: checks.TableReadOptions,
-    missing_columns: Missing,
+    settings: Settings,
 ) -> list[dict[str, Any]]:
-    """Return a prediction for each row of the table files. `missing_columns` is the policy for missing columns."""
+    """Return a prediction for each row of the table files."""
     from p2pfl.data.tables import preprocessing
     from p2pfl.data.tables.decoding import is_table
-    from p2pfl.data.tables.files import read_table
+    from p2pfl.data.tables.missing_values import handle_missing_values
+    from p2pfl.data.tables.reading import read_with_schema
     from p2pfl.learning.inference.predict import predict_rows, preprocess_rows
 
     table = preprocessing.decode_table_preprocessing(model.facts.preparation)
-    if target not in (None, table.target) or read_options["task"] not in (None, table.task):
-        raise DataError(
-            f"--target or --task conflicts with {model.name}, which is a {table.task} model for the column "
-            f"{table.target!r}. Remove --target and --task."
-        )
+    options, missing = read_options(settings), cast("Missing", settings.get("missing", "mean"))
     names = [column.name for column in table.columns]
     predictions: list[dict[str, Any]] = []
     for path in paths:
@@ -214,19 +201,17 @@ def _predict_tables(
                 f"{model.name} expects table rows, but {path} is not a table. Pass a .csv file with the columns "
                 f"{columns}, or one row as {shell_quote(f'{names[0]}=…')} …"
             )
-        table_file = read_table(path, keep=names, string_columns=table.literal_na_columns).drop_columns(
-            read_options["ignore"]
-        )
-        numbers = [column.name for column in table.columns if isinstance(column, preprocessing.NumericColumn)]
-        table_file.check_columns(numbers, required=True)
-        frame = table_file.frame[[name for name in names if name in table_file.frame]]
-        if read_options["missing"] != "mean":
-            frame = preprocessing.handle_missing_values(frame, "", read_options["missing"])
+        read = read_with_schema(path, options, table)
+        table_file = read.file
+        read.check_numbers([name for name in table.numeric_columns if name != table.target], required=True)
+        frame = read.frame[[*read.schema.names("input")]]
+        if missing != "mean":
+            frame = handle_missing_values(frame, "", missing)
         if not len(frame):
             raise DataError(f"{path} has no data rows. Add at least one row below the header line.")
-        notes = [printable(note) for note in table_file.notes]
+        notes = [printable(note) for note in read.notes]
         try:
-            rows = preprocess_rows(frame, table, missing_columns, notes.append)
+            rows = preprocess_rows(frame, table, missing if "missing" in settings else "refuse", notes.append)
         except DataError as error:
             raise DataError(f"{path}: {error}") from error
         for note in notes:
@@ -246,17 +231,16 @@ def _predict_single_row(model: "SavedModel", cells: Sequence[str], top: int) -> 
     from p2pfl.printable import format_names
 
     table = preprocessing.decode_table_preprocessing(model.facts.preparation)
-    names = {column.name.casefold(): column.name for column in table.columns}
+    names = [column.name for column in table.columns]
     texts: dict[str, str] = {}
     for cell in cells:
         name, _, value = cell.partition("=")
-        if name.strip().casefold() not in names:
-            suggestion = did_you_mean_suffix(name.strip(), names.values())
+        if (known_name := find_name(name, names)) is None:
+            suggestion = did_you_mean_suffix(name.strip(), names)
             raise DataError(
-                f"the model has no input column {name.strip()!r} (its columns are "
-                f"{format_names([*names.values()], 8)}){suggestion}"
+                f"the model has no input column {name.strip()!r} (its columns are {format_names(names, 8)}){suggestion}"
             )
-        texts[names[name.strip().casefold()]] = value
+        texts[known_name] = value
     frame, problems = parse_manual_row(texts, table)
     for column in table.columns:
         if column.name in problems and isinstance(column, preprocessing.CategoricalColumn):

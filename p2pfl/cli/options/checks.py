@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Literal, TypedDict, cast
+from typing import TypedDict
 
 from rich.console import Console
 
@@ -10,16 +10,7 @@ from p2pfl.cli.output.printing import print_line
 from p2pfl.errors import UsageError
 from p2pfl.recipe.presets import with_preset
 from p2pfl.specs import is_function_reference, split_names
-from p2pfl.types import Missing as EmptyCells
 from p2pfl.types import Setting
-
-
-class TableReadOptions(TypedDict):
-    """The keyword arguments of `load_data` that control how a table is read."""
-
-    task: Literal["classification", "regression"] | None
-    missing: EmptyCells
-    ignore: tuple[str, ...]
 
 
 class EvaluationOptions(TypedDict):
@@ -56,19 +47,6 @@ def split_metrics_option(values: Sequence[str]) -> tuple[list[str], str | None]:
             f"--metrics contains two Prometheus addresses, {addresses[0]} and {addresses[1]}. Pass only one."
         )
     return [text for text in texts if is_function_reference(text)], addresses[0] if addresses else None
-
-
-def table_read_options(task: str, missing: str, ignore: Sequence[str] | None) -> TableReadOptions:
-    """Convert --task, --missing and --ignore to keyword arguments for `load_data`."""
-    options = {"task": None if task == "auto" else task, "missing": missing, "ignore": tuple(ignore or ())}
-    return cast("TableReadOptions", options)
-
-
-def table_read_arguments(options: TableReadOptions) -> list[str]:
-    """Convert table-reading options back to the equivalent --task, --missing and --ignore arguments."""
-    arguments = ["--task", options["task"]] if options["task"] else []
-    arguments += ["--missing", options["missing"]] if options["missing"] != "refuse" else []
-    return arguments + [argument for name in options["ignore"] for argument in ("--ignore", name)]
 
 
 def validate_settings(**settings: Setting | None) -> dict[str, Setting]:

@@ -2,12 +2,12 @@
 
 import re
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import UsageError
+from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import split_names
-from p2pfl.types import Missing, Setting
+from p2pfl.types import Setting
 
 
 def parse_names(text: str | None) -> tuple[str, ...]:
@@ -68,16 +68,14 @@ def parse_image_shape(text: str) -> tuple[int, int, int]:
 
 def declared_preprocessing(
     column: Iterable[str] | None,
-    target: str | None,
-    preparation: Path | None,
+    options: ReadOptions,
     settings: Mapping[str, Setting],
-    missing: Missing = "refuse",
     image_shape: tuple[int, int, int] | None = None,
 ) -> Mapping[str, Any] | None:
     """Return the preprocessing declared by --column or --image-shape, or None if neither was passed.
 
     Args:
-        missing: The policy for empty cells. With "category", categorical inputs get an extra category for them.
+        options: The other options. With --missing category, categorical inputs get an extra category for empty cells.
 
     Raises:
         UsageError: The declarations are malformed, or they lack a target or input columns.
@@ -86,6 +84,7 @@ def declared_preprocessing(
     from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
     from p2pfl.data.tables.preprocessing import MISSING
 
+    target, preparation, missing = options.get("target"), options.get("preparation"), options.get("missing")
     if image_shape is not None:
         if column or preparation is not None:
             raise UsageError(

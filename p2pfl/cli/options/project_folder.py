@@ -4,15 +4,16 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import typer
 
 from p2pfl.cli.options.recipe_flags import Settings
+from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
-from p2pfl.recipe.settings import NetworkSettings
-from p2pfl.specs import join_names, split_names, split_path
-from p2pfl.types import Missing, Setting
+from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.specs import split_names, split_path
+from p2pfl.types import Setting
 
 ProjectFolderArgument = Annotated[
     Path | None,
@@ -22,9 +23,8 @@ ProjectFolderArgument = Annotated[
         show_default=False,
     ),
 ]
-_TABLE_SETTINGS = ("target", "task", "missing", "ignore")
 _EVALUATION_SETTINGS = ("metrics", "validation", "keep")
-_LIVE_SETTINGS = {"data", "peers", *_TABLE_SETTINGS, *_EVALUATION_SETTINGS, *NetworkSettings.__struct_fields__}
+_LIVE_SETTINGS = {"data", "peers", *READ_SETTINGS, *_EVALUATION_SETTINGS, *NetworkSettings.__struct_fields__}
 
 
 @dataclass(frozen=True)
@@ -33,10 +33,7 @@ class ProjectSettings:
 
     Attributes:
         data: A dataset name, file, folder or function, as for --data.
-        target: The table column to predict.
-        task: Whether to treat the target as classes or as numeric values.
-        missing: The policy for empty table cells.
-        ignore: The table columns to exclude.
+        read_settings: The settings that control how the data file is read.
         peers: The number of peers in a simulation or demo.
         settings: The network-wide recipe settings that the project sets.
         metrics: The custom metric functions, as for --metrics.
@@ -45,10 +42,7 @@ class ProjectSettings:
     """
 
     data: str
-    target: str | None
-    task: Literal["auto", "classification", "regression"]
-    missing: Missing
-    ignore: list[str] | None
+    read_settings: Settings
     peers: int
     settings: Settings
     metrics: list[str]
@@ -62,13 +56,16 @@ def is_project_path(text: str) -> bool:
     return text.endswith(("/", os.sep)) or path.is_dir() or path.suffix == ".toml"
 
 
-def read_project(folder: Path, context: typer.Context, settings: Mapping[str, Setting]) -> ProjectSettings:
+def read_project(
+    folder: Path, context: typer.Context, settings: Mapping[str, Setting], read_settings: Mapping[str, Setting]
+) -> ProjectSettings:
     """Read the settings of a project folder, and override them with the command-line options.
 
     Args:
         folder: A folder that contains a recipe.toml, or the path of such a file.
         context: The command's Typer context, which provides the data and peer options that the user passed.
         settings: The recipe settings passed on the command line.
+        read_settings: The settings for reading the data file that were passed on the command line.
 
     Raises:
         RecipeError: The recipe is missing or invalid.
@@ -76,20 +73,16 @@ def read_project(folder: Path, context: typer.Context, settings: Mapping[str, Se
     from p2pfl.recipe.size_limits import peek_settings
 
     peek_settings(folder, settings)  # rejects excessive sizes before the imports below load PyTorch
-    from p2pfl.data.tables.decoding import is_table
     from p2pfl.recipe.recipe import Recipe
     from p2pfl.recipe.toml import read_explicit_settings
 
     project_settings = read_explicit_settings(folder)
-    overrides: dict[str, Any] = {}
-    for name in ("data", "peers", *_TABLE_SETTINGS):
+    overrides: dict[str, Any] = dict(read_settings)
+    for name in ("data", "peers"):
         source = context.get_parameter_source(name)
         if source is not None and source.name == "COMMANDLINE":
             overrides[name] = context.params[name]
-    if "data" in overrides and not is_table(split_path(overrides["data"])[0]):
-        project_settings = {name: value for name, value in project_settings.items() if name not in _TABLE_SETTINGS}
-    elif "data" in overrides and "ignore" in project_settings and "ignore" not in overrides:
-        project_settings["ignore"] = _existing_ignored_columns(overrides["data"], str(project_settings["ignore"]))
+    overrides |= table_setting_overrides(folder, overrides)
     if "data" in overrides:
         overrides["data"] = _with_vocabulary(overrides["data"], str(project_settings.get("data", "")))
     defaults = Recipe()
@@ -101,16 +94,10 @@ def read_project(folder: Path, context: typer.Context, settings: Mapping[str, Se
         typer.echo(
             f"p2pfl: ignoring the settings in {folder} that only apply to simulations: {', '.join(unused)}", err=True
         )
-    resolved = {
-        name: overrides.get(name, project_settings.get(name, getattr(defaults, name)))
-        for name in ("data", "peers", *_TABLE_SETTINGS)
-    }
+    resolved: dict[str, Any] = {"data": defaults.data, "peers": defaults.peers, **project_settings, **overrides}
     return ProjectSettings(
         data=resolved["data"],
-        target=resolved["target"] or None,
-        task=resolved["task"],
-        missing=resolved["missing"],
-        ignore=split_names(resolved["ignore"]) if isinstance(resolved["ignore"], str) else resolved["ignore"],
+        read_settings={name: resolved[name] for name in READ_SETTINGS if name in resolved},
         peers=resolved["peers"],
         settings={**_network_settings(project_settings, settings), **settings},
         metrics=split_names(str(project_settings.get("metrics", ""))),
@@ -126,30 +113,17 @@ def table_setting_overrides(recipe: Path, overrides: Mapping[str, Setting]) -> S
         RecipeError: The recipe is invalid.
     """
     from p2pfl.data.tables.decoding import is_table
-    from p2pfl.recipe.recipe import Recipe
     from p2pfl.recipe.toml import read_explicit_settings
 
     if "data" not in overrides:
         return {}
-    data, project_settings = str(overrides["data"]), read_explicit_settings(recipe)
-    inherited = [name for name in _TABLE_SETTINGS if name in project_settings and name not in overrides]
-    if not is_table(split_path(data)[0]):
-        return {name: getattr(Recipe(), name) for name in inherited}
-    return {"ignore": _existing_ignored_columns(data, str(project_settings["ignore"]))} if "ignore" in inherited else {}
-
-
-def _existing_ignored_columns(data: str, ignore: str) -> str:
-    """Return the columns from `ignore` that exist in the table `data`, spelled as in that table.
-
-    A replacement table may not have all the columns that the project excludes.
-    """
-    from p2pfl.data.tables.files import read_table
-
-    path = Path(data).expanduser()
-    if not path.is_file():
-        return ignore  # the data loader reports the missing file later
-    names = {name.casefold() for name in split_names(ignore)}
-    return join_names([column for column in map(str, read_table(path).frame.columns) if column.casefold() in names])
+    project_settings = read_explicit_settings(recipe)
+    inherited = [name for name in READ_SETTINGS if name in project_settings and name not in overrides]
+    if not is_table(split_path(str(overrides["data"]))[0]):
+        is_folder = Path(str(overrides["data"])).expanduser().is_dir()
+        return {name: SETTINGS[name].default for name in inherited if not (is_folder and name == "image_size")}
+    # Another site's table may not have all the columns that the project excludes.
+    return {"if_present": True} if {"ignore", "group"} & {*inherited} else {}
 
 
 def _with_vocabulary(data: str, project_data: str) -> str:

@@ -20,7 +20,8 @@ _MAX_METAVAR_LENGTH = 16  # in characters; longer lists of choices appear in the
 def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that replaces a command's `settings` parameter with one flag per recipe setting.
 
-    The command receives the flags that the user passed as the dictionary `settings`, in the recipe's format.
+    The command receives the flags that the user passed as the dictionary `settings`, in the recipe's format. If it
+    has a parameter `read_settings`, the flags that control how a data file is read go there instead.
 
     Args:
         command: The name of the command in the settings table.
@@ -29,6 +30,13 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
     entries = [entry for entry in SETTINGS.values() if command in entry.about.commands]
 
     def decorated(function: Callable[..., None]) -> Callable[..., None]:
+        declared = inspect.signature(function).parameters
+        groups: dict[str, list[SettingDefinition]] = {
+            name: [] for name in ("settings", "read_settings") if name in declared
+        }
+        for entry in entries:
+            groups["read_settings" if entry.about.reads and "read_settings" in groups else "settings"].append(entry)
+
         @functools.wraps(function)
         def called(**arguments: Any) -> None:
             values = {entry.name: arguments.pop(entry.name) for entry in entries}
@@ -39,15 +47,18 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
 
             check_numbers(values)  # run both checks before the command imports PyTorch
             check_model_size(values.get("model") or "")
-            function(**arguments, settings={key: value for key, value in values.items() if value is not None})
+            for name, group in groups.items():
+                arguments[name] = {entry.name: values[entry.name] for entry in group if values[entry.name] is not None}
+            function(**arguments)
 
-        flags = [_make_parameter(entry, command, defaults.get(entry.name)) for entry in entries]
         parameters = []
-        for parameter in inspect.signature(function).parameters.values():
-            keyword_only = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
-            parameters += flags if parameter.name == "settings" else [keyword_only]
+        for name, parameter in declared.items():
+            if name in groups:
+                parameters += [_make_parameter(entry, command, defaults.get(entry.name)) for entry in groups[name]]
+            else:
+                parameters.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
         called.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # `inspect` reads this first
-        called.__annotations__ = {declared.name: declared.annotation for declared in parameters}
+        called.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
         vars(called)["setting_names"] = [entry.name for entry in entries]  # read by `help.TieredHelpCommand`
         return called
 

@@ -2,15 +2,20 @@
 
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import typer
 
 from p2pfl.printable import shell_join
+from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
 from p2pfl.recipe.settings import PRIVACY, settings_in_group
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.specs import is_function_reference, plugins, split_path
 from p2pfl.types import Setting
+
+if TYPE_CHECKING:
+    from p2pfl.data.examples import Data
 
 _SHARED_TEXT_OPTIONS = ("text", "predict", "vocabulary")  # text options that all peers need, see `data.text.reading`
 _PRIVACY_SETTINGS = (*settings_in_group(PRIVACY), "topology", "min_peers", "classes")
@@ -19,10 +24,8 @@ _PRIVACY_SETTINGS = (*settings_in_group(PRIVACY), "topology", "min_peers", "clas
 def join_command(
     network: str,
     data: str,
-    target: str | None,
     part: tuple[int, int] | None,
     warning: str,
-    preparation: Path | None = None,
     settings: Mapping[str, Setting] | None = None,
     read_arguments: Sequence[str] = (),
     *,
@@ -45,10 +48,7 @@ def join_command(
     if project is None or not (is_partitioned or is_function_reference(data)):
         spec = f"ITS-OWN-DATA{_shared_text_options(data) if project is None else ''}"  # a project already sets them
         arguments += ["--data", data if is_partitioned or data == "mnist10k" else spec]
-    arguments += ["--target", target] if target else []
     arguments += read_arguments
-    # A copy of the same preprocessing file gives all peers' model inputs the same meaning.
-    arguments += ["--preparation", str(preparation)] if preparation else []
     if is_partitioned and part is not None:
         arguments += ["--part", f"{part[0] % part[1] + 1}/{part[1]}"]
     for key in _PRIVACY_SETTINGS if settings and settings.keys() & {"epsilon", "noise", "secure"} else ():
@@ -61,6 +61,29 @@ def join_command(
         ):  # the other machine needs the code too
             arguments += [f"--{key.replace('_', '-')}", plugins.strip_directory(spec)]
     return shell_join(arguments)
+
+
+def shared_read_options(data: "Data", options: ReadOptions, *, same_file: bool = False) -> Mapping[str, object]:
+    """Return the options for reading a file that also apply to another site's file.
+
+    Options that describe this site's export, such as --rename or --sheet, are left out. Columns have their network
+    names, and the other file need not have those that are not used for training.
+
+    Args:
+        same_file: Whether the other peer reads a partition of the same file.
+    """
+    if data.train.rows is None or same_file:
+        return options
+    schema = data.train.rows.schema
+    shared: dict[str, object] = {name: options.get(name) for name in ("task", "ignore", "group", "time")}
+    if "preparation" in options and "columns" not in data.measured:
+        shared["preparation"] = options["preparation"]  # a copy gives all peers' model inputs the same meaning
+    elif "preparation" in options:
+        shared |= {role: next(iter(schema.names(role)), None) for role in ("group", "time")}
+        shared |= {"task": schema.task, "ignore": schema.names("ignored")}
+    is_optional = any(shared[name] for name in ("ignore", "group", "time"))
+    codes = {"missing": schema.missing, "missing_code": schema.missing_codes}
+    return {"target": schema.target, **codes, **shared, "if_present": is_optional}
 
 
 def _shared_text_options(data: str) -> str:
@@ -136,7 +159,9 @@ def passed_arguments(context: typer.Context, without: Container[str], *, absolut
             if option.param_type_name == "argument":
                 arguments.insert(0, str(Path(str(item)).absolute() if absolute else item))
                 continue
-            is_path = isinstance(item, Path) or (name == "data" and Path(str(item)).expanduser().exists())
+            is_path = isinstance(item, Path) or (
+                name in ("data", "preparation") and Path(str(item)).expanduser().exists()
+            )
             text = str(Path(str(item)).expanduser().absolute()) if absolute and is_path else str(item)
             arguments += [f"{option.opts[0]}={text}"] if text.startswith("-") else [option.opts[0], text]
     return arguments

@@ -1,95 +1,87 @@
 """Finds --missing and --ignore options that make a table loadable, and suggests them when loading fails."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import DataError
-from p2pfl.printable import shell_quote, without_period
-from p2pfl.types import Missing
+from p2pfl.printable import shell_join, without_period
+from p2pfl.recipe.read_options import ReadOptions, read_arguments
 
 
-@dataclass(frozen=True)
-class TableOptions:
-    """The policy for a table's empty cells, and the columns to ignore (names, IDs, dates, free text or empty)."""
+def infer_table_options(path: Path, current: ReadOptions) -> ReadOptions:
+    """Return the values of --missing and --ignore that make a table usable with the other options.
 
-    missing: Missing = "refuse"
-    ignore: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        """Format the options as command-line flags."""
-        missing = [f"--missing {self.missing}"] if self.missing != "refuse" else []
-        return " ".join([*missing, *(f"--ignore {shell_quote(name)}" for name in self.ignore)])
-
-
-def infer_table_options(path: Path, target: str, ignore: Sequence[str] = ()) -> TableOptions:
-    """Infer the --missing and --ignore options that make a table usable for predicting the column `target`.
-
-    Args:
-        ignore: The columns to exclude in any case.
+    The ignored columns are those that are empty or contain names, IDs, dates or free text.
 
     Raises:
         DataError: The table cannot be read.
     """
     from p2pfl.data.tables.column_types import column_kind, id_or_date_warning
-    from p2pfl.data.tables.files import read_table
     from p2pfl.data.tables.personal import person_names_warning
+    from p2pfl.data.tables.reading import read_with_schema
 
-    frame = read_table(path).frame
+    table = read_with_schema(path, current, detect_group=True)
+    inputs = table.frame[[*table.schema.names("input")]]
     excluded = [
         str(name)
-        for name, column in frame.items()
-        if name != target
+        for name, column in inputs.items()
+        if table.encoding is None
         and (
-            name in ignore
-            or column.isna().all()
+            column.isna().all()
             or column_kind(column) == "text"
             or id_or_date_warning(str(name), column)
             or person_names_warning(str(name), column)
         )
     ]
-    used = frame.drop(columns=excluded)
-    incomplete_columns = [str(name) for name in used.columns[used.isna().any()]]
-    missing: Missing = "refuse"
-    if target in incomplete_columns:
-        missing = "drop"
-    elif incomplete_columns:
-        missing = "mean" if all(column_kind(used[name]) == "number" for name in incomplete_columns) else "category"
-    return TableOptions(missing, tuple(excluded))
+    incomplete = [column for name, column in inputs.items() if name not in excluded and column.hasnans]
+    options = ReadOptions()
+    if incomplete and table.schema.missing != "drop":
+        options["missing"] = "mean" if all(column_kind(column) == "number" for column in incomplete) else "category"
+    elif any(table.frame[name].hasnans for name in table.schema.names("target")):
+        options["missing"] = "drop"
+    if ignore := (*current.get("ignore", ()), *excluded):
+        options["ignore"] = ignore
+    return options
 
 
 @contextmanager
-def suggest_table_options(data: str, target: str | None, current: TableOptions) -> Iterator[None]:
+def suggest_table_options(data: str, current: ReadOptions) -> Iterator[None]:
     """Extend a `DataError` raised in the `with` block with all the options that make the table loadable.
 
-    Suggesting all options together saves the user from fixing one error at a time.
+    Suggesting all options together, with the notes that would follow, saves the user from fixing one error at a time.
     """
     try:
         yield
     except DataError as error:
-        suggested = _find_working_options(data, target, current)
-        if suggested is None or str(suggested) in str(error):  # do not repeat a fix that the error already names
+        suggested, notes = _find_working_options(data, current)
+        if not suggested:
             raise
-        raise DataError(f"{without_period(error)}. To load this table without editing it, use:  {suggested}") from error
+        message = str(error)
+        if suggested not in message:  # do not repeat a fix that the error already names
+            message = f"{without_period(error)}. To load this table without editing it, use:  {suggested}"
+        raise DataError("\n".join([message, *(f"note: {note}" for note in notes)])) from error
 
 
-def _find_working_options(data: str, target: str | None, current: TableOptions) -> TableOptions | None:
-    """Return options that make the table loadable, or None if none help or loading the table did not fail."""
+def _find_working_options(data: str, current: ReadOptions) -> tuple[str, tuple[str, ...]]:
+    """Return flags that make the table loadable and the notes that name further flags.
+
+    The flags are empty if none help, or if loading the table did not fail.
+    """
     from p2pfl.data.sources.load import load_data
     from p2pfl.data.tables.decoding import is_table
 
-    if target is None or not is_table(data):
-        return None
+    if not is_table(data):
+        return "", ()
     try:
-        load_data(data, target=target, missing=current.missing, ignore=current.ignore)
+        load_data(data, **current)
     except DataError:
         pass
     else:
-        return None
+        return "", ()
     try:
-        suggested = infer_table_options(Path(data).expanduser(), target, current.ignore)
-        load_data(data, target=target, missing=suggested.missing, ignore=suggested.ignore)
+        suggested = infer_table_options(Path(data).expanduser(), current)
+        notes = load_data(data, **(current | suggested), one_class=True).notes
     except DataError:
-        return None
-    return suggested if str(suggested) else None
+        return "", ()
+    return shell_join(read_arguments(suggested)), tuple(note for note in notes if " --" in note)

@@ -23,8 +23,14 @@ from p2pfl.cli.options.recipe_flags import Settings, setting_option, with_settin
 from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder, safe_file_name
 from p2pfl.cli.options.service import AsService, install_and_report, is_service
 from p2pfl.cli.options.service_units import EXIT_TERMINATED
-from p2pfl.cli.options.suggested_commands import join_command, predict_command, resume_command, service_arguments
-from p2pfl.cli.options.table_options import TableOptions, suggest_table_options
+from p2pfl.cli.options.suggested_commands import (
+    join_command,
+    predict_command,
+    resume_command,
+    service_arguments,
+    shared_read_options,
+)
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_json, print_line
@@ -34,6 +40,7 @@ from p2pfl.cli.peer.start_page import serve_peer_page
 from p2pfl.cli.peer.start_run import ForegroundRun, exit_status, print_summary
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import pluralize, printable
+from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import ATTACK, DATA, NETWORK, SETTINGS, TRAINING
 from p2pfl.storage.files.rotation import Rotation
 from p2pfl.storage.run_lock import lock_run_folder
@@ -91,27 +98,13 @@ def command(
         ),
     ] = False,
     data: options.Data = "mnist10k",
-    target: options.Target = None,
+    read_settings: Settings,
     part: Annotated[
         str | None,
         typer.Option(metavar="I/N", help="Train on data partition I of N, such as 2/5.", rich_help_panel=DATA),
     ] = None,
-    task: options.Task = "auto",
-    missing: options.Missing = "refuse",
-    ignore: options.Ignore = None,
     column: options.Column = None,
     image_shape: options.ImageShape = None,
-    preparation: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="TOML file that declares how the data is preprocessed, such as the ranges of .csv columns. Without "
-            "this file, the preprocessing is fitted on the rows, which --epsilon does not allow.",
-            hidden=True,
-            show_default=False,
-            rich_help_panel=DATA,
-        ),
-    ] = None,
     settings: Settings,
     preset: options.Preset = None,
     init: Annotated[
@@ -208,14 +201,8 @@ def command(
     console = printing.console(json)
     shape = None if image_shape is None else parse_image_shape(image_shape)
     if study is not None:
-        project = read_project(study, context, settings)
-        data, target, task, missing, ignore = (
-            project.data,
-            project.target,
-            project.task,
-            project.missing,
-            project.ignore,
-        )
+        project = read_project(study, context, settings, read_settings)
+        data, read_settings = project.data, project.read_settings
         settings = project.settings
         metrics = [*(metrics or ()), *project.metrics]
         validation, keep = validation or project.validation, keep or project.keep
@@ -225,7 +212,7 @@ def command(
     model, rounds = settings.get("model"), int(settings.get("rounds", SETTINGS["rounds"].default))
     peer_name = name or socket.gethostname().partition(".")[0] or "peer"
     data_part = parse_part(part) if part else None
-    read_options = checks.table_read_options(task, missing, ignore)
+    reading = read_options(read_settings)
     if "alpha" in settings and data_part is None:
         raise UsageError(
             "--alpha controls how the data is partitioned and has no effect without --part. Add --part I/N."
@@ -285,13 +272,11 @@ def command(
 
         if threads is not None:
             torch.set_num_threads(threads)
-        declared = declared_preprocessing(column, target, preparation, settings, missing, shape)
+        declared = declared_preprocessing(column, reading, settings, shape)
         builder = LearnerBuilder(
             data=data,
             part=data_part,
-            target=target,
-            **read_options,
-            preparation=declared or preparation,
+            options={**reading, "preparation": declared} if declared else reading,
             device=choose_device(device),
             mixed_precision=mixed_precision or "",
             seat=str(data_part[0] - 1) if data_part else peer_name,
@@ -303,7 +288,7 @@ def command(
         )
         run_name = f"{safe_file_name(network)}-{safe_file_name(peer_name)}"
         has_checkpoint = not is_new_run and any((out or Path("runs", run_name)).glob("checkpoints/*"))
-        with suggest_table_options(data, target, TableOptions(read_options["missing"], read_options["ignore"])):
+        with suggest_table_options(data, builder.options):
             with console.status(f"reading {builder.data} …"):
                 recipe = build_network_recipe(settings)
                 builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
@@ -314,19 +299,9 @@ def command(
         columns = [argument for declaration in column or () for argument in ("--column", declaration)]
         columns += ["--image-shape", image_shape] if image_shape else []
         # A project folder already specifies the target and how to read the table.
-        target_column, read_arguments = (
-            (target, checks.table_read_arguments(read_options)) if study is None else (None, [])
-        )
+        shared = shared_read_options(builder.read(), reading, same_file=bool(part)) if study is None else {}
         command_to_join = join_command(
-            network,
-            data,
-            target_column,
-            data_part,
-            warning,
-            preparation,
-            settings,
-            [*read_arguments, *columns],
-            project=study,
+            network, data, data_part, warning, settings, [*read_arguments(shared), *columns], project=study
         )
         min_peers = int(settings.get("min_peers", SETTINGS["min_peers"].default))
         printer = PeerPrinter(

@@ -7,7 +7,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
 import numpy as np
 import torch
@@ -22,14 +22,17 @@ from p2pfl.data.sources.chats import NAME as CHATS
 from p2pfl.data.sources.chats import load_chats
 from p2pfl.data.sources.heart_and_voices import HEART, SPOKEN_DIGITS, load_heart_or_spoken_digits
 from p2pfl.data.sources.vision import SOURCES, load_vision
-from p2pfl.data.tables.declared_preprocessing import declared_classes
+from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
 from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.preprocessing import load_table
+from p2pfl.data.tables.loading import load_table
+from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.examples import load_texts
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, UsageError
-from p2pfl.printable import without_period
+from p2pfl.printable import format_names, without_period
+from p2pfl.recipe.read_options import Entries, read_options
+from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.recipe.user_code.loading import import_user_function, unload_modified_files
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name
@@ -60,12 +63,24 @@ def load_data(
     task: Task | None = None,
     missing: Missing = "refuse",
     ignore: Sequence[str] = (),
-    preparation: Mapping[str, JSON] | None = None,
+    group: str = "",
+    time: str = "",
+    sheet: str = "",
+    header_row: int = -1,
+    missing_code: Entries = (),
+    rename: Entries = (),
+    recode: Entries = (),
+    factor: Entries = (),
+    if_present: bool = False,
+    image_size: int | str = "",
+    preparation: Mapping[str, JSON] | Path | str | None = None,
+    encoding: Mapping[str, JSON] | None = None,
     one_class: bool = False,
     all_columns: bool = False,
     root: Path | None = None,
     fold: Fold | None = None,
     private: bool = False,
+    legacy: bool = False,
 ) -> Data:
     """Load a dataset, optionally keeping only one peer's partition of the training samples.
 
@@ -91,8 +106,24 @@ def load_data(
         missing: For tables, how to handle empty cells: "refuse", "drop", "mean" or "category". See the manual page
             "Data formats".
         ignore: For tables, the columns to exclude.
-        preparation: The preprocessing specification to use instead of inferring one from the data. For tables and text,
-            this is the `Data.preparation` of another dataset. For a folder of images, it declares the image shape, such
+        group: For tables, the column whose rows with equal values stay on one side of the split. By default, this is
+            an ID column with repeated values, if there is one. "none" splits single rows.
+        time: For tables, the column by which the latest rows become the test set, such as "date" or
+            "date:from=2025-01-01".
+        sheet: For Excel workbooks, the name or number of the sheet.
+        header_row: For tables, the row of the column names, 0 if there is none, or -1 to detect it.
+        missing_code: For tables, the values that stand for an empty cell, such as [-999] or {"weight": 0}.
+        rename: For tables, the new names of columns, such as {"Alter": "age"}.
+        recode: For tables, the replacements for values, such as {"diagnosis": {"B": "benign"}}.
+        factor: For tables, the factors that convert columns to another unit, such as {"weight": 0.4536}.
+        if_present: For tables, whether to skip an option that names a column which the file lacks.
+        image_size: For a folder of images, the size in pixels that they are reduced to, such as 64 or "128x96".
+        encoding: The preprocessing stored in a model file. It replaces the scales, categories or image shape of
+            `preparation`, which then only describes the file.
+        preparation: A TOML file, or a mapping with the same keys (see the manual page "Preprocessing file"). For a
+            table, it describes the columns. For tables and text, it can also be the `Data.preparation` of another
+            dataset, which is then used instead of inferring one from the data.
+            For a folder of images, it declares the image shape, such
             as `{"kind": "image", "channels": 1, "height": 28, "width": 28}`. For arrays, it declares the classes for
             training with differential privacy, such as `{"kind": "array", "labels": [0, 1]}`.
         one_class: For tables, whether to accept a file that has a single class or entirely empty columns.
@@ -101,28 +132,34 @@ def load_data(
         fold: The cross-validation fold to hold out instead of the default test set. None uses the default.
         private: Whether the data is loaded for training with differential privacy. If so, a folder of images without
             `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class.
+        legacy: Whether to read and split a table as release 0.2.0 does, for the runs and models that it stored.
 
     Raises:
         DataError: If the dataset does not exist, or the data, partition or options are invalid.
     """
+    options = read_options(locals())
     unload_modified_files()  # loading the data marks the start of a run
     text_source = None if str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
     is_tabular = text_source is None and is_table(name)
+    preparation = None if is_tabular else encoding or resolve_preparation(preparation)
     form = None
     if text_source is not None:
         form, preparation = None if preparation is None else decode_text_preprocessing(preparation), None
         target = None if target == text_source.target else target
     shape, classes = None, None
-    if preparation is not None and not is_tabular:
+    if preparation is not None:
         if preparation.get("kind") == "image":
             shape, preparation = declared_shape(preparation), None
         elif preparation.get("kind") == "array":
             classes, preparation = declared_classes(preparation), None
-    if not is_tabular and (target, task, missing, preparation, *ignore) != (None, None, "refuse", None):
+    unused = {**options, "target": target, "preparation": preparation, "image_size": None, "if_present": None}
+    if not is_tabular and (names := [key for key, value in unused.items() if value is not None]):
         raise DataError(
-            "the options target, task, missing, ignore and preparation apply only to tables such as .csv files. Omit "
-            f"them for {name}."
+            f"options such as {format_names(names)} apply only to tables such as .csv files. Omit them for {name}."
         )
+    size = parse_image_size(str(image_size)) if image_size else None
+    if size and (text_source is not None or not Path(name).expanduser().is_dir()):
+        raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-size.")
     if missing not in get_args(Missing) or task not in (None, "classification", "regression"):
         raise DataError(
             f"invalid option value in missing={missing!r}, task={task!r}. Set missing to refuse, drop, mean or "
@@ -137,15 +174,15 @@ def load_data(
         raise DataError(f"part {part[0]}/{part[1]} is not a valid partition. Use I/N with I from 1 to N.")
     if is_tabular:
         path = _resolve_existing_path(name)
-        table_options: Any = {"task": task, "missing": missing, "ignore": ignore}
-        table_options |= {"preparation": preparation, "one_class": one_class, "all_columns": all_columns, "fold": fold}
-        data = _with_origin(path, load_table(path, target, **table_options, skip_other_classes=private))
+        table = None if encoding is None else decode_table_preprocessing(encoding)
+        flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
+        data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, **flags))
     elif text_source is not None:
         data = _with_origin(text_source.path, load_texts(text_source, form))
     else:
         root = Path("data") if root is None else root.expanduser()
-        data = _load_by_name_or_path(name, root, shape or (DEFAULT_SHAPE if private else None))
-        if shape is not None and data.input_shape != shape:
+        data = _load_by_name_or_path(name, root, shape or (DEFAULT_SHAPE if private else None), size)
+        if shape is not None and size is None and data.input_shape != shape:
             raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-shape.")
         data = replace(data, public_classes=classes) if classes else data
     if fold is not None and not is_tabular:
@@ -225,7 +262,9 @@ def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:
     )
 
 
-def _load_by_name_or_path(name: str | Path, root: Path, image_shape: tuple[int, int, int] | None) -> Data:
+def _load_by_name_or_path(
+    name: str | Path, root: Path, image_shape: tuple[int, int, int] | None, size: tuple[int, int] | None
+) -> Data:
     if isinstance(name, str):
         if (data := _load_builtin(name, root)) is not None:
             return replace(data, measured=frozenset())  # the schema of a built-in dataset is public
@@ -233,7 +272,7 @@ def _load_by_name_or_path(name: str | Path, root: Path, image_shape: tuple[int, 
             return _load_from_function(name)
     path = _resolve_existing_path(name)
     if path.is_dir():
-        return _with_origin(path, load_image_folder(path, image_shape))
+        return _with_origin(path, load_image_folder(path, image_shape, size=size))
     if path.suffix.lower() == ".npz":
         return _with_origin(path, _load_npz(path))
     raise DataError(

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 from p2pfl.data.tables.files import ignore_column_hint
 from p2pfl.data.tables.numbers import is_number
 from p2pfl.printable import format_names, shell_quote
+from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -64,17 +65,21 @@ def id_or_date_warning(name: str, column: "pd.Series[Any]") -> str:
     return f"column {name!r} {problem}. To exclude it, add --ignore {shell_quote(name)}."
 
 
-def case_variant_warning(name: str, column: "pd.Series[Any]") -> str:
-    """Return a warning if some values of a column differ only in letter case, or an empty string otherwise."""
+def merge_spellings(name: str, column: "pd.Series[Any]") -> tuple["pd.Series[Any]", str]:
+    """Give the values that differ only in letter case or spacing their most frequent spelling.
+
+    Returns the column, and a note for the user if any value has changed.
+    """
     spellings: dict[str, list[str]] = {}
-    for value in sorted(map(str, column.dropna().unique())):
-        spellings.setdefault(value.casefold(), []).append(value)
-    variants = [" and ".join(map(repr, values)) for values in spellings.values() if len(values) > 1]
-    if not variants:
-        return ""
-    return (
-        f"column {name!r} contains {format_names(variants, _MAX_PAIRS_SHOWN)}, which are treated as different values. "
-        "If they mean the same, use the same capitalization."
+    for value, _ in sorted(column.value_counts().items(), key=lambda item: (-item[1], str(item[0]))):
+        spellings.setdefault(match_key(str(value)), []).append(str(value))
+    merged = {value: values[0] for values in spellings.values() for value in values[1:]}
+    if not merged:
+        return column, ""
+    changes = format_names([f"{old!r} as {new!r}" for old, new in merged.items()], _MAX_PAIRS_SHOWN)
+    return column.map(lambda value: merged.get(value, value)), (
+        f"column {name!r}: read {changes}. If these are different values, set match_case = true for the column in a "
+        "--preparation file."
     )
 
 

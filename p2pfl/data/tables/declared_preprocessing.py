@@ -14,6 +14,7 @@ from p2pfl.data.tables.preprocessing import (
     TablePreprocessing,
     decode_table_preprocessing,
 )
+from p2pfl.data.tables.schema_file import decode_table_schema
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
@@ -98,5 +99,15 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
         message = f"cannot read the preprocessing file {file}: {error}"
         raise DataError(f"{message}. Hint: {hint}." if hint else message) from error
     if preprocessing.get("kind") not in ("image", "array"):  # `load_data` validates these two kinds
-        decode_table_preprocessing(preprocessing)
+        try:
+            decode_table_schema(preprocessing)
+        except DataError as error:
+            raise DataError(f"{file}: {error}") from error
     return preprocessing
+
+
+def resolve_preparation(preparation: Mapping[str, JSON] | Path | str | None) -> Mapping[str, JSON] | None:
+    """Return the value of the `preparation` option as a mapping, reading it from a file if it is a path."""
+    return (
+        read_preprocessing_file(Path(preparation).expanduser()) if isinstance(preparation, Path | str) else preparation
+    )

@@ -2,13 +2,14 @@
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.data.tables import preprocessing
 from p2pfl.data.tables.numbers import detect_number_format, normalize_numbers
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
+from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -35,18 +36,12 @@ def parse_manual_row(
             except DataError as error:
                 problems[column.name] = str(error)
             continue
-        category = _match_category(text, column.categories)
+        category = find_name(text, column.categories)
         if text and category is None:
             problems[column.name] = "the model does not know this value. Choose a value from the list."
         else:
             row[column.name] = category or None
     return pd.DataFrame([row]), problems
-
-
-def _match_category(text: str, categories: Sequence[str]) -> str | None:
-    """Return the known category that matches `text`, ignoring letter case, or None if there is no unique match."""
-    matches = [value for value in categories if value.casefold() == text.casefold()]
-    return text if text in categories else matches[0] if len(matches) == 1 else None
 
 
 def _parse_number(text: str) -> float:

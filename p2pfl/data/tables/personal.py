@@ -5,7 +5,7 @@ the data owner can still declare a flagged column explicitly.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from unicodedata import combining, normalize
 
@@ -57,6 +57,12 @@ _FREE_TEXT_KEYWORDS = _word_set(
     "anamnesis anamnese transcript narrative"
 )
 
+_GROUP_KEYWORDS = _word_set(
+    "patient patienten pat pt person subject subj participant proband donor customer client user student pupil employee"
+)
+_JOINED_ID = re.compile(rf"(u?(?:{'|'.join(sorted(_GROUP_KEYWORDS))}))(?:id|nr|no|nummer)")
+_MIN_PERSONS = 5  # minimum number of values of a column whose name says that it identifies a person
+
 _MAIL = re.compile(r"[^@\s]+@[^@\s]+\.\w+")
 _TITLE = re.compile(r"(dr|prof|mr|mrs|ms|herr|frau|mme|sr|sra)\b\.? .+", re.IGNORECASE)
 _CODE = re.compile(r"(?=.*\d)\S+")
@@ -92,6 +98,27 @@ def person_names_warning(name: str, column: "pd.Series[Any]") -> str:
         f"column {name!r} contains {finding.why}, and each name is treated as a category. To exclude it, add --ignore "
         f"{shell_quote(name)}."
     )
+
+
+def find_group_column(frame: "pd.DataFrame", names: Iterable[str]) -> str | None:
+    """Return the name of an ID column with repeated values, or None if there is none among `names`.
+
+    The ID of a person is preferred to other IDs, and an ID with more values to one with fewer.
+    """
+    candidates = []
+    for name in names:
+        words = split_column_name(name)
+        subject = words - _ID_KEYWORDS - _NUMBER_KEYWORDS - _GENERIC_NAME_KEYWORDS
+        is_person = all(word in _GROUP_KEYWORDS or _JOINED_ID.fullmatch(word) for word in subject) and bool(
+            subject or words & _ID_KEYWORDS
+        )
+        if not (is_person or words & _ID_KEYWORDS):
+            continue
+        cells = frame[name].dropna()
+        is_measurement = column_kind(cells) == "number" and (cells % 1 != 0).any()
+        if not is_measurement and (_MIN_PERSONS if is_person else _MIN_DISTINCT_IDS) <= cells.nunique() < len(cells):
+            candidates.append((is_person, cells.nunique(), name))
+    return max(candidates)[2] if candidates else None
 
 
 def split_column_name(name: str) -> frozenset[str]:

@@ -6,31 +6,24 @@ so that identical rows produce identical inputs. The other modules of this packa
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
-import torch
 
-from p2pfl.data.examples import JSON, Data, Examples, Task, hold_back
-from p2pfl.data.folds import Fold
+from p2pfl.data.examples import JSON, Task
 from p2pfl.data.tables.column_types import (
-    case_variant_warning,
     column_kind,
-    id_or_date_warning,
     is_boolean_column,
     unusable_column_message,
 )
-from p2pfl.data.tables.files import TableFile, ignore_column_hint, read_table
+from p2pfl.data.tables.files import ignore_column_hint
 from p2pfl.data.tables.numbers import MISSING_MARKERS
-from p2pfl.data.tables.personal import person_names_warning
-from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
 from p2pfl.errors import DataError
-from p2pfl.printable import format_names, pluralize
 from p2pfl.specs import did_you_mean_suffix
+from p2pfl.specs.matching import match_key
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
@@ -87,177 +80,21 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
         return tuple(name for name, names in {**values, self.target: self.labels}.items() if MISSING_MARKERS & {*names})
 
     @property
+    def text_columns(self) -> tuple[str, ...]:
+        """The names of the columns that must not be parsed as numbers, such as one with "250.0" and "250.00"."""
+        values = {column.name: column.categories for column in self.columns if isinstance(column, CategoricalColumn)}
+        names = [*self.literal_na_columns]
+        for name, texts in {**values, self.target: self.labels}.items():
+            numbers = {_try_parse_float(text) for text in texts if text != MISSING}
+            are_distinct_numbers = None not in numbers and len(numbers) == len({*texts} - {MISSING})
+            if not are_distinct_numbers and any(map(str.isdigit, "".join(texts))):
+                names.append(name)
+        return tuple(dict.fromkeys(names))
+
+    @property
     def width(self) -> int:
         """The number of input features per row after encoding."""
         return sum(1 if isinstance(column, NumericColumn) else len(column.categories) for column in self.columns)
-
-
-def load_table(
-    path: Path,
-    target: str | None,
-    *,
-    task: Task | None = None,
-    missing: Missing = "refuse",
-    ignore: Sequence[str] = (),
-    preparation: Mapping[str, JSON] | None = None,
-    one_class: bool = False,
-    all_columns: bool = False,
-    fold: Fold | None = None,
-    skip_other_classes: bool = False,
-) -> Data:
-    """Load a table file with a header row as a dataset, holding out about 20% of the rows for testing.
-
-    Args:
-        path: The CSV, TSV, Excel or Parquet file.
-        target: The name of the column to predict.
-        task: The prediction task. With None, the task is classification if the target has strings, booleans or up to 20
-            distinct integers, and regression otherwise.
-        missing: How to handle empty cells. "refuse" raises an error that lists the affected columns. "drop" removes the
-            affected rows. "mean" fills numeric columns with the training mean. "category" does the same, and also
-            assigns empty cells of categorical columns to the category `MISSING`.
-        ignore: The columns to exclude.
-        preparation: The preprocessing specification of another peer, so that identical rows produce identical inputs.
-            With None, it is fitted to the training rows.
-        one_class: Whether to accept a single class and entirely empty columns, because other peers have the remaining
-            data.
-        all_columns: Whether to reject a file that lacks a column of `preparation`, regardless of `missing`.
-        fold: The cross-validation fold to hold out instead of the default test set.
-        skip_other_classes: Whether to drop rows whose class is not in `preparation`, instead of rejecting the file.
-
-    Raises:
-        DataError: If the file, a column, a cell or the preprocessing specification is invalid.
-    """
-    table = None if preparation is None else decode_table_preprocessing(preparation)
-    required_columns = [] if table is None else [*(column.name for column in table.columns), table.target]
-    file = read_table(path, keep=required_columns, string_columns=table.literal_na_columns if table else ())
-    groups = _fold_groups(file, fold)
-    file = file.drop_columns(ignore)
-    if table is not None:
-        if target not in (None, table.target) or task not in (None, table.task):
-            raise DataError(
-                f"the preprocessing settings already define the target {table.target!r} and the task {table.task}. "
-                "Omit the target and task options."
-            )
-        file.check_columns(table.numeric_columns, required=True)
-        frame = handle_missing_values(
-            file.frame[[name for name in required_columns if name in file.frame]],
-            table.target,
-            missing,
-            file.rows.file_row_number,
-        )
-        notes = [*file.notes, *_missing_value_notes(file, frame)]
-        if skip_other_classes and table.labels and table.target in frame:
-            known = category_indices(frame[table.target], table.labels) >= 0
-            if known.any() and not known.all():
-                classes = format_names(table.labels, MAX_COLUMNS_LISTED)
-                notes.append(f"dropped {pluralize(int((~known).sum()), 'row')} whose class is not one of {classes}")
-                frame = frame[known]
-        train, test = split_train_test(file, frame, fold, groups)
-    else:
-        if target is None or target not in file.frame:
-            suggestion = did_you_mean_suffix(target or "", file.frame.columns)
-            problem = (
-                "no target column was specified."
-                if target is None
-                else f"there is no column {target!r}{suggestion or '.'}"
-            )
-            columns = ", ".join(file.frame.columns)
-            raise DataError(
-                f"{problem} {path.name} has the columns {columns}. Choose the column to predict with --target COLUMN "
-                "(target= in Python)."
-            )
-        if one_class:
-            empty = [str(name) for name in file.frame if name != target and file.frame[name].isna().all()]
-            file = file.drop_columns(empty)
-        file.check_columns(name for name in file.frame.columns if (name, task) != (target, "classification"))
-        check_no_empty_columns(file.frame)
-        frame = handle_missing_values(file.frame, target, missing, file.rows.file_row_number)
-        train, test = split_train_test(file, frame, fold, groups)
-        table = fit_preprocessing(frame, target, train, task, one_class=one_class)
-        column_warnings = (
-            id_or_date_warning(column.name, frame[column.name]) or person_names_warning(column.name, frame[column.name])
-            for column in table.columns
-        )
-        case_warnings = (
-            case_variant_warning(str(name), frame[name]) for name in frame.select_dtypes(exclude=["number", "bool"])
-        )
-        notes = [
-            *file.notes,
-            *filter(None, case_warnings),
-            *_missing_value_notes(file, frame),
-            *filter(None, column_warnings),
-        ]
-    parts = [
-        Examples(
-            torch.from_numpy(encode_inputs(part, table, "refuse" if all_columns else missing)),
-            torch.from_numpy(encode_targets(part, table)),
-        )
-        for part in (frame.iloc[train], frame.iloc[test])
-    ]
-    outputs = len(table.labels) if table.task == "classification" else 1
-    return Data(
-        Path(path.stem).stem if path.suffix.lower() == ".gz" else path.stem,
-        parts[0],
-        parts[1],
-        table.task,
-        (table.width,),
-        outputs,
-        table.labels,
-        msgspec.to_builtins(table),
-        notes=tuple(notes),
-        fold="" if fold is None else fold.name,
-        measured=frozenset(["columns"] if preparation is None else []),
-    )
-
-
-def _missing_value_notes(file: TableFile, frame: "pd.DataFrame") -> list[str]:
-    """Return notes for the user on how empty cells were handled: dropped, filled with the mean or made a category."""
-    notes = []
-    if rows := len(file.frame) - len(frame):
-        notes.append(f"dropped {pluralize(rows, 'row')} with empty cells")
-    empty = [str(name) for name in frame.columns[frame.isna().any()]]
-    categorical = [name for name in empty if _is_categorical(frame[name])]
-    if numeric := [name for name in empty if name not in categorical]:
-        notes.append(f"empty cells were filled with the column mean in {format_names(numeric, MAX_COLUMNS_LISTED)}")
-    if categorical:
-        notes.append(
-            f"empty cells were assigned to the category {MISSING!r} in {format_names(categorical, MAX_COLUMNS_LISTED)}"
-        )
-    return notes
-
-
-def split_train_test(
-    file: TableFile, frame: "pd.DataFrame", fold: Fold | None = None, groups: "pd.Series[Any] | None" = None
-) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Return the positions of the training rows and the test rows in `frame`.
-
-    The split depends on the raw text of each row in the file, because the parsed value of a cell depends on the other
-    cells in its column. See `data.examples.hold_back`.
-
-    Args:
-        frame: The DataFrame of `file`, or a subset of its rows.
-        fold: The cross-validation fold to hold out instead of the default 20% of the rows.
-        groups: The values of the fold's grouping column, for every row of the file.
-    """
-    train, test = hold_back(file.rows[row] for row in frame.index.tolist())
-    if fold is None:
-        return train, test
-    cells = None if groups is None else groups.loc[frame.index].astype(str).to_numpy(dtype=np.str_)
-    return fold.split(file.name, np.concatenate([test, train]), cells)
-
-
-def _fold_groups(file: TableFile, fold: Fold | None) -> "pd.Series[Any] | None":
-    """Return the column that groups rows for a cross-validation fold, or None if the fold has no such column."""
-    if fold is None or not fold.column:
-        return None
-    if fold.column not in file.frame:
-        suggestion = did_you_mean_suffix(fold.column, file.frame.columns)
-        columns = ", ".join(map(str, file.frame.columns))
-        raise DataError(
-            f"{file.name} has no column {fold.column!r} to group the folds by{suggestion or '.'} Available columns: "
-            f"{columns}."
-        )
-    return file.frame[fold.column]
 
 
 def fit_preprocessing(
@@ -283,7 +120,7 @@ def fit_preprocessing(
             continue
         if column_kind(frame[name]) == "text":
             raise DataError(unusable_column_message(name, frame[name]))
-        if _is_categorical(frame[name]):
+        if is_categorical(frame[name]):
             values = {*rows[name].dropna().astype(str).unique(), *([MISSING] if rows[name].isna().any() else [])}
             columns.append(CategoricalColumn(name, tuple(sorted(values))))
         else:
@@ -365,31 +202,22 @@ def encode_targets(frame: "pd.DataFrame", table: TablePreprocessing) -> npt.NDAr
 def category_indices(column: "pd.Series[Any]", names: Sequence[str]) -> npt.NDArray[np.int64]:
     """Return the index of each cell's value in `names`, or -1 for values that are not listed.
 
-    Numbers match by value, so 1 matches 1.0. Strings match regardless of letter case if the match is unique. Empty
+    Numbers match by value, so 1 matches 1.0. Strings match by `match_key` if the match is unique. Empty
     cells get the index of `MISSING`.
     """
     import pandas as pd
 
     index_by_name = {name: index for index, name in enumerate(names)}
-    index_by_number = {
+    index_by_number: dict[float | None, int] = {
         number: index for index, name in enumerate(names) if (number := _try_parse_float(name)) is not None
     }
-    casefolded_counts = Counter(name.casefold() for name in names)
-    index_by_casefold = {
-        name.casefold(): index for index, name in enumerate(names) if casefolded_counts[name.casefold()] == 1
-    }
+    key_counts = Counter(map(match_key, names))
+    index_by_key = {key: index for index, name in enumerate(names) if key_counts[key := match_key(name)] == 1}
     codes, values = pd.factorize(column)
-    indices = [index_by_name.get(str(value), -1) for value in values]
-    if column_kind(column) == "number":
-        indices = [
-            index_by_number.get(value, -1) if exact_index < 0 else exact_index
-            for value, exact_index in zip(values, indices, strict=True)
-        ]
-    else:
-        indices = [
-            index_by_casefold.get(str(value).casefold(), -1) if exact_index < 0 else exact_index
-            for value, exact_index in zip(values, indices, strict=True)
-        ]
+    indices = [
+        index_by_name.get(text, index_by_key.get(match_key(text), index_by_number.get(_try_parse_float(text), -1)))
+        for text in map(str, values)
+    ]
     return np.array([*indices, index_by_name.get(MISSING, -1)], dtype=np.int64)[codes]  # an empty cell has the code -1
 
 
@@ -460,63 +288,7 @@ def _infer_task(name: str, column: "pd.Series[Any]", task: Task | None) -> Task:
     return "regression" if is_continuous(column) else "classification"
 
 
-def check_no_empty_columns(frame: "pd.DataFrame") -> None:
-    """Raise `DataError` if any column of the DataFrame is entirely empty."""
-    for name in frame.columns[frame.isna().all()] if len(frame) else ():
-        raise DataError(f"column {name!r} is empty. You can {ignore_column_hint(name)}.")
-
-
-def handle_missing_values(
-    frame: "pd.DataFrame", target: str, missing: Missing, row_number: Callable[[int], int] | None = None
-) -> "pd.DataFrame":
-    """Apply the missing-value policy: drop rows with empty cells, or raise `DataError` if they are not allowed.
-
-    Args:
-        row_number: A function that maps a row index to its row number in the file, for the error message.
-    """
-    import pandas as pd
-
-    if missing == "drop":
-        complete_rows = frame.dropna()
-        for name in frame.columns[frame.isna().any()]:
-            # pandas reads integer columns with empty cells as floats. Convert them back, because classes must be
-            # integers.
-            if pd.api.types.is_float_dtype(complete_rows[name]) and (complete_rows[name] % 1 == 0).all():
-                complete_rows = complete_rows.astype({name: np.int64})
-        return complete_rows
-    allowed = {
-        name
-        for name in frame.columns
-        if name != target and (missing == "category" or (missing == "mean" and column_kind(frame[name]) == "number"))
-    }
-    empty_counts = {
-        str(name): int(count) for name, count in frame.isna().sum().items() if count and name not in allowed
-    }
-    if empty_counts:
-        is_one_cell = sum(empty_counts.values()) == 1
-        if len(empty_counts) == 1:
-            [(name, count)] = empty_counts.items()
-            problem = f"column {name!r} has {pluralize(count, 'empty cell')}"
-        else:
-            listing = ", ".join(f"{name!r} ({pluralize(count, 'cell')})" for name, count in empty_counts.items())
-            problem = f"these columns have empty cells: {listing}"
-        if row_number is not None:
-            first_row = row_number(int(frame[[*empty_counts]].isna().any(axis=1).to_numpy().argmax()))
-            problem += f", {'in' if is_one_cell else 'starting in'} row {first_row}"
-        fix = "Fill it in, or drop its row" if is_one_cell else "Fill them in, or drop the affected rows"
-        alternatives = ""
-        if missing == "refuse" and {*empty_counts} != {target}:
-            alternatives = (
-                " Alternatively, --missing mean fills numeric columns with their mean, and --missing category also "
-                "treats empty text cells as a category."
-            )
-        elif missing == "mean" and {*empty_counts} != {target}:
-            alternatives = " Alternatively, --missing category treats empty text cells as a category."
-        raise DataError(f'{problem}. {fix} with --missing drop (in Python, pass missing="drop").{alternatives}')
-    return frame
-
-
-def _is_categorical(column: "pd.Series[Any]") -> bool:
+def is_categorical(column: "pd.Series[Any]") -> bool:
     """Return whether a column is one-hot encoded.
 
     A boolean column never is, even if it has empty cells, so that its encoding matches that of peers without empty

@@ -15,22 +15,20 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import msgspec
 import torch
 
-from p2pfl.data.examples import Data, Task
+from p2pfl.data.examples import Data, Task, hold_back
 from p2pfl.data.images import majority_shape
 from p2pfl.data.scales import scale_from_range
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import read_table
+from p2pfl.data.tables.missing_values import check_no_empty_columns, handle_missing_values
 from p2pfl.data.tables.preprocessing import (
     MISSING,
     CategoricalColumn,
     NumericColumn,
     TablePreprocessing,
-    check_no_empty_columns,
     fit_preprocessing,
-    handle_missing_values,
     is_continuous,
-    split_train_test,
 )
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.data.text.reading import parse_text_source as text_source_of
@@ -183,7 +181,7 @@ def _infer_table_schema(source: DatasetSource) -> tuple[Schema, TablePreprocessi
         )
     check_no_empty_columns(frame[[*input_names, target]])
     frame = handle_missing_values(frame[[*input_names, target]], target, source.missing, file.rows.file_row_number)
-    train, _ = split_train_test(file, frame)
+    train, _ = hold_back(file.rows[row] for row in frame.index.tolist())
     numeric_names = [column.name for column in columns if column.kind == "number"]
     if not numeric_names:  # `fit_preprocessing` needs at least one input column
         frame = frame.assign(**{"": 0.0})

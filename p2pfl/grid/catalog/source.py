@@ -85,6 +85,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             missing=self.missing,
             preparation=preparation or self.preparation or self.image_preprocessing,
             root=Path(self.folder) / "data",
+            legacy=True,
         )
         return _relabel(data, self.classes) if self.classes and self.preparation is None else data
 

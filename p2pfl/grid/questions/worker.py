@@ -8,13 +8,13 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 
+from p2pfl.data.examples import hold_back
 from p2pfl.data.sources.load import parts_of
 from p2pfl.data.tables.files import read_table
+from p2pfl.data.tables.missing_values import handle_missing_values
 from p2pfl.data.tables.preprocessing import (
     category_indices,
     decode_table_preprocessing,
-    handle_missing_values,
-    split_train_test,
 )
 from p2pfl.errors import BudgetError, DataError, NetworkError, UsageError
 from p2pfl.events import Listening, RunEvent
@@ -170,7 +170,7 @@ def _load_table(published: PublishedDataset) -> "pd.DataFrame":
     if source.part is None:
         return frame
     partition_number, partition_count = source.part
-    train, _ = split_train_test(file, frame)
+    train, _ = hold_back(file.rows[row] for row in frame.index.tolist())
     return frame.iloc[
         train[
             parts_of(source.load(all_partitions=True), partition_count, source.alpha, source.seed)[partition_number - 1]

@@ -13,7 +13,7 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.averaging.optimizers.losses import NamedLoss
-from p2pfl.data.examples import JSON, Task
+from p2pfl.data.examples import JSON
 from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images import image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
@@ -34,7 +34,6 @@ from p2pfl.data.schema.schema import (
 )
 from p2pfl.data.sources.load import Data, load_data, part_of
 from p2pfl.data.sources.quadratic import loss_for_dataset
-from p2pfl.data.tables.declared_preprocessing import read_preprocessing_file
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.data.text.encoding import NEXT_WORD
@@ -50,10 +49,10 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.schema_types import LocalSchema, Scales
+from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
-from p2pfl.types import Missing
 
 _MAX_COUNTED_CLASSES = 1000  # more classes than this, such as words, would reveal too much about the data owner
 
@@ -64,16 +63,12 @@ class LearnerBuilder:
 
     data: str | Data = "mnist10k"  # a name, path or function for `load_data`, or a loaded dataset
     part: tuple[int, int] | None = None  # one-based: (2, 5) is the second of five partitions
-    target: str | None = None
-    task: Task | None = None
-    missing: Missing = "refuse"
-    preparation: Path | Mapping[str, JSON] | None = None  # declared schema (see `load_data`), or None to infer it
+    options: ReadOptions = field(default_factory=ReadOptions)  # how a file is read, see `load_data`
     is_demo_data: bool = False  # the data is partitioned for a demo and has no real owner
     root: Path | None = None
     device: str = "cpu"
     seat: str = "0"
     own_model: str | None = None  # the model specified by the local user
-    ignore: Sequence[str] = ()  # columns to exclude
     metrics: Sequence[CustomMetric] = ()  # user-defined metrics
     validation: float = 0.0  # fraction of the training samples held out for validation
     mixed_precision: str = ""  # see `TorchLearner`
@@ -91,25 +86,24 @@ class LearnerBuilder:
     def name(self) -> str:
         return self.data.name if isinstance(self.data, Data) else self.data
 
+    @property
+    def _is_declared(self) -> bool:
+        """Whether the user has declared the encoding of the data, and not only described a table's file."""
+        return "preparation" in self.options and "columns" not in self.read().measured
+
     def read(self) -> Data:
         """Load and cache the full dataset, or raise `DataError` if it cannot be read."""
         if isinstance(self.data, Data):
             return self.data
         if self._full_dataset is None:
-            declared = self.preparation
-            self._full_dataset = self._load_dataset(
-                self.data, read_preprocessing_file(declared) if isinstance(declared, Path) else declared
-            )
+            self._full_dataset = self._load_dataset(self.data)
         return self._full_dataset
 
-    def _load_dataset(self, name: str, preparation: Mapping[str, JSON] | None) -> Data:
+    def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
         return load_data(
             name,
-            target=self.target,
-            task=self.task,
-            missing=self.missing,
-            ignore=self.ignore,
-            preparation=preparation,
+            **self.options,
+            encoding=encoding,
             one_class=not self.is_demo_data and is_table(name),
             root=self.root,
             private=self._is_private,
@@ -137,7 +131,7 @@ class LearnerBuilder:
         """Whether the dataset is an image folder whose images are resized to a declared or default shape."""
         data = self.read()
         is_folder = isinstance(self.data, str) and data.train.origin != "" and Path(data.train.origin).is_dir()
-        return is_folder and (self._is_private or self.preparation is not None)
+        return is_folder and (self._is_private or self._is_declared)
 
     def check(self, privacy: PrivacySettings | None, classes: Sequence[str] = (), *, resumed: bool = False) -> None:
         """Load the dataset and check that the run's privacy settings cover everything that other peers learn about it.
@@ -167,7 +161,7 @@ class LearnerBuilder:
         is_private = privacy is not None and not self.is_demo_data
         # A resumed run keeps its scales. With peer-level privacy, the noise also covers how they encode the rows.
         may_infer_schema = self._is_resumed and privacy is not None and privacy.unit == "peer"
-        if is_private and not may_infer_schema and self.preparation is None and is_table(self.name):
+        if is_private and not may_infer_schema and "preparation" not in self.options and is_table(self.name):
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
         if is_private != self._is_private:
@@ -208,7 +202,7 @@ class LearnerBuilder:
         full_dataset, is_private = self._with_public_schema(self.read(), classes, agreed_schema).data, self._is_private
         if decided and agreed_schema:
             full_dataset = convert_to_schema(full_dataset, decode_agreed_schema(agreed_schema)).data
-        is_declared = is_private or self.preparation is not None
+        is_declared = is_private or self._is_declared
         is_fixed = decided or (is_declared and full_dataset.preparation.get("kind") == "table")
 
         @lru_cache(maxsize=4)  # called again on every event in the lobby
@@ -279,12 +273,12 @@ class LearnerBuilder:
         if self.local_schema is not None:
             converted = convert_to_schema(data, decode_agreed_schema(self.local_schema.common))
             data, self.notes = converted.data, self.notes + converted.notes
-            is_declared = self.preparation is not None and data.preparation.get("kind") == "table"
+            is_declared = self._is_declared and data.preparation.get("kind") == "table"
             if is_declared and self.local_schema.common != self.local_schema.standalone:
                 self.notes += (
                     "the preprocessing declared by another peer is used instead of the one declared on this peer",
                 )
-        if self._has_fixed_shape and (self.preparation is None or data.input_shape != self.read().input_shape):
+        if self._has_fixed_shape and (not self._is_declared or data.input_shape != self.read().input_shape):
             self.notes += (
                 f"images are resized to {'x'.join(map(str, data.input_shape))} (channels x height x width). To use "
                 "another shape, pass the same --image-shape to all peers.",

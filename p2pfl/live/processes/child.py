@@ -263,14 +263,12 @@ def _learner_builder(spec: PeerSpec, *, pooled: bool = False) -> "LearnerBuilder
     """Return a learner builder for a peer's partition of the data, or for all data if `pooled` is set."""
     from p2pfl.learning.training.custom_metrics import SINGLE_PEER_HINT, SINGLE_PEER_KINDS, load_custom_metrics
     from p2pfl.learning.training.learner_builder import LearnerBuilder
+    from p2pfl.recipe.read_options import read_options
 
     return LearnerBuilder(
         data=spec.data,
         part=None if pooled else spec.part,
-        target=spec.target,
-        task=spec.task,
-        missing=spec.missing,
-        ignore=spec.ignore,
+        options=read_options(spec.read_settings),
         is_demo_data=True,
         seat="pooled" if pooled else spec.seat,
         own_model=spec.own_model,

@@ -1,12 +1,12 @@
 """Defines the messages between a parent process and the child processes that run its peers."""
 
 import struct
-from typing import Literal, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
 from p2pfl.events import RunEvent, from_json, to_json
-from p2pfl.types import Missing, Setting
+from p2pfl.types import Setting
 
 _INDEX_HEADER = struct.Struct(">H")  # index of the peer or baseline within the child process
 
@@ -20,10 +20,7 @@ class PeerSpec(msgspec.Struct, frozen=True, kw_only=True):
     data: str
     part: tuple[int, int]
     settings: dict[str, Setting]
-    target: str | None = None
-    task: Literal["classification", "regression"] | None = None
-    missing: Missing = "refuse"
-    ignore: tuple[str, ...] = ()
+    read_settings: dict[str, Setting] = {}  # how the data file is read, see `recipe.read_options`
     own_model: str | None = None
     metrics: str = ""  # custom metric functions, see `learning.training.custom_metrics`
     validation: float = 0.0  # fraction of the training samples to hold out

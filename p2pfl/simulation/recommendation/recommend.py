@@ -45,7 +45,6 @@ _COMPRESSORS = ("quantize:bits=8", "quantize:bits=4")
 _GRADIENT_TRACKING = "gradient-tracking"
 _SKEW_THRESHOLD = 0.25  # total variation above which algorithms for non-IID data are tried
 _MAX_ROUNDS = 500  # cap on the rounds if only a time budget is specified
-_TABLE_SETTINGS = ("target", "task", "missing", "ignore")  # settings accepted by every command that reads tables
 _MESSAGES_PER_ROUND = 3  # sequential messages per round: the offer, the request and the model
 _RECOMMENDED_SETTINGS = (*TrialConfig.__dataclass_fields__, "rounds")
 
@@ -390,7 +389,7 @@ def _suggested_commands(recipe: Recipe) -> tuple[str, ...]:
             is_redundant = name in ("peers", "min_peers", "data") or (
                 value == effective_defaults[name] and name != "lr"
             )
-            if is_redundant or (command not in entry.about.commands and name not in _TABLE_SETTINGS):
+            if is_redundant or command not in entry.about.commands:
                 continue
             if isinstance(value, bool):
                 words.append(flag if value else f"--no-{flag[2:]}")

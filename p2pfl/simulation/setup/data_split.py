@@ -1,7 +1,6 @@
 """Partitions a simulation's dataset among its peers, and into training, validation and test sets."""
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,9 +12,6 @@ from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import parts_of
-from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.files import read_table
-from p2pfl.data.tables.preprocessing import handle_missing_values, split_train_test
 from p2pfl.data.validation import validation_mask
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.printable import pluralize
@@ -23,7 +19,8 @@ from p2pfl.recipe.folds import parse_fold
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.specs import ParsedSpec, did_you_mean_suffix, parse, split_names
+from p2pfl.specs import ParsedSpec, did_you_mean_suffix, parse
+from p2pfl.specs.matching import find_name
 
 SPLITS = {  # the option that each split accepts
     "auto": "",
@@ -192,23 +189,18 @@ def _numeric_option(spec: ParsedSpec, key: str, default: float | None) -> float:
 
 def _read_split_column(recipe: Recipe, data: Data, spec: ParsedSpec) -> npt.NDArray[np.str_]:
     """Read the table column named in a column split, and return its values for the training rows, with shape [n]."""
-    column = spec.options.get("name")
-    if not is_table(recipe.data):
+    rows = data.train.rows
+    if rows is None:
         raise RecipeError(
             f"splitting by column requires a table such as a .csv file, but the dataset is {recipe.data!r}"
         )
-    file = read_table(Path(recipe.data).expanduser())
-    if column is None or column not in file.frame:
-        columns = ", ".join(map(str, file.frame.columns))
+    column = find_name(spec.options.get("name", ""), rows.table.columns)
+    if column is None:
         raise RecipeError(
             "a split by column requires the name of an existing column, as in column:name=site. The columns of "
-            f"{data.name} are: {columns}."
+            f"{data.name} are: {', '.join(rows.table.columns)}."
         )
-    used = handle_missing_values(file.drop_columns(split_names(recipe.ignore)).frame, recipe.target, recipe.missing)
-    fold = fold_of(recipe)
-    groups = None if fold is None or not fold.column else file.frame[fold.column]
-    train, _ = split_train_test(file, used, fold, groups)
-    return file.frame[column].loc[used.index[train]].astype(str).to_numpy(dtype=np.str_)
+    return rows.table[column].iloc[rows.positions].astype(str).to_numpy(dtype=np.str_)
 
 
 def _training_targets(data: Data) -> npt.NDArray[Any]:

@@ -22,6 +22,7 @@ from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.tables.decoding import is_table
+from p2pfl.data.tables.schema_file import NO_GROUP
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
 from p2pfl.graphs import named
@@ -37,13 +38,15 @@ from p2pfl.learning.step.model_data import initialize_lazy_layers, select_exampl
 from p2pfl.old_names import lazy_getattr
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS
+from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.size_limits import check_simulation_size
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule, load_topology
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.data_split import fold_of, is_quadratic, split_among_peers, without_validation
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.specs import ParsedSpec, is_function_reference, parse, parse_name, split_names
+from p2pfl.specs import ParsedSpec, is_function_reference, parse, parse_name
+from p2pfl.specs.matching import find_name
 
 OWN = "own"  # the name in a recipe for a model or dataset that was passed as a Python object
 
@@ -259,14 +262,13 @@ def _resolve_data(
 
 def data_in(recipe: Recipe) -> Data:
     """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded."""
-    return load_data(
-        recipe.data,
-        target=recipe.target or None,
-        task=None if recipe.task == "auto" else recipe.task,
-        missing=recipe.missing,
-        ignore=split_names(recipe.ignore),
-        fold=fold_of(recipe),
-    )
+    options = read_options(msgspec.structs.asdict(recipe))
+    data = load_data(recipe.data, **options, fold=fold_of(recipe))
+    groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
+    if find_name(parse(recipe.split).options.get("name", ""), groups) and ":" not in recipe.fold:
+        # Each peer gets the rows of one ID, so no ID can be held out entirely.
+        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP))
+    return data
 
 
 def schedule_of(recipe: Recipe, topology: TopologyLike | None = None) -> Schedule:

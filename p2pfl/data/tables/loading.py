@@ -1,0 +1,212 @@
+"""Loads a table as a dataset: reads it with its schema, splits the rows, and encodes them."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+import numpy as np
+import torch
+
+from p2pfl.data.examples import Data, Examples, hold_back
+from p2pfl.data.folds import Fold
+from p2pfl.data.partition import Indices
+from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.tables import split
+from p2pfl.data.tables.column_types import id_or_date_warning
+from p2pfl.data.tables.missing_values import check_no_empty_columns, handle_missing_values, missing_value_notes
+from p2pfl.data.tables.personal import find_group_column, person_names_warning
+from p2pfl.data.tables.preprocessing import (
+    TablePreprocessing,
+    category_indices,
+    encode_inputs,
+    encode_targets,
+    fit_preprocessing,
+)
+from p2pfl.data.tables.reading import Table, read_with_schema
+from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
+from p2pfl.data.tables.times import parse_times, time_order_warning
+from p2pfl.errors import DataError
+from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.specs import did_you_mean_suffix
+from p2pfl.specs.matching import find_name, match_key
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def load_table(
+    path: Path,
+    options: ReadOptions,
+    *,
+    encoding: TablePreprocessing | None = None,
+    one_class: bool = False,
+    all_columns: bool = False,
+    fold: Fold | None = None,
+    private: bool = False,
+    legacy: bool = False,
+) -> Data:
+    """Load a table file as a dataset, holding out about 20% of the rows for testing. See `load_data` for the arguments.
+
+    Raises:
+        DataError: If the file, a column, a cell or the schema is invalid.
+    """
+    if fold is not None and fold.whole and fold.column and not legacy:
+        if match_key(options.get("group", fold.column)) != match_key(fold.column):
+            raise DataError(f"--group and --fold name different columns. Remove by={fold.column} from --fold.")
+        options = {**options, "group": fold.column}
+    table = read_with_schema(path, options, encoding, detect_group=not (private or legacy), legacy=legacy)
+    frame, notes = select_rows(table, one_class=one_class, skip_other_classes=private)
+    train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy)
+    encoding = table.encoding
+    if encoding is None:
+        encoding = fit_preprocessing(
+            frame, table.schema.target, train.positions, table.schema.task, one_class=one_class
+        )
+        for name in (column.name for column in encoding.columns):
+            notes += filter(None, [id_or_date_warning(name, frame[name]) or person_names_warning(name, frame[name])])
+    parts = []
+    for rows in (train, test):
+        cells = frame.iloc[rows.positions]
+        inputs = encode_inputs(cells, encoding, "refuse" if all_columns else table.schema.missing)
+        parts.append(Examples(torch.from_numpy(inputs), torch.from_numpy(encode_targets(cells, encoding))))
+        parts[-1].rows = rows
+    return Data(
+        Path(path.stem).stem if path.suffix.lower() == ".gz" else path.stem,
+        parts[0],
+        parts[1],
+        encoding.task,
+        (encoding.width,),
+        len(encoding.labels) if encoding.task == "classification" else 1,
+        encoding.labels,
+        msgspec.to_builtins(encoding),
+        notes=tuple(notes),
+        fold="" if fold is None else fold.name,
+        measured=frozenset(["columns"] if table.encoding is None else []),
+    )
+
+
+def select_rows(
+    table: Table, *, one_class: bool = False, skip_other_classes: bool = False
+) -> tuple["pd.DataFrame", list[str]]:
+    """Return the input and target columns without the rows that cannot be used, and notes for the user.
+
+    Args:
+        one_class: Whether to leave out entirely empty columns, which other peers may have, instead of rejecting them.
+        skip_other_classes: Whether to drop rows whose class is not in the table's encoding.
+    """
+    schema, encoding, target = table.schema, table.encoding, table.schema.target
+    frame = table.frame[[column.name for column in schema.columns if column.role in ("input", "target")]]
+    if encoding is not None:
+        table.check_numbers([name for name in encoding.numeric_columns if name in frame], required=True)
+    elif target not in frame:
+        suggestion = did_you_mean_suffix(target, frame.columns)
+        problem = f"there is no column {target!r}{suggestion or '.'}" if target else "no target column was specified."
+        raise DataError(
+            f"{problem} {table.file.name} has the columns {', '.join(frame.columns)}. Choose the column to predict "
+            "with --target COLUMN (target= in Python)."
+        )
+    else:
+        if one_class:
+            frame = frame[[name for name in frame.columns if name == target or frame[name].notna().any()]]
+        table.check_numbers([name for name in frame.columns if (name, schema.task) != (target, "classification")])
+        check_no_empty_columns(frame)
+    complete = handle_missing_values(frame, target, schema.missing, table.file.rows.file_row_number)
+    notes = [*table.notes, *missing_value_notes(len(frame), complete, schema.missing)]
+    if skip_other_classes and encoding is not None and encoding.labels and target in complete:
+        known = category_indices(complete[target], encoding.labels) >= 0
+        if known.any() and not known.all():
+            classes = format_names(encoding.labels, MAX_COLUMNS_LISTED)
+            notes.append(f"dropped {pluralize(int((~known).sum()), 'row')} whose class is not one of {classes}")
+            complete = complete[known]
+    return complete, notes
+
+
+def split_rows(
+    table: Table,
+    frame: "pd.DataFrame",
+    notes: list[str],
+    *,
+    fold: Fold | None = None,
+    private: bool = False,
+    legacy: bool = False,
+) -> tuple[SourceRows, SourceRows]:
+    """Return the training rows and the test rows of `frame`, a subset of the table's rows, and append to `notes`.
+
+    Args:
+        fold: The cross-validation fold to hold out instead of the default test set.
+        private: Whether the side of a row must not depend on other rows, as differential privacy requires.
+        legacy: Whether ignored columns affect the split, as in release 0.2.0.
+    """
+    cells, index = table.frame.loc[frame.index], frame.index.tolist()
+    group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
+    used = [position for position, name in enumerate(cells.columns) if legacy or name not in table.ignored]
+    train, test = hold_back(split.row_contents(table.file, index, used))
+    order = np.concatenate([test, train])
+    groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
+    rows = SourceRows(cells, table.schema, order, groups)
+    if time and fold is not None:
+        raise DataError("--time and --fold both choose the test rows. Remove one of them.")
+    if time:
+        rows, (train, test) = _split_by_time(rows, time, notes, private)
+    elif fold is not None:
+        train, test = _split_fold(table.file.name, rows, fold, group)
+    elif groups is not None:
+        train, test = split.split_by_mask(order, split.is_test_group(group, groups))
+    if not (time or legacy):
+        notes += [warning for name in cells.columns if (warning := time_order_warning(name, cells[name]))][:1]
+    if private and not group and table.schema.detect_group and (name := find_group_column(cells, cells.columns)):
+        notes.append(
+            f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows of "
+            f"each ID together, add --group {shell_quote(name)}."
+        )
+    return replace(rows, positions=train), replace(rows, positions=test)
+
+
+def _split_by_time(
+    rows: SourceRows, name: str, notes: list[str], private: bool
+) -> tuple[SourceRows, tuple[Indices, Indices]]:
+    """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
+    import pandas as pd
+
+    cells, first = rows.table[name], str(rows.schema.test_from)
+    if private and not first:
+        raise DataError(
+            "with differential privacy, the start of the test period must not be computed from the rows. Name it, for "
+            f"example with --time {shell_quote(f'{name}:from=2025-01-01')}."
+        )
+    times = row_times = parse_times(name, cells, rows.schema.date_order)
+    start = None
+    if first:
+        is_number = pd.api.types.is_numeric_dtype(cells)
+        bound = pd.to_numeric(pd.Series([first]), errors="coerce") if is_number else pd.Series([first])
+        start = float(parse_times(name, bound, rows.schema.date_order or "dmy" * ("." in first))[0])
+    if rows.table_groups is not None:
+        times = split.earliest_in_group(times, rows.table_groups)
+    is_test = split.is_test_time(times, start)
+    subject = "rows" if rows.table_groups is None else "groups that begin"
+    if is_test.all() or not is_test.any():
+        problem = f"no time before {first}, or none from then on" if first else f"one time for all {subject}"
+        raise DataError(f"column {name!r} has {problem}. Change --time{' or remove --group' * (subject != 'rows')}.")
+    earliest = cells[is_test].iloc[int(np.where(np.isinf(row_times), np.inf, row_times)[is_test].argmin())]
+    notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
+    if unknown := int(np.isinf(times).sum()):
+        notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
+    # Validation on the latest training rows would make the side of a row depend on other rows.
+    return replace(rows, table_times=None if private else times), split.split_by_mask(rows.positions, is_test)
+
+
+def _split_fold(file_name: str, rows: SourceRows, fold: Fold, group: str) -> tuple[Indices, Indices]:
+    if group:
+        return replace(fold, column=group, whole=True).split(file_name, rows.positions, rows.table_groups)
+    if not fold.column:
+        return fold.split(file_name, rows.positions)
+    name = find_name(fold.column, rows.table.columns)
+    if name is None:
+        suggestion = did_you_mean_suffix(fold.column, rows.table.columns)
+        raise DataError(
+            f"{file_name} has no column {fold.column!r} to group the folds by{suggestion or '.'} Available columns: "
+            f"{', '.join(rows.table.columns)}."
+        )
+    return fold.split(file_name, rows.positions, rows.table[name].astype(str).to_numpy(dtype=np.str_))

@@ -1,0 +1,95 @@
+"""Applies the policy for a table's empty cells (`--missing`), and reports what it did."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pfl.data.tables.column_types import column_kind
+from p2pfl.data.tables.files import ignore_column_hint
+from p2pfl.data.tables.preprocessing import MISSING, is_categorical
+from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
+from p2pfl.errors import DataError
+from p2pfl.printable import format_names, pluralize
+from p2pfl.types import Missing
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def check_no_empty_columns(frame: "pd.DataFrame") -> None:
+    """Raise `DataError` if any column of the DataFrame is entirely empty."""
+    for name in frame.columns[frame.isna().all()] if len(frame) else ():
+        raise DataError(f"column {name!r} is empty. You can {ignore_column_hint(name)}.")
+
+
+def handle_missing_values(
+    frame: "pd.DataFrame", target: str, missing: Missing, row_number: Callable[[int], int] | None = None
+) -> "pd.DataFrame":
+    """Apply the missing-value policy: drop rows with empty cells, or raise `DataError` if they are not allowed.
+
+    A target is never filled in, so "mean" and "category" drop the rows without one.
+
+    Args:
+        row_number: A function that maps a row index to its row number in the file, for the error message.
+    """
+    import pandas as pd
+
+    if missing == "drop":
+        complete_rows = frame.dropna()
+        for name in frame.columns[frame.isna().any()]:
+            # pandas reads integer columns with empty cells as floats. Convert them back, because classes must be
+            # integers.
+            if pd.api.types.is_float_dtype(complete_rows[name]) and (complete_rows[name] % 1 == 0).all():
+                complete_rows = complete_rows.astype({name: np.int64})
+        return complete_rows
+    if missing != "refuse" and target in frame:
+        frame = frame.dropna(subset=[target])
+    allowed = {
+        name
+        for name in frame.columns
+        if name != target and (missing == "category" or (missing == "mean" and column_kind(frame[name]) == "number"))
+    }
+    empty_counts = {
+        str(name): int(count) for name, count in frame.isna().sum().items() if count and name not in allowed
+    }
+    if empty_counts:
+        is_one_cell = sum(empty_counts.values()) == 1
+        if len(empty_counts) == 1:
+            [(name, count)] = empty_counts.items()
+            problem = f"column {name!r} has {pluralize(count, 'empty cell')}"
+        else:
+            listing = ", ".join(f"{name!r} ({pluralize(count, 'cell')})" for name, count in empty_counts.items())
+            problem = f"these columns have empty cells: {listing}"
+        if row_number is not None:
+            first_row = row_number(frame.index[frame[[*empty_counts]].isna().any(axis=1)][0])
+            problem += f", {'in' if is_one_cell else 'starting in'} row {first_row}"
+        fix = "Fill it in, or drop its row" if is_one_cell else "Fill them in, or drop the affected rows"
+        alternatives = ""
+        if missing == "refuse" and {*empty_counts} != {target}:
+            alternatives = (
+                " Alternatively, --missing mean fills numeric columns with their mean, and --missing category also "
+                "treats empty text cells as a category."
+            )
+        elif missing == "mean":
+            alternatives = " Alternatively, --missing category treats empty text cells as a category."
+        raise DataError(f'{problem}. {fix} with --missing drop (in Python, pass missing="drop").{alternatives}')
+    return frame
+
+
+def missing_value_notes(rows_before: int, frame: "pd.DataFrame", missing: Missing) -> list[str]:
+    """Return notes for the user on how empty cells were handled: dropped, filled with the mean or made a category."""
+    notes = []
+    if rows := rows_before - len(frame):
+        notes.append(
+            f"dropped {pluralize(rows, 'row')} with {'empty cells' if missing == 'drop' else 'an empty target'}"
+        )
+    empty = [str(name) for name in frame.columns[frame.isna().any()]]
+    categorical = [name for name in empty if is_categorical(frame[name])]
+    if numeric := [name for name in empty if name not in categorical]:
+        notes.append(f"empty cells were filled with the column mean in {format_names(numeric, MAX_COLUMNS_LISTED)}")
+    if categorical:
+        notes.append(
+            f"empty cells were assigned to the category {MISSING!r} in {format_names(categorical, MAX_COLUMNS_LISTED)}"
+        )
+    return notes

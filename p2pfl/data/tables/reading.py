@@ -1,0 +1,249 @@
+"""Reads a table file according to its schema: renames, recodes and converts the columns, and assigns their roles."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from p2pfl.data.tables.column_types import column_kind, is_boolean_column, merge_spellings
+from p2pfl.data.tables.declared_preprocessing import resolve_preparation
+from p2pfl.data.tables.files import TableFile, read_table
+from p2pfl.data.tables.numbers import is_number
+from p2pfl.data.tables.personal import find_group_column
+from p2pfl.data.tables.preprocessing import TablePreprocessing
+from p2pfl.data.tables.schema_file import (
+    Column,
+    ColumnOption,
+    TableSchema,
+    cell_replacements,
+    column_options,
+    decode_table_schema,
+    with_column_option,
+    with_file_options,
+)
+from p2pfl.errors import DataError
+from p2pfl.printable import format_names, shell_quote
+from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.specs import did_you_mean_suffix, split_names
+from p2pfl.specs.matching import find_name, match_key
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_MAX_COLUMNS_LISTED = 20
+
+
+@dataclass(frozen=True, eq=False)
+class Table:
+    """A table that has been read according to a schema.
+
+    Attributes:
+        file: The file as it was parsed.
+        frame: The converted columns of the file, with the names that the network uses.
+        schema: The schema with one entry for each column of `frame`, in the same order.
+        encoding: The scales, categories and classes that a declaration or a saved model has fixed, if any.
+        ignored: The columns that are excluded. Their cells do not affect the split by content.
+        notes: Messages about the file and about the columns in use.
+    """
+
+    file: TableFile
+    frame: "pd.DataFrame"
+    schema: TableSchema
+    encoding: TablePreprocessing | None
+    ignored: frozenset[str]
+    notes: tuple[str, ...]
+
+    def check_numbers(self, names: Sequence[str], *, required: bool = False) -> None:
+        """Raise `DataError` if a named column has invalid or ambiguous numbers. See `TableFile.check_columns`."""
+        wanted = set(names)
+        sources = (column.file_name for column in self.schema.columns if column.name in wanted)
+        self.file.check_columns(sources, required=required)
+
+
+def read_with_schema(
+    path: Path,
+    options: ReadOptions,
+    encoding: TablePreprocessing | None = None,
+    *,
+    detect_group: bool = False,
+    legacy: bool = False,
+) -> Table:
+    """Read a table file with the schema that results from its `preparation` and the other options.
+
+    Args:
+        encoding: The preprocessing of a saved model. It replaces any that `preparation` declares.
+        detect_group: Whether an ID column with repeated values may become the group.
+        legacy: Whether to interpret the cells as release 0.2.0 does.
+
+    Raises:
+        DataError: If the file or schema is invalid, or an option names a column that the file lacks.
+    """
+    schema = decode_table_schema(resolve_preparation(options.get("preparation")) or {})
+    encoding = encoding or schema.encoding()
+    schema = with_file_options(schema, options)
+    flags = list(column_options({**options, "target": options.get("target") or schema.target}))
+    for flag in flags:
+        schema = with_column_option(schema, flag)
+    if encoding is not None:
+        schema = _with_encoded_target(schema, encoding)
+    file = _read_file(path, schema, encoding, legacy)
+    columns = _match_columns(file, schema, encoding)
+    known = {name: column.name for column in columns for name in (column.file_name, column.name)}
+    ignore = [name for text in options.get("ignore", ()) for name in _split_unless_known(text, known)]
+    absent = [
+        (flag.flag, flag.column)
+        for flag in (*flags, *(ColumnOption("--ignore", name, {}) for name in ignore))
+        if flag.flag != "--target" and find_name(flag.column, known) is None
+    ]
+    if absent and not options.get("if_present"):
+        raise _absent_column_error(file, *absent[0])
+    ignored = {known[found] for name in ignore if (found := find_name(name, known))}
+    columns = [
+        replace(column, role="ignored") if column.name in ignored and column.role in ("input", "target") else column
+        for column in columns
+    ]
+    notes = [*file.notes, *(f"{flag} {name} has no effect, because there is no such column" for flag, name in absent)]
+    frame = file.frame.set_axis([column.name for column in columns], axis=1)
+    if detect_group and schema.detect_group and not any(column.role == "group" for column in columns):
+        columns = _with_detected_group(frame, columns, encoding, notes)
+    for column in columns:
+        if column.role in ("input", "target"):
+            notes += file.column_notes.get(column.file_name, ())
+            _convert_column(frame, column, notes, merges_spellings=encoding is None and not legacy)
+    listed = {match_key(column.file_name) for column in schema.columns if column.role in ("input", "group", "time")}
+    lacking = listed - {match_key(column.file_name) for column in columns} - {match_key(name) for _, name in absent}
+    if lacking and encoding is None:
+        notes.append(f"the file lacks these columns of its schema: {format_names(sorted(lacking))}")
+    ignored |= {column.name for column in columns if column.role == "ignored"}
+    return Table(file, frame, replace(schema, columns=tuple(columns)), encoding, frozenset(ignored), tuple(notes))
+
+
+def _with_encoded_target(schema: TableSchema, encoding: TablePreprocessing) -> TableSchema:
+    if match_key(schema.target or encoding.target) != match_key(encoding.target) or schema.task not in (
+        None,
+        encoding.task,
+    ):
+        raise DataError(
+            f"the model or the preprocessing settings already define the target {encoding.target!r} and the task "
+            f"{encoding.task}. Remove --target and --task."
+        )
+    schema = with_column_option(schema, ColumnOption("--target", encoding.target, {"role": "target"}))
+    return replace(schema, target=encoding.target, task=encoding.task)
+
+
+def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | None, legacy: bool) -> TableFile:
+    sources = {match_key(column.name): column.file_name for column in schema.columns}
+    if encoding is None:
+        used: Sequence[str] = schema.names("input")
+        texts: Sequence[str] = [column.name for column in schema.columns if column.kind == "category"]
+    else:
+        used = [*(column.name for column in encoding.columns), encoding.target]
+        texts = encoding.literal_na_columns if legacy else encoding.text_columns
+    has_replacements = schema.missing_codes or any(column.recode or column.missing_codes for column in schema.columns)
+    return read_table(
+        path,
+        keep=[sources.get(match_key(name), name) for name in used],
+        string_columns=[sources.get(match_key(name), name) for name in texts],
+        sheet=str(schema.sheet),
+        header_row=schema.header_row,
+        target=sources.get(match_key(schema.target), ""),
+        replacements=partial(cell_replacements, schema) if has_replacements else None,
+        legacy=legacy,
+    )
+
+
+def _match_columns(file: TableFile, schema: TableSchema, encoding: TablePreprocessing | None) -> list[Column]:
+    """Return the schema entry for each column of the file, named as in the schema or the encoding."""
+    headers = [str(name) for name in file.frame.columns]
+    listed = {column.file_name: column for column in schema.columns}
+    entries = _match_names(headers, [*listed])
+    columns = [
+        listed[entries[header]] if header in entries else Column(name=header, role=schema.other_columns)
+        for header in headers
+    ]
+    if encoding is not None:
+        names = [column.name for column in columns]
+        encoded = _match_names(names, [*(column.name for column in encoding.columns), encoding.target])
+        columns = [_as_encoded(column, encoded.get(column.name), column.file_name in listed) for column in columns]
+    for name, count in Counter(column.name for column in columns).items():
+        if count > 1:
+            raise DataError(f"{file.name} has two columns named {name!r} after renaming. Rename the other one too.")
+    return [
+        replace(column, source="" if header == column.name else header)
+        for header, column in zip(headers, columns, strict=True)
+    ]
+
+
+def _as_encoded(column: Column, encoded_name: str | None, is_listed: bool) -> Column:
+    """Return a column with the name and role that it has in a fixed encoding, which uses no other inputs."""
+    if encoded_name is None:
+        return replace(column, role="ignored") if column.role == "input" else column
+    return replace(column, name=encoded_name, role=column.role if is_listed else "input")
+
+
+def _match_names(names: Sequence[str], wanted: Sequence[str]) -> dict[str, str]:
+    """Map each of `names` to the wanted name that it equals, or else to the only one that it matches."""
+    exact = set(names) & set(wanted)
+    counts = Counter(match_key(name) for name in names if name not in exact)
+    by_key = {match_key(name): name for name in wanted if name not in exact}
+    matches = {name: by_key[key] for name in names if (key := match_key(name)) in by_key and counts[key] == 1}
+    return matches | {name: name for name in exact}
+
+
+def _split_unless_known(text: str, names: Mapping[str, str]) -> list[str]:
+    return [text] if find_name(text, names) else split_names(text)
+
+
+def _absent_column_error(file: TableFile, flag: str, name: str) -> DataError:
+    names = [str(header) for header in file.frame.columns]
+    purpose = "to ignore" if flag == "--ignore" else f"for {flag}"
+    return DataError(
+        f"{file.name} has no column {name!r} {purpose}{did_you_mean_suffix(name, names) or '.'} Available columns: "
+        f"{format_names(names, _MAX_COLUMNS_LISTED)}."
+    )
+
+
+def _with_detected_group(
+    frame: "pd.DataFrame", columns: list[Column], encoding: TablePreprocessing | None, notes: list[str]
+) -> list[Column]:
+    """Make an ID column with repeated values the group, unless its type is declared or a saved model needs it."""
+    candidates = [
+        column.name
+        for column in columns
+        if column.role == "ignored" or (column.role == "input" and encoding is None and column.kind is None)
+    ]
+    name = find_group_column(frame, candidates)
+    if name is None:
+        return columns
+    finding = f"column {name!r} is an ID with repeated values ({frame[name].nunique():,} IDs in {len(frame):,} rows)"
+    if any(column.role == "time" for column in columns):
+        notes.append(f"{finding}. To test only on new IDs, add --group {shell_quote(name)}.")
+        return columns
+    notes.append(
+        f"{finding}, so it is used as the group: rows with the same ID stay together in the training or the test set. "
+        "To split single rows instead, add --group none."
+    )
+    return [replace(column, role="group") if column.name == name else column for column in columns]
+
+
+def _convert_column(frame: "pd.DataFrame", column: Column, notes: list[str], *, merges_spellings: bool) -> None:
+    """Multiply a numeric column by its factor, or merge the spellings of a text column, in place."""
+    cells: pd.Series[Any] = frame[column.name]
+    if column_kind(cells) in ("number", "bool") or is_boolean_column(cells):
+        if column.factor != 1:
+            frame[column.name] = cells * column.factor
+    elif column.kind == "number" or column.factor != 1:
+        text = next((cell for cell in cells.dropna().unique() if not is_number(str(cell))), cells.dropna().iloc[0])
+        raise DataError(
+            f"column {column.file_name!r} must be numeric, but it contains text such as {text!r}. If that means "
+            f"'missing', add --missing-code {shell_quote(f'{column.name}={text}')}."
+        )
+    elif merges_spellings and not column.match_case:
+        merged, note = merge_spellings(column.name, cells)
+        if note:
+            frame[column.name] = merged
+            notes.append(note)

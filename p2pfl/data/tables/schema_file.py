@@ -1,0 +1,264 @@
+"""Defines the schema of a table file: how a site's columns are read, named and used.
+
+Users write it as the TOML file of `--preparation`, or with flags. docs/reference/preprocessing_file.md has the format.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfl.data.tables.preprocessing import TablePreprocessing, decode_table_preprocessing
+from p2pfl.errors import DataError
+from p2pfl.printable import printable
+from p2pfl.recipe.read_options import ReadOptions, option_entries
+from p2pfl.specs import did_you_mean_suffix, split_names
+from p2pfl.specs.matching import find_name, match_key
+from p2pfl.types import Missing
+
+Role: TypeAlias = Literal["input", "target", "ignored", "group", "time"]
+Cell: TypeAlias = str | int | float
+
+NO_GROUP = "none"  # the value of --group that turns off the detection of a group column
+
+_TIME_OPTION = re.compile(r"[:,](from|order)=([^,]*)")
+_FORMS = {"rename": "OLD=NEW", "recode": "COLUMN:OLD=NEW", "factor": "COLUMN=NUMBER, such as weight=0.4536"}
+
+
+class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The description of one table column.
+
+    Attributes:
+        name: The name in the network and in the model.
+        source: The name in this site's file, if it differs.
+        kind: The type of the values, or None to infer it.
+        unit: The unit after multiplying by `factor`. Peers compare their units.
+        factor: The number that every value is multiplied by, such as 0.4536 from lb to kg.
+        missing_codes: The values that stand for an empty cell.
+        recode: The replacement for each value that this site spells differently.
+        match_case: Whether values that differ only in letter case are different categories.
+        mean: The declared mean of a numeric column.
+        std: The declared standard deviation of a numeric column.
+        categories: The declared values of a categorical column.
+    """
+
+    name: str
+    source: str = ""
+    role: Role = "input"
+    kind: Literal["number", "category"] | None = None
+    unit: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    factor: float = 1.0
+    missing_codes: tuple[Cell, ...] = ()
+    recode: dict[str, Cell] = {}
+    match_case: bool = False
+    mean: float | None = None
+    std: float | None = None
+    categories: tuple[str, ...] | None = None
+
+    def __post_init__(self) -> None:
+        if not self.factor or not math.isfinite(self.factor):
+            raise ValueError(f"the factor of column {self.name!r} must be a finite number other than 0")
+
+    @property
+    def file_name(self) -> str:
+        """The name in this site's file."""
+        return self.source or self.name
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether the encoding of the column is given, so that it need not be fitted to the rows."""
+        return (self.mean, self.std, self.categories) != (None, None, None)
+
+
+class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="kind", tag="table"):
+    """The description of a table file. It extends the format of `TablePreprocessing`.
+
+    Attributes:
+        header_row: The row number of the header, 0 if there is none, or None to detect it.
+        missing_codes: The values that stand for an empty cell in all columns.
+        other_columns: The role of the columns that are not listed.
+        detect_group: Whether an ID column with repeated values becomes the group.
+        test_from: The first time that belongs to the test set, or "" for the latest fifth of the rows.
+        date_order: The order of day, month and year in the time column, or "" to detect it.
+    """
+
+    target: str = ""
+    task: Literal["classification", "regression"] | None = None
+    labels: tuple[str, ...] = ()
+    target_mean: float = 0.0
+    target_std: float = 1.0
+    sheet: str | int = ""
+    header_row: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    missing: Missing = "refuse"
+    missing_codes: tuple[Cell, ...] = ()
+    other_columns: Literal["input", "ignored"] = "input"
+    detect_group: bool = True
+    test_from: Cell = ""
+    date_order: Literal["", "dmy", "mdy"] = ""
+    columns: tuple[Column, ...] = ()
+
+    def names(self, role: Role) -> tuple[str, ...]:
+        """Return the names of the columns that have a role."""
+        return tuple(column.name for column in self.columns if column.role == role)
+
+    def encoding(self) -> TablePreprocessing | None:
+        """Return the declared scales, categories and classes, or None if they are to be fitted to the rows.
+
+        Raises:
+            DataError: If only some of them are declared.
+        """
+        inputs = [column for column in self.columns if column.role == "input"]
+        if not (self.labels or any(column.is_declared for column in inputs)):
+            return None
+        undeclared = [column.name for column in inputs if not column.is_declared]
+        if undeclared or not inputs:
+            problem = f"column {undeclared[0]!r} has no mean and std or categories" if inputs else "no input is listed"
+            raise DataError(
+                f"invalid table preprocessing settings: {problem}. Declare the labels and the mean and std or the "
+                "categories of every input column, or none of them."
+            )
+        return decode_table_preprocessing(msgspec.to_builtins(replace(self, columns=tuple(inputs))))
+
+
+class ColumnOption(NamedTuple):
+    """A flag that changes fields of the column that it names."""
+
+    flag: str
+    column: str
+    changes: Mapping[str, Any]
+
+
+def decode_table_schema(settings: Mapping[str, Any]) -> TableSchema:
+    """Validate the content of a schema file, or raise `DataError` with the key that is wrong."""
+    try:
+        schema = msgspec.convert(settings, TableSchema)
+    except msgspec.ValidationError as error:
+        raise DataError(f"invalid table preprocessing settings ({error}). Correct that entry.") from error
+    for role in ("target", "group", "time"):
+        names = {*schema.names(role), *([schema.target] if role == "target" and schema.target else [])}
+        if len(names) > 1:
+            raise DataError(f"the preprocessing settings have several {role} columns, {sorted(names)}. Keep one.")
+    target = schema.target or next(iter(schema.names("target")), "")
+    columns = (replace(column, role="target") if column.name == target else column for column in schema.columns)
+    schema = replace(schema, target=target, columns=tuple(columns))
+    is_declared = schema.encoding() is not None
+    for entry, kind in ((settings, TableSchema), *((column, Column) for column in settings.get("columns", ()))):
+        for key in entry.keys() - {"kind", *kind.__struct_fields__}:
+            suggestion = did_you_mean_suffix(key, kind.__struct_fields__)
+            if not is_declared:  # earlier releases allow other keys in a complete declaration
+                raise DataError(
+                    f"the preprocessing settings have the unknown key {key!r}{suggestion or '. Remove it.'}"
+                )
+    return schema
+
+
+def with_file_options(schema: TableSchema, options: ReadOptions) -> TableSchema:
+    """Return the schema with the options that concern the entire file, which take precedence."""
+    changes: dict[str, Any] = {name: options.get(name) for name in ("task", "missing", "sheet", "header_row")}
+    time_options = dict(_TIME_OPTION.findall(options.get("time", "")))
+    if time_options.get("order", "dmy") not in ("dmy", "mdy"):
+        raise DataError(f"--time {options['time']!r} has an unknown order. Use order=dmy or order=mdy.")
+    changes |= {"test_from": time_options.get("from"), "date_order": time_options.get("order")}
+    entries = option_entries(options.get("missing_code", ()))
+    codes = [code for entry in entries if "=" not in entry for code in _split_codes(entry)]
+    return replace(
+        schema,
+        **{name: value for name, value in changes.items() if value is not None},
+        missing_codes=(*schema.missing_codes, *codes),
+        detect_group=schema.detect_group and options.get("group") != NO_GROUP,
+    )
+
+
+def column_options(options: ReadOptions) -> Iterator[ColumnOption]:
+    """Parse the options that name a column. Renames come first, so that the others may use either name."""
+    for entry in option_entries(options.get("rename", ())):
+        yield from (ColumnOption("--rename", old, {"name": new}) for old, new in _pairs("rename", entry, entry))
+    for entry in option_entries(options.get("recode", ())):
+        name, _, pairs = entry.partition(":")
+        yield ColumnOption("--recode", name, {"recode": dict(_pairs("recode", entry, pairs))})
+    for entry in option_entries(options.get("factor", ())):
+        for name, text in _pairs("factor", entry, entry):
+            try:
+                yield ColumnOption("--factor", name, {"factor": Column(name=name, factor=float(text)).factor})
+            except ValueError as error:
+                raise _malformed_error("factor", entry) from error
+    for entry in option_entries(options.get("missing_code", ())):
+        name, equals, codes = entry.partition("=")
+        if equals:
+            yield ColumnOption("--missing-code", name, {"missing_codes": _split_codes(codes)})
+    if time := _TIME_OPTION.sub("", options.get("time", "")):
+        yield ColumnOption("--time", time, {"role": "time"})
+    if options.get("group", NO_GROUP) != NO_GROUP:
+        yield ColumnOption("--group", options["group"], {"role": "group"})
+    if target := options.get("target"):
+        yield ColumnOption("--target", target, {"role": "target"})
+
+
+def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema:
+    """Return the schema with one column changed. The column is added if the schema does not list it."""
+    by_name = {column.file_name: column for column in schema.columns}
+    if option.flag != "--rename":
+        by_name |= {column.name: column for column in schema.columns}
+    old = by_name.get(find_name(option.column, by_name) or "", Column(name=option.column))
+    changes = dict(option.changes)
+    changes["source"] = old.file_name if "name" in changes else old.source
+    changes["recode"] = {**old.recode, **changes.get("recode", {})}
+    changes["missing_codes"] = (*old.missing_codes, *changes.get("missing_codes", ()))
+    new, role = replace(old, **changes), changes.get("role")
+    if role and old.role == "target" != role:
+        raise DataError(f"{option.flag} names the target column {old.name!r}. Choose another column.")
+    columns = [
+        new if column is old else replace(column, role="ignored") if column.role == role else column
+        for column in schema.columns
+    ]
+    target = new.name if new.role == "target" else schema.target
+    return replace(schema, target=target, columns=(*columns, *([] if new in columns else [new])))
+
+
+def cell_replacements(schema: TableSchema, file_name: str) -> dict[str, str]:
+    """Return the new text for each cell value of a column that is recoded or stands for an empty cell."""
+    replacements = dict.fromkeys(map(str, schema.missing_codes), "")
+    key = match_key(file_name)
+    for column in schema.columns:
+        if (column.recode or column.missing_codes) and match_key(column.file_name) == key:
+            replacements |= dict.fromkeys(map(str, column.missing_codes), "")
+            replacements |= {old: str(new) for old, new in column.recode.items()}
+    return replacements
+
+
+def schema_to_toml(schema: TableSchema, comments: Mapping[str, str]) -> str:
+    """Format a schema as a TOML file, with a comment above each column that `comments` has one for."""
+    settings = msgspec.to_builtins(schema)
+    columns = settings.pop("columns", ())
+    lines = [f"{key} = {_toml_value(value)}" for key, value in settings.items()]
+    for column, entry in zip(schema.columns, columns, strict=True):
+        lines += ["", f"# {printable(comments[column.name])}"] if comments.get(column.name) else [""]
+        lines += ["[[columns]]", *(f"{key} = {_toml_value(v)}" for key, v in {**entry, "role": column.role}.items())]
+    return "\n".join(lines) + "\n"
+
+
+def _toml_value(value: object) -> str:
+    if isinstance(value, Mapping):
+        return f"{{ {', '.join(f'{_toml_value(key)} = {_toml_value(item)}' for key, item in value.items())} }}"
+    return msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")  # otherwise, JSON values are valid TOML
+
+
+def _pairs(option: str, entry: str, text: str) -> list[tuple[str, str]]:
+    """Parse OLD=NEW, or several such pairs that are separated by commas."""
+    pieces = split_names(text)
+    parts = [piece.rpartition("=") for piece in (pieces if all("=" in piece for piece in pieces) else [text])]
+    if not parts or not all(old.strip() and (new or option == "recode") for old, _, new in parts):
+        raise _malformed_error(option, entry)
+    return [(old.strip(), new.strip()) for old, _, new in parts]
+
+
+def _split_codes(text: str) -> tuple[str, ...]:
+    has_decimal_comma = re.fullmatch(r"-?\d+,0+", text.strip())
+    return (text.strip(),) if has_decimal_comma else tuple(split_names(text))
+
+
+def _malformed_error(option: str, entry: str) -> DataError:
+    return DataError(f"--{option} {entry!r} is malformed. Use the form {_FORMS[option]}.")

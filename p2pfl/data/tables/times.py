@@ -1,0 +1,95 @@
+"""Parses a column of dates or times, and detects tables whose rows are in time order."""
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl.data.tables.column_types import column_kind, is_date_column
+from p2pfl.data.tables.personal import split_column_name
+from p2pfl.errors import DataError, suppress_warnings
+from p2pfl.printable import shell_quote
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_DAY_AND_MONTH = re.compile(r"(\d\d?)([-/.])(\d\d?)\2\d")
+_GERMAN_MONTH = re.compile(r"(?i)\b(jan|feb|mär|mai|jun|jul|okt|dez)[a-z]*\.?")
+_ENGLISH_MONTHS = {"mär": "mar", "mai": "may", "okt": "oct", "dez": "dec"}
+_TIME_KEYWORDS = frozenset(("date", "datum", "datetime", "timestamp", "year", "jahr"))
+_SAMPLE_ROWS = 200  # number of evenly spaced rows that are inspected for their order
+_MIN_DISTINCT_TIMES = 5
+
+
+def parse_times(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDArray[np.float64]:
+    """Convert a column of dates or numbers to numbers that increase with time. Empty cells become -inf.
+
+    Args:
+        order: "dmy" or "mdy" for dates such as 01/02/2024, or "" to detect the order.
+
+    Raises:
+        DataError: If a cell is not a date, or the order of the dates depends on whether the day or month comes first.
+    """
+    if column_kind(cells) == "number":
+        return np.nan_to_num(cells.to_numpy(dtype=np.float64), nan=-np.inf)
+    codes, distinct = cells.factorize()
+    texts = [str(cell) for cell in distinct]
+    readings = [_to_seconds(name, texts, is_day_first) for is_day_first in _possible_orders(name, texts, order)]
+    if not np.array_equal(readings[0].argsort(), readings[-1].argsort()):
+        example = texts[int((readings[0] != readings[-1]).argmax())]
+        raise DataError(
+            f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. Use "
+            f"--time {shell_quote(f'{name}:order=dmy')} or --time {shell_quote(f'{name}:order=mdy')}."
+        )
+    return np.append(readings[0], -np.inf)[np.asarray(codes)]  # an empty cell has the code -1
+
+
+def time_order_warning(name: str, cells: "pd.Series[Any]") -> str:
+    """Return a warning if a column contains dates by which the rows are sorted, or an empty string otherwise."""
+    sample = cells.iloc[:: max(1, len(cells) // _SAMPLE_ROWS)].dropna()
+    is_time = split_column_name(name) & _TIME_KEYWORDS or (column_kind(sample) != "number" and is_date_column(sample))
+    if not is_time or sample.nunique() < _MIN_DISTINCT_TIMES:
+        return ""
+    for order in ("dmy", "mdy"):
+        with suppress(DataError):
+            steps = np.diff(parse_times(name, sample, order))
+            if (steps >= 0).all() or (steps <= 0).all():
+                return (
+                    f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to "
+                    "predict later events, the test score may be too high. To test on the latest rows, add --time "
+                    f"{shell_quote(name)}."
+                )
+    return ""
+
+
+def _possible_orders(name: str, texts: list[str], order: str) -> list[bool]:
+    """Return whether the day comes before the month, or both answers if the dates do not show it."""
+    matches = [match for text in texts if (match := _DAY_AND_MONTH.match(text))]
+    is_day_first, is_month_first = (any(int(match[part]) > 12 for match in matches) for part in (1, 3))
+    if (is_day_first or order == "dmy") and (is_month_first or order == "mdy"):
+        raise DataError(f"column {name!r} has dates in which day and month are swapped. Write all dates in one format.")
+    if is_month_first or order == "mdy" or not matches:
+        return [False]
+    return [True] if is_day_first or order or all(match[2] == "." for match in matches) else [True, False]
+
+
+def _to_seconds(name: str, texts: list[str], is_day_first: bool) -> npt.NDArray[np.float64]:
+    import pandas as pd
+
+    with suppress_warnings():  # pandas warns about the order of day and month
+        times = pd.Series(pd.to_datetime(texts, format="ISO8601", errors="coerce", utc=True).as_unit("us"))
+        others = np.flatnonzero(times.isna())
+        english = [
+            _GERMAN_MONTH.sub(lambda month: _ENGLISH_MONTHS.get(month[1].lower(), month[1]), texts[index])
+            for index in others
+        ]
+        parsed = pd.to_datetime(english, format="mixed", dayfirst=is_day_first, errors="coerce", utc=True)
+    if parsed.hasnans:
+        raise DataError(
+            f"column {name!r} contains {texts[others[parsed.isna().argmax()]]!r}, which is not a date. Write dates as "
+            "2024-01-31, or declare the value with --missing-code."
+        )
+    times.iloc[others] = parsed.as_unit("us")
+    return np.asarray((times - pd.Timestamp(0, tz="UTC")).dt.total_seconds(), dtype=np.float64)
