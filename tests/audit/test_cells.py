@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from p2pfl.audit.cells import CellComparison, TableRowDecoder, beats_baseline
-from p2pfl.data.tables.preprocessing import load_table
+from p2pfl.data.sources.load import load_data
 
 AGES = [18, 35, 42, 50, 50, 61, 64, 70, 77, 90]
 
@@ -19,7 +19,7 @@ def patients(tmp_path):
             lines.append(f"{age},{20 + index + copy / 10},{int(index > 6)},{ward},{'yes' if index > 3 else 'no'}")
     file = tmp_path / "patients.csv"
     file.write_text("\n".join(lines) + "\n")
-    data = load_table(file, "ill")
+    data = load_data(file, target="ill")
     decoder = TableRowDecoder.of(data, data.train)
     assert decoder is not None
     return data, decoder

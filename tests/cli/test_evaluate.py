@@ -18,9 +18,9 @@ from PIL import Image
 from torch import nn
 
 from p2pfl.cli.models.evaluate import confusion_matrix, match_labels, top_misclassifications
+from p2pfl.data.examples import hold_back
 from p2pfl.data.sources.load import Data, load_data
 from p2pfl.data.tables.files import read_table
-from p2pfl.data.tables.preprocessing import split_train_test
 from p2pfl.learning.models.named import build_model
 from p2pfl.live.local import LocalNetwork
 from p2pfl.live.peer import Result
@@ -308,7 +308,7 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     table.write_text("age,rooms,price\n" + "".join(f"{b},{a},{price(a, b) + 50}\n" for a, b in rows))
     predicted = [row["value"] for row in json_report(run, "predict", houses.file, table)["predictions"]]
     parsed = read_table(table)
-    _, test = split_train_test(parsed, parsed.frame)
+    _, test = hold_back(parsed.rows[row] for row in parsed.frame.index)
     errors = np.array([predicted[i] - price(*rows[i]) - 50 for i in test])
 
     result = json_report(run, "evaluate", houses.file, "--data", table)
@@ -327,7 +327,7 @@ def test_regression_reports_r_squared(run: Run, houses: TrainedModel, tmp_path: 
     rows = [(a, b) for a in range(10) for b in range(1, 5)]
     table.write_text("age,rooms,price\n" + "".join(f"{b},{a},{price(a, b) + 50}\n" for a, b in rows))
     parsed = read_table(table)
-    prices = [price(*rows[index]) for index in split_train_test(parsed, parsed.frame)[1]]
+    prices = [price(*rows[index]) for index in hold_back(parsed.rows[row] for row in parsed.frame.index)[1]]
     result = json_report(run, "evaluate", houses.file, "--data", table)
     assert result["r2"] == pytest.approx(1 - 50**2 / np.var(prices), abs=1e-3)
     _, out, _ = run("evaluate", houses.file, "--data", table)

@@ -173,16 +173,16 @@ def test_demo_processes_load_project_code(run: Run) -> None:
 
 def test_join_command_uses_copy_of_project() -> None:
     folder = Path("/home/ann/my-project")
-    with_project_data = join_command("home", "my-project/data.py:examples", None, None, "", project=folder)
+    with_project_data = join_command("home", "my-project/data.py:examples", None, "", project=folder)
     assert with_project_data == "p2pfl start my-project/"
-    with_local_data = join_command("home", "/home/ann/rows.csv", None, None, "", project=folder)
+    with_local_data = join_command("home", "/home/ann/rows.csv", None, "", project=folder)
     assert with_local_data == "p2pfl start my-project/ --data ITS-OWN-DATA"
-    with_partition = join_command("home", "my-project/data.py:examples", None, (1, 2), "", project=folder)
+    with_partition = join_command("home", "my-project/data.py:examples", (1, 2), "", project=folder)
     assert with_partition == "p2pfl start my-project/ --part 2/2"
 
 
 def test_join_command_includes_vocabulary() -> None:
-    command = join_command("home", "notes:vocabulary=lists/words.txt", None, None, "")
+    command = join_command("home", "notes:vocabulary=lists/words.txt", None, "")
     assert command == "p2pfl start --data ITS-OWN-DATA:vocabulary=words.txt"
 
 

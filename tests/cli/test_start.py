@@ -82,7 +82,7 @@ def test_missing_or_invalid_data_declaration_is_rejected(run: Run, arguments: tu
 
 
 def test_join_command_includes_classes_with_noise() -> None:
-    assert "--classes 0,1" in join_command("lab", "rows.npz", None, None, "", settings={"noise": 1.0, "classes": "0,1"})
+    assert "--classes 0,1" in join_command("lab", "rows.npz", None, "", settings={"noise": 1.0, "classes": "0,1"})
 
 
 def test_busy_metrics_port_is_reported_before_data_is_read(run: Run) -> None:

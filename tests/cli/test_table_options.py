@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.cli.options.table_options import TableOptions, infer_table_options, suggest_table_options
+from p2pfl.cli.options.table_options import infer_table_options, suggest_table_options
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError
 from tests.support.messages import mentions
@@ -28,20 +28,20 @@ TEXT_GAPS: list[object] = ["" if row % 10 == 0 else "ab"[row % 2] for row in ROW
 @pytest.mark.parametrize(
     ("columns", "expected", "flags"),
     [
-        ({}, TableOptions(), ""),
-        ({"visits": GAPS}, TableOptions("mean"), "--missing mean"),
-        ({"visits": GAPS, "sex": TEXT_GAPS}, TableOptions("category"), "--missing category"),
-        ({"full name": NAMES}, TableOptions("refuse", ("full name",)), "--ignore 'full name'"),
-        ({"notes": [""] * 40}, TableOptions("refuse", ("notes",)), "--ignore notes"),
-        ({"patient_id": [7000 + 3 * row for row in ROWS]}, TableOptions("refuse", ("patient_id",)), None),
-        ({"since": [f"2024-01-{10 + row % 20}" for row in ROWS]}, TableOptions("refuse", ("since",)), None),
+        ({}, {}, ""),
+        ({"visits": GAPS}, {"missing": "mean"}, "--missing mean"),
+        ({"visits": GAPS, "sex": TEXT_GAPS}, {"missing": "category"}, "--missing category"),
+        ({"full name": NAMES}, {"ignore": ("full name",)}, "--ignore 'full name'"),
+        ({"notes": [""] * 40}, {"ignore": ("notes",)}, "--ignore notes"),
+        ({"patient_id": [7000 + 3 * row for row in ROWS]}, {"ignore": ("patient_id",)}, None),
+        ({"since": [f"2024-01-{10 + row % 20}" for row in ROWS]}, {"ignore": ("since",)}, None),
     ],
 )
 def test_inferred_options_load_table(
-    tmp_path: Path, columns: dict[str, list[object]], expected: TableOptions, flags: str | None
+    tmp_path: Path, columns: dict[str, list[object]], expected: dict, flags: str | None
 ) -> None:
     file = write_table(tmp_path, **columns)
-    assert infer_table_options(file, "ill") == expected
+    assert infer_table_options(file, {"target": "ill"}) == expected
     assert flags is None or str(expected) == flags
     load_data(file, target="ill", missing=expected.missing, ignore=expected.ignore)
 
@@ -49,28 +49,29 @@ def test_inferred_options_load_table(
 def test_rows_without_target_are_dropped(tmp_path: Path) -> None:
     file = write_table(tmp_path)
     file.write_text(file.read_text() + "190,\n")
-    assert infer_table_options(file, "ill") == TableOptions("drop")
+    assert infer_table_options(file, {"target": "ill"}) == {"missing": "drop"}
 
 
 def test_error_suggests_all_required_options(tmp_path: Path) -> None:
     file = str(write_table(tmp_path, visits=GAPS, name=NAMES))
-    with pytest.raises(DataError) as raised, suggest_table_options(file, "ill", TableOptions()):
+    with pytest.raises(DataError) as raised, suggest_table_options(file, {"target": "ill"}):
         load_data(file, target="ill")
     assert mentions(raised.value, "4 empty cells", "'visits'")
     assert mentions(raised.value, "--missing mean --ignore name")
 
 
-@pytest.mark.parametrize(
-    ("target", "options"), [("il", TableOptions()), (None, TableOptions()), ("ill", TableOptions())]
-)
-def test_unrelated_error_is_unchanged(tmp_path: Path, target: str | None, options: TableOptions) -> None:
+@pytest.mark.parametrize(("target", "options"), [("il", {}), (None, {}), ("ill", {})])
+def test_unrelated_error_is_unchanged(tmp_path: Path, target: str | None, options: dict) -> None:
     file = str(write_table(tmp_path))
-    with pytest.raises(DataError, match=r"^another reason$"), suggest_table_options(file, target, options):
+    with (
+        pytest.raises(DataError, match=r"^another reason$"),
+        suggest_table_options(file, {"target": target, **options}),
+    ):
         raise DataError("another reason")
 
 
 def test_error_has_no_suggestion_if_table_needs_no_options(tmp_path: Path) -> None:
-    file, options = str(write_table(tmp_path)), TableOptions(ignore=("name",))
+    file, options = str(write_table(tmp_path)), {"ignore": ("name",)}
     message = r"has no column 'name' to ignore\. Available columns: height, ill\.$"
-    with pytest.raises(DataError, match=message), suggest_table_options(file, "ill", options):
+    with pytest.raises(DataError, match=message), suggest_table_options(file, {"target": "ill", **options}):
         load_data(file, target="ill", ignore=options.ignore)

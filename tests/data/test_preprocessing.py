@@ -276,9 +276,9 @@ class TestDifferentialPrivacy:
     def test_private_peer_requires_declared_preprocessing(self, people: Path, preparation: Path) -> None:
         private = NetworkRecipe(noise=1.0, model="logistic")
         with pytest.raises(RecipeError, match=naming("computed", "table", "--column age=0:120")):
-            LearnerBuilder(str(people), target="buys")(private)
-        assert LearnerBuilder(str(people), target="buys", is_demo_data=True)(private).plan is not None
-        builder = LearnerBuilder(str(people), preparation=preparation)
+            LearnerBuilder(str(people), options={"target": "buys"})(private)
+        assert LearnerBuilder(str(people), options={"target": "buys"}, is_demo_data=True)(private).plan is not None
+        builder = LearnerBuilder(str(people), options={"preparation": preparation})
         assert builder(private).plan is not None
         assert builder.read().input_shape == (4,)
 
@@ -289,16 +289,16 @@ class TestDifferentialPrivacy:
             {"kind": "number", "name": "age", "mean": 50.0, "std": 25.0},
             {"kind": "category", "name": "city", "categories": ("Rome", "Bern")},
         ]
-        builder = LearnerBuilder(str(people), target="buys", preparation=declared)
+        builder = LearnerBuilder(str(people), options={"target": "buys", "preparation": declared})
         assert builder(NetworkRecipe(noise=1.0, model="logistic")).plan is not None
         assert preprocessing_from_declarations({**ages_and_cities, "buys": (0.0, 8.0)}, "buys")["target_mean"] == 4.0
         with pytest.raises(DataError, match=naming("'buys'", "--classes no,yes")):
             preprocessing_from_declarations(ages_and_cities, "buys")
 
     def test_outlier_does_not_change_other_rows(self, people: Path, preparation: Path) -> None:
-        before = LearnerBuilder(str(people), preparation=preparation).read().train.inputs.tolist()
+        before = LearnerBuilder(str(people), options={"preparation": preparation}).read().train.inputs.tolist()
         people.write_text(people.read_text() + "1e6,Paris,True,5,no\n")
-        after = LearnerBuilder(str(people), preparation=preparation).read().train.inputs.tolist()
+        after = LearnerBuilder(str(people), options={"preparation": preparation}).read().train.inputs.tolist()
         assert len({*map(tuple, before)} ^ {*map(tuple, after)}) <= 1
 
     def test_simulation_warns_about_data_dependent_preprocessing(self, people: Path) -> None:
@@ -308,7 +308,7 @@ class TestDifferentialPrivacy:
     def test_invalid_preprocessing_file_is_rejected(self, people: Path, tmp_path: Path) -> None:
         for text, problem in (("age: 3", "cannot read"), ("kind = 'image'", "invalid table preprocessing")):
             with pytest.raises(DataError, match=problem):
-                LearnerBuilder(str(people), preparation=write_csv(tmp_path, text, "odd.toml")).read()
+                LearnerBuilder(str(people), options={"preparation": write_csv(tmp_path, text, "odd.toml")}).read()
 
 
 def test_preprocessing_with_zero_std_is_rejected() -> None:

@@ -120,7 +120,7 @@ def test_undisclosed_rare_class_does_not_exclude_peer():
 
 
 def test_disjoint_classes_error_lists_both_class_sets(patients, tmp_path):
-    peer = LearnerBuilder(str(tmp_path / "rows.csv"), target="ill")
+    peer = LearnerBuilder(str(tmp_path / "rows.csv"), options={"target": "ill"})
     with pytest.raises(DataError, match=naming("classes no, yes", "krank, wohl")):
         peer.apply_schema(b"", ("krank", "wohl"))
 
@@ -132,7 +132,7 @@ def test_very_wide_tables_must_have_identical_columns(tmp_path):
         columns = ",".join(f"gene_{number:05d}" for number in range(first, first + 900))
         lines = [",".join([str(row)] * 900) + (",no" if row % 2 else ",yes") for row in range(40)]
         (tmp_path / f"{name}.csv").write_text("\n".join([f"{columns},ill", *lines]), encoding="utf-8")
-        peer = LearnerBuilder(str(tmp_path / f"{name}.csv"), target="ill")
+        peer = LearnerBuilder(str(tmp_path / f"{name}.csv"), options={"target": "ill"})
         peer.apply_schema(b"")
         schemas.append((name, peer.local_schema.encode((), ())))
     agreement = peer.local_schema.negotiate(tuple(schemas), True)
@@ -145,12 +145,12 @@ def test_very_wide_tables_must_have_identical_columns(tmp_path):
 def test_undisclosed_categories_are_reported(tmp_path):
     lines = [f"{row},{'abcde'[row % 5]},{'no' if row % 2 else 'yes'}" for row in range(40)]
     (tmp_path / "rows.csv").write_text("\n".join(["age,city,ill", *lines]), encoding="utf-8")
-    peer = LearnerBuilder(str(tmp_path / "rows.csv"), target="ill")
+    peer = LearnerBuilder(str(tmp_path / "rows.csv"), options={"target": "ill"})
     peer.apply_schema(b"")
     peer(NetworkRecipe(model="logistic"))
     (note,) = peer.notes
     assert mentions(note, "a, b, c, d, e", "city", "unknown")
-    city_only = LearnerBuilder(str(tmp_path / "rows.csv"), target="ill", ignore=["age"])
+    city_only = LearnerBuilder(str(tmp_path / "rows.csv"), options={"target": "ill", "ignore": ["age"]})
     city_only.apply_schema(b"")
     with pytest.raises(DataError, match=naming("--column city=oslo,rome")):
         city_only(NetworkRecipe(model="logistic"))
@@ -158,7 +158,7 @@ def test_undisclosed_categories_are_reported(tmp_path):
 
 def test_overridden_preprocessing_is_reported(patients, tmp_path):
     declared = {**patients.preparation, "labels": ["no", "yes"]}
-    peer = LearnerBuilder(str(tmp_path / "rows.csv"), preparation=declared)
+    peer = LearnerBuilder(str(tmp_path / "rows.csv"), options={"preparation": declared})
     recipe = NetworkRecipe(model="logistic")
     peer.apply_schema(b"")
     peer(recipe)

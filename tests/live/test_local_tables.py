@@ -150,7 +150,7 @@ def test_scale_sum_is_not_repeated_after_rows_change(live: Live, tmp_path: Path)
 def test_resume_rejects_checkpoint_with_different_classes(tmp_path: Path) -> None:
     """The model's outputs would refer to different classes than the network's."""
     file = str(write_patients(tmp_path / "a.csv", "age,bp", "low mid", (20, 61), 1))
-    builder = LearnerBuilder(file, target="ill")
+    builder = LearnerBuilder(file, options={"target": "ill"})
     builder.apply_schema(b"")
     assert builder.local_schema is not None
     schema = decode_agreed_schema(builder.local_schema.common)

@@ -260,7 +260,7 @@ def test_measured_schema_is_rejected_with_option_to_declare_it(tmp_path: Path, u
     notes = create_dataset(text_folders, tmp_path / "notes")["train"]
     (tmp_path / "notes" / "loose.txt").write_text("the good day. " * 9)
     for builder, fix in (
-        (LearnerBuilder(rows, target="ill"), "--column"),
+        (LearnerBuilder(rows, options={"target": "ill"}), "--column"),
         (LearnerBuilder(load_data(rows, target="ill")), "--column"),
         (LearnerBuilder(create_dataset(npz, tmp_path / "npz")["train"]), "--classes"),
         (LearnerBuilder(create_dataset(text_column, tmp_path / "column")["train"]), "--classes"),
@@ -282,7 +282,10 @@ def test_extra_image_does_not_change_encoding_of_other_images(tmp_path: Path) ->
 
 def test_images_are_read_at_agreed_shape_without_resizing_twice(tmp_path: Path) -> None:
     folder, recipe = create_dataset(images, tmp_path / "a")["train"], NetworkRecipe(noise=1.0, model="logistic")
-    declaring, other = LearnerBuilder(folder, preparation=image_preprocessing((1, 6, 6))), LearnerBuilder(folder)
+    declaring, other = (
+        LearnerBuilder(folder, options={"preparation": image_preprocessing((1, 6, 6))}),
+        LearnerBuilder(folder),
+    )
     declaring.apply_schema(b"", privacy=recipe.privacy)
     other.apply_schema(declaring.local_schema.common, privacy=recipe.privacy)
     other(recipe)
@@ -292,7 +295,7 @@ def test_images_are_read_at_agreed_shape_without_resizing_twice(tmp_path: Path) 
 @pytest.mark.parametrize("factory", [npz, images, table])
 def test_resumed_run_keeps_measured_schema(tmp_path: Path, factory: DatasetFactory) -> None:
     data = create_dataset(factory, tmp_path / "a", extra=True)["train"]
-    before, resumed = (LearnerBuilder(data, target="ill" if factory is table else None) for _ in range(2))
+    before, resumed = (LearnerBuilder(data, options={"target": "ill" if factory is table else None}) for _ in range(2))
     before.apply_schema(b"")
     before(NetworkRecipe(model="logistic"))
     recipe = NetworkRecipe(noise=1.0, dp_unit="peer", model="logistic")
