@@ -1,7 +1,10 @@
 """Compares and rounds column scales, which are (mean, standard deviation) pairs."""
 
-from math import floor, log10
-from typing import TypeAlias
+from math import floor, hypot, log, log10, sqrt
+from typing import Literal, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
 
 Scale: TypeAlias = tuple[float, float]  # (mean, standard deviation), with a positive standard deviation
 
@@ -28,3 +31,26 @@ def units_may_differ(scale: Scale, reference: Scale) -> bool:
         abs(scale[0] - reference[0]) > _UNIT_MISMATCH_FACTOR * reference[1]
         or not 1 / _UNIT_MISMATCH_FACTOR <= scale[1] / reference[1] <= _UNIT_MISMATCH_FACTOR
     )
+
+
+def scale_mismatch(
+    values: npt.NDArray[np.float64], scale: Scale, reference: Scale, *, is_declared: bool = False
+) -> Literal["", "warning", "error"]:
+    """Return how strongly a column's values, whose scale is `scale`, suggest another unit than that of `reference`.
+
+    A few extreme rows can dominate either scale. A difference therefore counts only if the bulk of the values confirms
+    it, by a margin that is larger for fewer rows. This does not apply to a declared scale.
+    """
+    if len(np.unique(values)) < 3:
+        return ""  # binary columns have no unit
+    # Whatever its tails, at most half of a population is more than 1.5 standard deviations from its mean.
+    below_median = max(0.0, 0.5 - 1 / sqrt(len(values)))  # lower confidence limit
+    least_distance, distance = np.quantile(np.abs(values - reference[0]) / reference[1], (below_median, 0.5))
+    # Values in a larger unit are all near 0, which can be within the reference's spread. Compare orders of magnitude.
+    magnitudes = np.log(np.abs(values[np.abs(values) > 1e-6 * (abs(scale[0]) + scale[1])]))
+    shortfall = log(hypot(*reference)) - float(magnitudes.mean())
+    margin = max(0.1, 2 / len(magnitudes), float(magnitudes.std())) * (4 + 20 / sqrt(len(magnitudes)))
+    if units_may_differ(scale, reference) and (is_declared or least_distance > 4 or shortfall > margin):
+        return "error"
+    is_unusual = abs(scale[0] - reference[0]) > reference[1] or not 1 / 3 <= scale[1] / reference[1] <= 3
+    return "warning" if is_unusual and (is_declared or distance > 1 or shortfall > margin / 2) else ""

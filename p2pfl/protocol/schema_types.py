@@ -53,6 +53,7 @@ class SchemaAgreement:
         requested_scales: The columns whose scales each member should disclose.
         refused: The members that cannot take part, each with a reason. The reason is appended to the member's name to
             form a sentence.
+        differences: Every reason for a refusal once, as complete sentences.
         remarks: Warnings about things that the members should check.
     """
 
@@ -63,6 +64,7 @@ class SchemaAgreement:
     requested_scales: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
     refused: Mapping[int, str] = field(default_factory=dict)
     remarks: tuple[str, ...] = ()
+    differences: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

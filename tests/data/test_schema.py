@@ -31,12 +31,12 @@ def table_schema(*columns, classes=("no", "yes"), scales=None, **fields):
         columns=columns,
         target="ill",
         scales=SCALES if scales is None else scales,
-        **fields,
+        **{"matches_spelling": True, **fields},
     )
 
 
 def image_schema(*classes, shape=(1, 28, 28)):
-    return PeerSchema("image", "classification", classes, shape)
+    return PeerSchema("image", "classification", classes, shape, matches_spelling=True)
 
 
 def merge(*schemas):
@@ -73,7 +73,7 @@ def test_columns_of_at_least_half_of_members_are_kept(member_columns, expected):
 def test_member_with_possibly_renamed_column_is_rejected():
     agreement = merge(table_schema(AGE, BP), table_schema(AGE, BP), table_schema(AGE, WEIGHT))
     assert set(agreement.refused) == {2}
-    assert mentions(agreement.refused[2], "'weight'", "lab-1", "lacks the column 'bp'", "--ignore weight")
+    assert mentions(agreement.refused[2], "'weight'", "lab-1", "lab-3 with --rename weight=bp", "--ignore weight")
     assert column_names(agreement) == ["age", "bp"]
     tie = merge(table_schema(AGE, BP), table_schema(AGE, WEIGHT))
     assert set(tie.refused) == {0, 1}  # with two members, there is no majority
@@ -274,9 +274,80 @@ def test_malformed_schema_raises_protocol_error(encoded):
         decode_peer_schema(encoded)
 
 
-def test_target_names_differing_only_in_case_are_rejected():
-    schemas = table_schema(AGE), msgspec.structs.replace(table_schema(AGE), target="Ill")
-    refused = merge(*schemas).refused
-    assert set(refused) == {0, 1}
-    assert mentions(refused[0], "'ill'", "lab-2 runs classification on the target column 'Ill'", "case")
-    assert mentions(refused[1], "'Ill'", "lab-1 runs classification on the target column 'ill'", "case")
+def test_spellings_are_matched_and_taken_from_lowest_seat():
+    first = table_schema(AGE, InputColumnSchema("city", ("Köln", "bonn")))
+    columns = InputColumnSchema("CITY ", ("BONN", "ko\u0308ln")), InputColumnSchema("Age")
+    second = msgspec.structs.replace(table_schema(*columns, classes=("No", "YES")), target="Ill")
+    assert merge(first, second) == merge(first, first)
+    assert decode_agreed_schema(merge(second, first).common) == TablePreprocessing(
+        (CategoricalColumn("CITY ", ("BONN", "ko\u0308ln")), NumericColumn("Age", 50, 10)),
+        "Ill",
+        "classification",
+        ("No", "YES"),
+    )
+
+
+def test_image_classes_take_spelling_of_configured_classes():
+    reports = tuple(zip(NAMES, map(encode_schema, (image_schema("Cat", "dog"), image_schema("DOG"))), strict=False))
+    assert decode_agreed_schema(merge_schemas(reports).common).labels == ("Cat", "dog")
+    assert merge_schemas(reports, classes=("CAT", "Dog")).refused == {}
+
+
+def test_spellings_that_one_member_distinguishes_stay_distinct():
+    schemas = (table_schema(InputColumnSchema("gene", values)) for values in (("AA",), ("aa",), ("Aa", "aa")))
+    assert decode_agreed_schema(merge(*schemas).common).columns[0].categories == ("AA", "Aa", "aa")
+
+
+def test_spellings_must_match_exactly_beside_earlier_release():
+    agreement = merge(table_schema(AGE), table_schema(AGE, classes=("Yes", "no"), matches_spelling=False))
+    assert decode_agreed_schema(agreement.common).labels == ("Yes", "no", "yes")
+    assert mentions(agreement.remarks[0], "lab-1 with --recode ill:yes=Yes")
+    assert mentions(agreement.remarks[1], "earlier release", "lab-2")
+
+
+def test_all_differences_are_reported_with_fixes_for_one_member():
+    first = table_schema(AGE, BP, WEIGHT, InputColumnSchema("sex", ("female", "male")), classes=("benign", "malignant"))
+    columns = InputColumnSchema("weight_kg"), InputColumnSchema("gender", ("f", "m")), InputColumnSchema("age (years)")
+    agreement = merge(first, msgspec.structs.replace(table_schema(*columns, classes=("B", "M")), target="class"))
+    for reason in (*agreement.refused.values(), *agreement.differences):
+        assert mentions(
+            reason,
+            "lab-2 with --rename class=ill",
+            "lab-2 with --recode ill:B=benign --recode ill:M=malignant",
+            "lab-2 with --rename weight_kg=weight --rename 'age (years)=age' --rename gender=sex",
+            "--recode gender:f=female --recode gender:m=male",
+        )
+        assert "lab-1 with" not in reason
+    assert (len(agreement.refused), len(agreement.differences)) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "fix"),
+    [
+        (("negative", "positive"), ("negative", "pos"), "--recode ill:pos=positive"),
+        (("healthy", "ill"), ("healthy", "sick"), "--recode ill:sick=ill"),
+        (("0", "1"), ("1", "2"), "--recode ill:1=0 --recode ill:2=1"),
+        (("no", "yes"), ("0", "1"), "--recode ill:0=no --recode ill:1=yes"),
+        (("no", "yes"), ("krank", "wohl"), "--recode ill:krank=NEW"),
+        (("a", "b", "type 1"), ("a", "b", "type 10"), ""),
+        (("no", "yes"), ("no",), ""),
+    ],
+)
+def test_classes_with_other_names_get_recoding(first, second, fix):
+    agreement = merge(table_schema(AGE, classes=first), table_schema(AGE, classes=second))
+    text = "".join(agreement.remarks + agreement.differences)
+    assert fix in text if fix else not text
+
+
+def test_column_that_is_constant_at_one_member_is_reported():
+    (remark,) = merge(table_schema(AGE, BP), table_schema(AGE, InputColumnSchema("bp", None, True))).remarks
+    assert mentions(remark, "lab-2 has a single value", "--ignore bp")
+
+
+def test_declared_units_must_be_equal():
+    kg, lb = (table_schema(WEIGHT, units={"weight": unit}) for unit in ("kg", "lb"))
+    agreement = merge(kg, lb, kg)
+    assert set(agreement.refused) == {1}
+    assert mentions(agreement.refused[1], "'lb'", "'kg'", "factor")
+    assert decode_agreed_schema(agreement.common).units == (("weight", "kg"),)
+    assert b"units" not in merge(kg, table_schema(WEIGHT)).common

@@ -187,7 +187,7 @@ def test_images_are_converted_to_agreed_size_and_channels():
     [
         (
             {"columns": (NumericColumn("age", 50, 10), NumericColumn("pressure", 1, 1))},
-            ("'city'", "lacks the column 'pressure'"),
+            ("'city'", "--rename bp=pressure"),
         ),
         (
             {"columns": (NumericColumn("age", 50, 10), NumericColumn("city", 1, 1))},
@@ -198,8 +198,11 @@ def test_images_are_converted_to_agreed_size_and_channels():
             ("48.8 (std 12.1)", "600 (std 120)", "units"),
         ),
         ({"labels": ("krank", "wohl")}, ("classes no, yes", "krank, wohl")),
-        ({"target": "sick"}, ("'ill'", "classification", "'sick'")),
-        ({"target": "ILL"}, ("'ill'", "'ILL'", "header")),
+        ({"target": "sick"}, ("--rename ill=sick",)),
+        (
+            {"target": "sick", "labels": ("N", "Y"), "columns": (NumericColumn("age", 600, 120),)},
+            ("--rename ill=sick", "--recode ill:no=N", "--factor"),
+        ),
     ],
 )
 def test_schema_mismatch_error_names_columns_and_values(patients, changed, facts):

@@ -170,7 +170,7 @@ def _local_schema(node: VirtualPeer, common: bytes) -> LocalSchema | None:
 
     def tell(columns: Collection[str], summed: Scales = ()) -> bytes:
         if node.classes:
-            return encode_schema(PeerSchema("image", "classification", node.classes))
+            return encode_schema(PeerSchema("image", "classification", node.classes, matches_spelling=True))
         scales = {"age": (fmean(node.ages), pstdev(node.ages))} if "age" in columns else {}
         ages = (InputColumnSchema("age"),)
         return encode_schema(
@@ -182,6 +182,7 @@ def _local_schema(node: VirtualPeer, common: bytes) -> LocalSchema | None:
                 target="ill",
                 scales=scales,
                 kept=dict(summed),
+                matches_spelling=True,
             )
         )
 

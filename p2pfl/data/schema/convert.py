@@ -7,16 +7,27 @@ import torch
 from torch.nn import functional
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
-from p2pfl.data.scales import Scale, units_may_differ
-from p2pfl.data.schema.merge import classes_are_compatible, differ_only_in_case, renamed_column_message
+from p2pfl.data.scales import Scale
+from p2pfl.data.schema.differences import (
+    class_differences,
+    classes_are_compatible,
+    find_differences,
+    join_reasons,
+    recode_advice,
+)
+from p2pfl.data.schema.scale_check import check_scales
 from p2pfl.data.schema.schema import (
     AgreedSchema,
+    InputColumnSchema,
+    PeerSchema,
     TensorSchema,
     TextSchema,
-    column_scales,
+    declared_units,
     disclosable_classes,
     with_column_digest,
+    with_names,
 )
+from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.preprocessing import (
     MISSING,
     CategoricalColumn,
@@ -27,7 +38,7 @@ from p2pfl.data.tables.preprocessing import (
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.vocabulary import PADDING
 from p2pfl.errors import DataError
-from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.printable import format_names, pluralize
 
 _RESIZE_BATCH_SIZE = 256
 
@@ -38,6 +49,19 @@ class ConvertedData:
 
     data: Data
     notes: tuple[str, ...] = ()
+    suspect_columns: tuple[str, ...] = ()  # columns whose values do not fit the agreed scale
+
+
+class SchemaMismatch(DataError):
+    """Raised when a table cannot be converted to the agreed schema.
+
+    Attributes:
+        refusal: What other peers may learn about the cause, to follow this peer's name, or an empty string.
+    """
+
+    def __init__(self, detail: str, refusal: str = "") -> None:
+        super().__init__(detail)
+        self.refusal = refusal
 
 
 def convert_to_schema(data: Data, common: AgreedSchema) -> ConvertedData:
@@ -99,14 +123,17 @@ def _pad_or_truncate(rows: torch.Tensor, length: int, pad_value: int) -> torch.T
 
 def _align_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[str, ...]]:
     """Map the dataset's classes to the network's class indices, or raise `DataError` if they do not overlap."""
-    if data.labels != labels and not any(
-        classes_are_compatible(local_labels, labels) for local_labels in (data.labels, disclosable_classes(data))
-    ):
-        raise DataError(
-            f"this peer's data has the classes {format_names(data.labels)}, but the network has the classes "
-            f"{format_names(labels)}. Use the same class names on all peers."
-        )
-    return renumber_classes(data, labels)
+    if errors := _class_errors(data, labels):
+        raise DataError(f"this peer{errors[0]}")
+    return renumber_classes(replace(data, labels=respell(data.labels, labels)), labels)
+
+
+def _class_errors(data: Data, labels: tuple[str, ...]) -> list[str]:
+    own, frequent = (respell(names, labels) for names in (data.labels, disclosable_classes(data)))
+    if classes_are_compatible(own, labels) or classes_are_compatible(frequent, labels):
+        return []
+    schema = PeerSchema("array", data.task, own, target=str(data.preparation.get("target", "")))
+    return [found.describe("the network") for found in class_differences(schema, labels, "this peer")]
 
 
 def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[str, ...]]:
@@ -137,9 +164,10 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
         )
     unknown = [label for label in data.labels if label not in index_by_label]
     note = f"dropped {pluralize(dropped_count, 'sample')} whose class the network does not use: {format_names(unknown)}"
-    return replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels)), (
-        note,
-    ) if dropped_count else ()
+    if advice := recode_advice(str(data.preparation.get("target", "")), data.labels, labels, "this peer"):
+        note += f". {advice}"
+    converted = replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels))
+    return converted, (note,) if dropped_count else ()
 
 
 def _drop_unknown_classes(part: Examples, targets: torch.Tensor) -> Examples:
@@ -180,17 +208,19 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         common = msgspec.structs.replace(common, columns=local.columns)
     if local == common:
         return ConvertedData(data)
-    if (local.target, local.task) != (common.target, common.task):
-        if differ_only_in_case((local.target, common.target)):
-            raise DataError(
-                f"the target column is named {local.target!r} on this peer, but {common.target!r} in the network. Use "
-                "the same capitalization in the header of every file."
-            )
-        raise DataError(
-            f"this peer predicts {local.target!r} ({local.task}), but the network predicts {common.target!r} "
-            f"({common.task}). Use --target {shell_quote(common.target)} --task {common.task}."
+    local, findings = _respell_table(local, common), [*check_scales(data, common)]
+    own = _describe_table(local, with_names(declared_units(data), local.numeric_columns))
+    differences = find_differences(own, _describe_table(common, dict(common.units or ())), "this peer")
+    reasons = [found.describe("the network") for found in differences if found.is_error]
+    reasons += _class_errors(data, common.labels) if local.task == common.task else []
+    misfits = [repr(finding.column) for finding in findings if finding.is_error]
+    if reasons or misfits:
+        lines = [f"this peer{join_reasons(reasons)}"] * bool(reasons) + [finding.text for finding in findings]
+        refusal = (
+            f" left, because its values do not fit the network's scale in column {format_names(misfits)}. If the units "
+            "differ, convert the column on one side with --factor COLUMN=NUMBER."
         )
-    _check_columns_match(local, common)
+        raise SchemaMismatch("\n".join(lines), refusal if misfits and "columns" in data.measured else "")
     if not common.width:
         raise DataError(
             "no input column is usable, because every category is too rare to be disclosed to other peers. Declare "
@@ -214,11 +244,12 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         if isinstance(column, CategoricalColumn) and column.name in agreed_categories:
             unknown = [value for value in column.categories if value not in agreed_categories[column.name]]
             if unknown:
+                advice = recode_advice(column.name, column.categories, agreed_categories[column.name], "this peer")
                 notes += (
                     f"column {column.name} contains categories that the network does not use and treats as unknown: "
-                    f"{format_names(unknown)}",
+                    f"{format_names(unknown)}{advice and '. '}{advice}",
                 )
-    notes += _scale_mismatch_warnings(local, common, data)
+    notes += tuple(finding.text for finding in findings)
     if missing_columns:
         notes += (
             "this peer's table lacks these columns, so it trains with their values treated as missing: "
@@ -229,46 +260,27 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
             f"these columns are ignored because fewer than half of the members have them: {format_names(unused)}",
         )
     preprocessing = msgspec.to_builtins(common)
-    return ConvertedData(
-        replace(data, train=parts[0], test=parts[1], input_shape=(common.width,), preparation=preprocessing), notes
+    data = replace(data, train=parts[0], test=parts[1], input_shape=(common.width,), preparation=preprocessing)
+    return ConvertedData(data, notes, tuple(finding.column for finding in findings))
+
+
+def _respell_table(local: TablePreprocessing, common: TablePreprocessing) -> TablePreprocessing:
+    """Return `local` with its columns, target and categories spelled as in `common`, and in unchanged order."""
+    headers = ([*(column.name for column in table.columns), table.target] for table in (local, common))
+    *names, target = respell(*headers)
+    categories = {column.name: column.categories for column in common.columns if isinstance(column, CategoricalColumn)}
+    columns = tuple(
+        NumericColumn(name, column.mean, column.std)
+        if isinstance(column, NumericColumn)
+        else CategoricalColumn(name, respell(column.categories, categories.get(name, ())))
+        for name, column in zip(names, local.columns, strict=True)
     )
+    return msgspec.structs.replace(local, columns=columns, target=target)
 
 
-def _scale_mismatch_warnings(local: TablePreprocessing, common: TablePreprocessing, data: Data) -> tuple[str, ...]:
-    """Return a warning for each column whose mean or spread on this peer differs unusually from the network's."""
-    local_scales, agreed_scales, notes = column_scales(local), column_scales(common), []
-    offset = 0
-    for column in local.columns:
-        values = data.train.inputs[:, offset]
-        offset += 1 if isinstance(column, NumericColumn) else len(column.categories)
-        if column.name not in agreed_scales or column.name not in local_scales or len(torch.unique(values)) < 3:
-            continue  # binary columns have no unit
-        (mean, std), (common_mean, common_std) = local_scales[column.name], agreed_scales[column.name]
-        if abs(mean - common_mean) > common_std or not 1 / 3 <= std / common_std <= 3:
-            notes.append(
-                f"column {column.name} has mean {mean:.3g} (std {std:.3g}) on this peer, but mean {common_mean:.3g} "
-                f"(std {common_std:.3g}) in the network. Check that all peers use the same unit (for example, kg or "
-                "lb)."
-            )
-    return tuple(notes)
-
-
-def _check_columns_match(local: TablePreprocessing, common: TablePreprocessing) -> None:
-    local_columns = {column.name: column for column in local.columns}
-    agreed_columns = {column.name: column for column in common.columns}
-    missing, extra = (
-        [name for name in agreed_columns if name not in local_columns],
-        [name for name in local_columns if name not in agreed_columns],
-    )
-    if missing and extra:
-        raise DataError(f"this peer{renamed_column_message(extra[0], missing[0], 'the network')}")
-    for name in local_columns.keys() & agreed_columns.keys():
-        if type(local_columns[name]) is not type(agreed_columns[name]):
-            kinds = ("text", "numbers") if isinstance(local_columns[name], CategoricalColumn) else ("numbers", "text")
-            raise DataError(
-                f"column {name!r} contains {kinds[0]} on this peer, but {kinds[1]} in the network. Correct the values "
-                "in that column."
-            )
+def _describe_table(table: TablePreprocessing, units: dict[str, str]) -> PeerSchema:
+    columns = tuple(InputColumnSchema(column.name, getattr(column, "categories", None)) for column in table.columns)
+    return PeerSchema("table", table.task, columns=columns, target=table.target, units=units)
 
 
 def _convert_inputs(inputs: torch.Tensor, local: TablePreprocessing, common: TablePreprocessing) -> torch.Tensor:
@@ -287,15 +299,8 @@ def _convert_inputs(inputs: torch.Tensor, local: TablePreprocessing, common: Tab
         local_column, start = local_offsets.get(agreed_column.name, (None, 0))
         if isinstance(agreed_column, NumericColumn):
             if isinstance(local_column, NumericColumn):
-                values = inputs[:, start]
-                _check_unit(
-                    agreed_column.name,
-                    values,
-                    (local_column.mean, local_column.std),
-                    (agreed_column.mean, agreed_column.std),
-                )
                 converted[:, offset] = _rescale(
-                    values, (local_column.mean, local_column.std), (agreed_column.mean, agreed_column.std)
+                    inputs[:, start], (local_column.mean, local_column.std), (agreed_column.mean, agreed_column.std)
                 )
             offset += 1
             continue
@@ -311,22 +316,8 @@ def _convert_inputs(inputs: torch.Tensor, local: TablePreprocessing, common: Tab
 def _convert_targets(targets: torch.Tensor, local: TablePreprocessing, common: TablePreprocessing) -> torch.Tensor:
     if common.task == "classification":
         return targets
-    scales = (local.target_mean, local.target_std), (common.target_mean, common.target_std)
-    _check_unit(local.target, targets, *scales)
-    return _rescale(targets, *scales)
+    return _rescale(targets, (local.target_mean, local.target_std), (common.target_mean, common.target_std))
 
 
 def _rescale(values: torch.Tensor, local: Scale, common: Scale) -> torch.Tensor:
     return ((values.double() * local[1] + local[0] - common[0]) / common[1]).to(values.dtype)
-
-
-def _check_unit(name: str, values: torch.Tensor, local: Scale, common: Scale) -> None:
-    """Raise `DataError` if a column's scale differs so much from the network's that the units probably differ."""
-    if not len(values) or len(torch.unique(values)) < 3:
-        return  # binary columns have no unit
-    if units_may_differ(local, common):
-        raise DataError(
-            f"column {name!r} has mean {local[0]:.3g} (std {local[1]:.3g}) on this peer, but mean {common[0]:.3g} (std "
-            f"{common[1]:.3g}) in the network. If the units differ, convert the column. If both are correct, pass the "
-            "same --preparation file to all members."
-        )

@@ -3,7 +3,7 @@
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.scales import Scale, units_may_differ
+from p2pfl.data.scales import Scale, scale_mismatch, units_may_differ
 from p2pfl.data.tables.preprocessing import NumericColumn, TablePreprocessing
 from p2pfl.printable import format_names
 
@@ -37,7 +37,7 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
         if not len(values) or np.isin(values.round(4), (0, 1)).all():
             continue  # binary columns have no unit
         observed, trained = (float(values.mean()), float(values.std())), (column.mean, column.std)
-        if _has_drifted(observed, trained, len(values)):
+        if _has_drifted(values, observed, trained):
             messages.append(
                 f"column {column.name!r} has mean {observed[0]:.3g}, but the training data had mean {trained[0]:.3g} "
                 f"(std {trained[1]:.3g}). If the units differ, convert the column, or the predictions will be wrong."
@@ -45,17 +45,17 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
     return tuple(messages)
 
 
-def _has_drifted(observed: Scale, trained: Scale, rows: int) -> bool:
+def _has_drifted(values: npt.NDArray[np.float64], observed: Scale, trained: Scale) -> bool:
     """Return whether a column's values are shifted or scaled by a large factor relative to the training data.
 
-    A subset of rows that merely has a smaller spread does not count as drift.
+    A subset of rows that merely has a smaller spread, or a few extreme values, does not count as drift.
     """
-    if units_may_differ((observed[0], trained[1]), trained):
+    if units_may_differ((float(np.median(values)), trained[1]), trained):
         return True
     factor = observed[0] / trained[0] if trained[0] else 1.0
     return (
-        rows >= _MIN_ROWS_FOR_STD
-        and observed[1] > 0
+        len(values) >= _MIN_ROWS_FOR_STD
         and units_may_differ(observed, trained)
+        and bool(scale_mismatch(values, observed, trained))
         and not 1 / _MAX_MEAN_RATIO <= factor <= _MAX_MEAN_RATIO
     )

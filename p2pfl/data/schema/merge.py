@@ -5,16 +5,26 @@ message that names the differing columns or classes, and the other members conti
 majority, the correct schema is unknown, so all members are rejected until one of them changes its data.
 """
 
+import dataclasses
 from collections import Counter
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from math import isfinite
 from typing import TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfl.data.scales import Scale
+from p2pfl.data.schema.differences import (
+    Difference,
+    class_differences,
+    classes_are_compatible,
+    describe_width,
+    find_differences,
+    is_finite_number,
+    join_reasons,
+)
 from p2pfl.data.schema.schema import (
     AgreedSchema,
     InputColumnSchema,
@@ -23,22 +33,22 @@ from p2pfl.data.schema.schema import (
     TextSchema,
     decode_peer_schema,
     encode_schema,
+    with_names,
 )
+from p2pfl.data.schema.spelling import unify_spellings
 from p2pfl.data.tables.preprocessing import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
-from p2pfl.data.text.encoding import TextPreprocessing
 from p2pfl.errors import ProtocolError
-from p2pfl.printable import format_names, shell_quote
+from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
 from p2pfl.protocol.schema_types import SchemaAgreement
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
+from p2pfl.specs.matching import match_key
 
 _MIN_MEMBERS_FOR_SUM = (
     1 + MIN_SENDERS_FOR_TOTALS
 )  # with only two members, each could derive the other's values from the sum
 
 _MemberSchemas: TypeAlias = Mapping[int, PeerSchema]  # schemas by member index
-_Names: TypeAlias = Sequence[str]
-_Rejections: TypeAlias = dict[int, str]
 
 
 @lru_cache(maxsize=32)  # `merge_schemas` is called again after every lobby event
@@ -48,38 +58,72 @@ def merge_schemas(
     """Merge the members' schemas into a common schema, and reject members whose data is incompatible.
 
     Args:
-        reports: The name and encoded schema of each member, in seat order.
+        reports: The name and encoded schema of each member, in seat order. Release 0.1.0 has an empty schema.
         sums: Whether column scales may be computed from a sum over the members' rows.
         classes: The classes that the network is configured to predict. If empty, they are derived from the members'
             classes.
     """
     names = [name for name, _ in reports]
-    members: dict[int, PeerSchema] = {}
-    rejected: _Rejections = {}
+    reported: dict[int, PeerSchema] = {}
+    refused: dict[int, str] = {}
     for index, (_, schema) in enumerate(reports):
         try:
-            if schema != UNSPECIFIED_SCHEMA:
-                members[index] = decode_peer_schema(schema)
+            if schema not in (b"", UNSPECIFIED_SCHEMA):
+                reported[index] = decode_peer_schema(schema)
         except ProtocolError:
-            rejected[index] = (
+            refused[index] = (
                 " sent a data schema that this release of p2pfl cannot read. Update the peer that runs the older "
                 "release."
             )
-    checks = (
-        _check_data_kinds,
-        _check_text_encodings,
-        _check_targets,
-        _check_wide_tables,
-        _check_column_types,
-        _check_renamed_columns,
-        partial(_check_classes, configured_classes=classes),
-    )
+    earlier = [names[index] for index, schema in reported.items() if not schema.matches_spelling]
+    is_current = not earlier and all(schema for _, schema in reports)
+    unify = partial(unify_schemas, classes=classes) if is_current else dict
     # Repeat all checks after each rejection, so that the result stays the same once the rejected member has left.
-    while rejections := next(filter(None, (check(members, names) for check in checks)), None):
-        rejected |= rejections
-        members = {index: schema for index, schema in members.items() if index not in rejections}
-    if not members:
-        return SchemaAgreement(refused=rejected)
+    members, rejections = unify(reported), []
+    while rejected := _incompatible_members(members, classes, checks_units=is_current):
+        rejections.append(rejected)
+        members = unify({index: reported[index] for index in members if index not in rejected})
+    agreement = _build_agreement(members, sums, classes, has_units=is_current) if members else SchemaAgreement()
+    explained = _explain(unify(reported), names, [set(members), *reversed(rejections)], classes)
+    remarks = explained.remarks
+    if earlier:
+        remarks += (
+            f"an earlier release of p2pfl runs on {format_names(earlier)}, so names of columns, classes and categories "
+            "must match exactly, and declared units are not compared. Update p2pfl there.",
+        )
+    return dataclasses.replace(
+        agreement,
+        is_merged=agreement.is_merged or any(members[index].classes != reported[index].classes for index in members),
+        refused=refused | dict(explained.refused),
+        remarks=remarks,
+        differences=explained.differences,
+    )
+
+
+def unify_schemas(members: _MemberSchemas, classes: Sequence[str] = ()) -> dict[int, PeerSchema]:
+    """Give all schemas the same spelling: that of `classes`, of a binding schema, or else of the lowest seat."""
+    order = sorted(members, key=lambda index: not members[index].decided)
+    schemas = [members[index] for index in order]
+    headers = unify_spellings([(*(column.name for column in schema.columns), schema.target) for schema in schemas])
+    labels = unify_spellings([classes, *(schema.classes for schema in schemas)])[1:]
+    category_lists: dict[str, list[tuple[str, ...]]] = {}
+    for schema, header in zip(schemas, headers, strict=True):
+        for name, column in zip(header, schema.columns, strict=False):
+            category_lists.setdefault(name, []).append(column.categories or ())
+    categories = {name: iter(unify_spellings(lists)) for name, lists in category_lists.items()}
+    all_names, unified = [*dict.fromkeys(name for header in headers for name in header)], {}
+    for index, schema, header, own_labels in zip(order, schemas, headers, labels, strict=True):
+        columns = tuple(
+            InputColumnSchema(name, next(categories[name]) or column.categories, column.constant)
+            for name, column in zip(header, schema.columns, strict=False)
+        )
+        by_column = {key: with_names(getattr(schema, key), all_names) for key in ("scales", "kept", "units")}
+        unified[index] = replace(schema, classes=own_labels, columns=columns, target=header[-1], **by_column)
+    return dict(sorted(unified.items()))
+
+
+def _build_agreement(members: _MemberSchemas, sums: bool, classes: tuple[str, ...], has_units: bool) -> SchemaAgreement:
+    """Return the common schema of compatible members, or the request for the scales that it still lacks."""
     first = next(iter(members.values()))
     decided = next((schema for schema in members.values() if schema.decided), None)
     if first.kind != "table":
@@ -88,35 +132,27 @@ def merge_schemas(
             source.classes if decided else merge_classes([member_schema.classes for member_schema in members.values()])
         )
         if source.form is not None:
-            return _text_agreement(source.form, labels, members, rejected)
+            differ = any((schema.classes, schema.form) != (labels, source.form) for schema in members.values())
+            return SchemaAgreement(encode_schema(TextSchema(labels, source.form)), differ)
         common: AgreedSchema = TensorSchema(first.task, labels, source.shape)
         others = [
             TensorSchema(member_schema.task, member_schema.classes, member_schema.shape)
             for member_schema in members.values()
         ]
-        return SchemaAgreement(encode_schema(common), any(other != common for other in others), refused=rejected)
+        return SchemaAgreement(encode_schema(common), any(other != common for other in others))
     scale_plan = _plan_scales(members, decided, sums)
     if scale_plan.to_sum or scale_plan.to_request:
         requested = {index: tuple(columns) for index, columns in scale_plan.to_request.items()}
-        return SchemaAgreement(
-            b"", True, scale_plan.to_sum, tuple(members) if scale_plan.to_sum else (), requested, rejected
-        )
+        return SchemaAgreement(b"", True, scale_plan.to_sum, tuple(members) if scale_plan.to_sum else (), requested)
     table = _build_table_preprocessing(members, decided, scale_plan.scales)
-    common_table = encode_schema(msgspec.structs.replace(table, labels=classes or table.labels))
-    return SchemaAgreement(common_table, True, refused=rejected, remarks=_category_mismatch_warnings(members, names))
-
-
-def _text_agreement(
-    form: TextPreprocessing, labels: tuple[str, ...], members: _MemberSchemas, rejected: _Rejections
-) -> SchemaAgreement:
-    common = TextSchema(labels, form)
-    differ = any((schema.classes, schema.form) != (labels, form) for schema in members.values())
-    return SchemaAgreement(encode_schema(common), differ, refused=rejected)
-
-
-def differ_only_in_case(names: Collection[str]) -> bool:
-    """Return whether the names are not all identical but differ only in letter case."""
-    return len(set(names)) > 1 and len({name.casefold() for name in names}) == 1
+    # A unit exempts a column from the check of its values, so a single member's word is not enough.
+    declared = {
+        name: [each.units[name] for each in members.values() if name in each.units] for name in scale_plan.scales
+    }
+    units = tuple((name, each[0]) for name, each in declared.items() if has_units and len(each) > 1)
+    return SchemaAgreement(
+        encode_schema(replace(table, labels=classes or table.labels, units=units or msgspec.UNSET)), True
+    )
 
 
 def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
@@ -130,154 +166,69 @@ def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
     return tuple(sorted({label for labels in sets for label in labels}, key=_label_sort_key))
 
 
-def classes_are_compatible(first: Sequence[str], second: Sequence[str]) -> bool:
-    """Return whether two class lists are compatible, which normally means that they have a class in common.
-
-    Purely numeric labels are compatible only if one list is a subset of the other.
-    """
-    common = set(first) & set(second)
-    if all(map(_is_number, (*first, *second))):
-        return common in (set(first), set(second))
-    return bool(common)
-
-
 def common_column_names(members: Sequence[PeerSchema]) -> tuple[str, ...]:
     """Return the names of the columns that at least half of the members have, in order of first appearance."""
     count = Counter(column.name for schema in members for column in schema.columns)
     return tuple(name for name, member_count in count.items() if 2 * member_count >= len(members))
 
 
-# Compatibility checks. Each returns the rejection reason for every member that cannot participate.
+# Compatibility checks
 
 
-def _check_data_kinds(members: _MemberSchemas, names: _Names) -> _Rejections:
-    kinds = {"table": "tabular data", "text": "text data"}
-    descriptions = {index: f" has {kinds.get(schema.kind, 'images or arrays')}" for index, schema in members.items()}
-    return _reject_minority(descriptions, descriptions, names, "All members must use the same type of data.")
+def _incompatible_members(members: _MemberSchemas, classes: Sequence[str], *, checks_units: bool) -> set[int]:
+    """Return the members that fail the first check that any member fails. All releases must use the same order."""
 
+    def minority(describe: Callable[[PeerSchema], Hashable]) -> set[int]:
+        return _minority({index: describe(schema) for index, schema in members.items()})
 
-def _check_text_encodings(members: _MemberSchemas, names: _Names) -> _Rejections:
-    """Reject members whose text prediction task or vocabulary differs from the majority's."""
-    forms = {index: schema.form for index, schema in members.items() if schema.form is not None}
-    descriptions = {index: f" predicts the {form.predicts} of a text" for index, form in forms.items()}
-    fix = "Use the same predict option on all peers, for example --data notes/:predict=words."
-    if rejected := _reject_minority(descriptions, descriptions, names, fix):
-        return rejected
-    fingerprints = {index: form.fingerprint for index, form in forms.items()}
-    descriptions = {
-        index: f" uses the vocabulary {form.vocabulary or f'from a file (hash {form.fingerprint[:6]})'}"
-        for index, form in forms.items()
-    }
-    fix = (
-        "Use the same vocabulary file on all peers (for example, --data notes/:vocabulary=words.txt), or the "
-        "built-in vocabulary on all peers."
-    )
-    return _reject_minority(fingerprints, descriptions, names, fix)
-
-
-def _check_targets(members: _MemberSchemas, names: _Names) -> _Rejections:
-    descriptions = {
-        index: (" runs classification" if schema.task == "classification" else " runs regression")
-        + f" on the target column {schema.target!r}" * bool(schema.target)
-        for index, schema in members.items()
-    }
-    targets = {schema.target for schema in members.values()}
-    if differ_only_in_case(targets):
-        return _reject_minority(
-            descriptions,
-            descriptions,
-            names,
-            "The column names differ only in upper and lower case. Use the same header in all files.",
-        )
-    return _reject_minority(
-        descriptions,
-        descriptions,
-        names,
-        "Use the same name for the target column in all files, and pass the same --target to all peers.",
-    )
-
-
-def _check_wide_tables(members: _MemberSchemas, names: _Names) -> _Rejections:
-    """Reject members whose columns differ from the majority's when there are too many to match by name."""
-    descriptions = {
-        index: f" has {schema.columns[0].name if schema.many and schema.columns else 'fewer columns'}"
-        for index, schema in members.items()
-    }
-    return _reject_minority(
-        descriptions,
-        descriptions,
-        names,
-        "Tables with this many columns must have identical columns in the same order on all peers.",
-    )
-
-
-def _check_column_types(members: _MemberSchemas, names: _Names) -> _Rejections:
-    """Reject members that have text in a column where the majority has numbers, or vice versa."""
-    rejected: _Rejections = {}
     columns = _columns_by_name(members)
-    for name in dict.fromkeys(name for member_columns in columns.values() for name in member_columns):
-        descriptions = {
-            index: f" has {'numbers' if member_columns[name].categories is None else 'text'} in column {name!r}"
-            for index, member_columns in columns.items()
-            if index not in rejected and name in member_columns
-        }
-        rejected |= _reject_minority(
-            descriptions,
-            descriptions,
-            names,
-            f"Correct the values, or exclude the column with --ignore {shell_quote(name)}.",
-        )
-    return rejected
-
-
-def _check_renamed_columns(members: _MemberSchemas, names: _Names) -> _Rejections:
-    """Reject members that both lack a common column and have an extra column, which suggests a renamed column."""
-    rejected: _Rejections = {}
-    decided = next((schema for schema in members.values() if schema.decided), None)
-    common_names = common_column_names([*members.values()] if decided is None else [decided])
-    columns = _columns_by_name(members)
-    for index, member_columns in columns.items():
-        pairs = (
-            (extra, missing, other)
-            for missing in common_names
-            if missing not in member_columns
-            for other, other_columns in columns.items()
-            if missing in other_columns
-            for extra in member_columns
-            if extra not in other_columns
-        )
-        if pair := next(pairs, None):
-            rejected[index] = renamed_column_message(pair[0], pair[1], names[pair[2]])
-    return rejected
-
-
-def renamed_column_message(extra: str, missing: str, other: str) -> str:
-    """Return the rejection reason for a peer whose extra column may be a renamed version of a missing column.
-
-    The text is meant to be appended to the name of the peer.
-    """
+    is_numeric = {index: {name: own[name].categories is None for name in own} for index, own in columns.items()}
+    units = {index: {name: match_key(unit) for name, unit in each.units.items()} for index, each in members.items()}
     return (
-        f" lacks the column {missing!r} and has a column {extra!r} that {other} does not have. If they are the same "
-        f"column, use the same name in all files. Otherwise, exclude it with --ignore {shell_quote(extra)}."
+        minority(lambda schema: schema.kind if schema.kind in ("table", "text") else "")
+        or minority(lambda schema: schema.form and schema.form.predicts)
+        or minority(lambda schema: schema.form and schema.form.fingerprint)
+        or minority(lambda schema: (schema.task, schema.target))
+        or minority(describe_width)
+        or _minority_in_any_column(is_numeric)
+        or _members_with_renamed_columns(members)
+        or _members_with_other_classes(members, classes)
+        or _minority_in_any_column(units if checks_units else {})
     )
 
 
-def _check_classes(members: _MemberSchemas, names: _Names, configured_classes: Sequence[str]) -> _Rejections:
-    """Reject members whose classes are incompatible with the configured classes or with the majority's.
+def _minority_in_any_column(properties: Mapping[int, Mapping[str, Hashable]]) -> set[int]:
+    """Return the members that differ from the majority in a property of a column, such as its type."""
+    rejected: set[int] = set()
+    for name in dict.fromkeys(name for own in properties.values() for name in own):
+        rejected |= _minority(
+            {index: own[name] for index, own in properties.items() if index not in rejected and name in own}
+        )
+    return rejected
+
+
+def _members_with_renamed_columns(members: _MemberSchemas) -> set[int]:
+    """Return the members that both lack a common column and have an extra column, which suggests a renamed column."""
+    decided = next((schema for schema in members.values() if schema.decided), None)
+    common_names = set(common_column_names([*members.values()] if decided is None else [decided]))
+    columns = _columns_by_name(members)
+    return {
+        index
+        for index, own in columns.items()
+        if (lacking := common_names - own.keys())
+        and any(lacking & other.keys() and own.keys() - other.keys() for other in columns.values())
+    }
+
+
+def _members_with_other_classes(members: _MemberSchemas, configured_classes: Sequence[str]) -> set[int]:
+    """Return the members whose classes are incompatible with the configured classes or with the majority's.
 
     Class lists that overlap, directly or transitively, count as one group.
     """
     if configured_classes:
-        return {
-            index: f" has the classes {format_names(schema.classes)}, but the network predicts "
-            f"{format_names(configured_classes)}"
-            for index, schema in members.items()
-            if not classes_are_compatible(schema.classes, configured_classes)
-        }
+        return {index for index, own in members.items() if not classes_are_compatible(own.classes, configured_classes)}
     if len(members) > 1 and len({label for member_schema in members.values() for label in member_schema.classes}) == 1:
-        return dict.fromkeys(
-            members, " has only one class, and all other members have the same class, so there is nothing to classify"
-        )
+        return set(members)
     groups: list[set[int]] = []
     for index, schema in members.items():
         overlapping = [
@@ -286,33 +237,67 @@ def _check_classes(members: _MemberSchemas, names: _Names, configured_classes: S
             if any(classes_are_compatible(schema.classes, members[member].classes) for member in group)
         ]
         groups = [group for group in groups if group not in overlapping] + [{index}.union(*overlapping)]
-    group_of = {index: min(group) for group in groups for index in group}
-    descriptions = {index: f" has the classes {format_names(schema.classes)}" for index, schema in members.items()}
-    return _reject_minority(
-        group_of, descriptions, names, "Use the same class names in all files, or choose the classes with --classes."
-    )
+    return _minority({index: min(group) for group in groups for index in group})
 
 
-def _reject_minority(
-    groups: Mapping[int, Hashable], descriptions: Mapping[int, str], names: _Names, fix: str
-) -> _Rejections:
-    """Return a rejection reason for each member outside the majority group, or for all if there is no majority.
+def _minority(groups: Mapping[int, Hashable]) -> set[int]:
+    """Given the group of each member, return the members outside the majority group, or all if there is no majority."""
+    sizes = Counter(groups.values())
+    return {index for index, group in groups.items() if 2 * sizes[group] <= len(groups)}
+
+
+def _explain(
+    members: _MemberSchemas, names: Sequence[str], tiers: Sequence[set[int]], classes: Sequence[str]
+) -> SchemaAgreement:
+    """Return the reasons of the rejected members, and the remarks about the others.
+
+    The members are ranked, and every fix is addressed to the lower-ranked of two, so that they never swap their names.
 
     Args:
-        groups: The group of each member, by member index.
-        descriptions: A description of each member's data, to be appended to the member's name.
-        names: The member names.
-        fix: The suggested fix, as a complete sentence.
+        tiers: The accepted members, followed by the groups of rejected members, from the last rejected to the first.
     """
-    largest_group, count = Counter(groups.values()).most_common(1)[0] if groups else (None, 0)
-    if len(set(groups.values())) < 2:
-        return {}
-    rejected: _Rejections = {}
-    for index, group in groups.items():
-        if group != largest_group or 2 * count <= len(groups):
-            other = next(member for member in groups if groups[member] != group)
-            rejected[index] = f"{descriptions[index]}, but {names[other]}{descriptions[other]}. {fix}"
-    return rejected
+    votes = Counter((schema.classes, frozenset(schema.columns)) for schema in members.values())
+
+    def rank(index: int) -> tuple[int, ...]:
+        own = members[index]  # an earlier release lacks the options that resolve a difference
+        return (
+            not own.decided,
+            own.matches_spelling,
+            -votes[own.classes, frozenset(own.columns)],
+            -len(own.columns),
+            index,
+        )
+
+    def compare(index: int, other: int) -> list[Difference]:
+        reference = replace(members[other], classes=()) if classes else members[other]
+        return [*find_differences(members[index], reference, names[index])]
+
+    order = [index for tier in tiers for index in sorted(tier, key=rank)]
+    reasons: dict[int, list[str]] = {index: [] for index in order}
+    mirrored: dict[int, list[str]] = {index: [] for index in order}
+    for position, index in enumerate(order):
+        if classes:
+            reasons[index] += (
+                found.describe("the network") for found in class_differences(members[index], classes, names[index])
+            )
+        # A rejected member is compared with the first one that it conflicts with, and any other with the first of all.
+        conflicts = (other for other in order[:position] if any(found.is_error for found in compare(index, other)))
+        other = order[0] if index in tiers[0] else next(conflicts, order[0])
+        for found in compare(index, other):
+            if index not in tiers[0] or not found.is_error:  # a third member can link two lists of classes
+                reasons[index].append(found.describe(names[other]))
+                mirrored[other].append(found.describe(names[index], reverse=True))
+    one_class = " has only one class, and all other members have the same class, so there is nothing to classify"
+    refused = {
+        index: join_reasons(reasons[index] + mirrored[index]) or one_class for index in order if index not in tiers[0]
+    }
+    differences = (
+        names[index] + (join_reasons(reasons[index]) or one_class)
+        for index in refused
+        if reasons[index] or not mirrored[index]
+    )
+    remarks = (names[index] + reason for index in order if index in tiers[0] for reason in reasons[index])
+    return SchemaAgreement(refused=refused, remarks=tuple(remarks), differences=tuple(differences))
 
 
 # Construction of the common schema for the accepted members
@@ -366,31 +351,6 @@ def _plan_scales(members: _MemberSchemas, decided: PeerSchema | None, sums: bool
     return plan
 
 
-def _category_mismatch_warnings(members: _MemberSchemas, names: _Names) -> tuple[str, ...]:
-    """Return a warning for each categorical column in which one member has no category in common with the others.
-
-    That member may use different spellings for the same categories.
-    """
-    messages: list[str] = []
-    columns = _columns_by_name(members)
-    for name in common_column_names([*members.values()]):
-        values = {
-            index: tuple(value for value in entry[name].categories or () if value != MISSING)
-            for index, entry in columns.items()
-            if name in entry
-        }
-        for index, entry in values.items():
-            others = [other for other in values if other != index and values[other]]
-            if entry and others and not any(set(entry) & set(values[other]) for other in others):
-                messages.append(
-                    f"column {name!r}: {names[index]} has the categories {format_names(entry)}, but "
-                    f"{names[others[0]]} has {format_names(values[others[0]])}. If these mean the same, use the same "
-                    "spelling in all files."
-                )
-                break
-    return tuple(messages)
-
-
 def _build_table_preprocessing(
     members: _MemberSchemas, decided: PeerSchema | None, scales: Mapping[str, Scale]
 ) -> TablePreprocessing:
@@ -421,12 +381,5 @@ def _columns_by_name(members: _MemberSchemas) -> dict[int, dict[str, InputColumn
     return {index: {column.name: column for column in schema.columns} for index, schema in members.items()}
 
 
-def _is_number(label: str) -> bool:
-    try:
-        return isfinite(float(label))
-    except ValueError:
-        return False
-
-
 def _label_sort_key(label: str) -> tuple[bool, float, str]:
-    return (False, float(label), label) if _is_number(label) else (True, 0.0, label)
+    return (False, float(label), label) if is_finite_number(label) else (True, 0.0, label)

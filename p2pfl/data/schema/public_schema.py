@@ -11,6 +11,7 @@ from dataclasses import replace
 from p2pfl.data.examples import Data, Measured
 from p2pfl.data.schema.convert import ConvertedData, renumber_classes
 from p2pfl.errors import RecipeError
+from p2pfl.specs.matching import find_name
 
 _FIXES: Mapping[Measured, str] = {
     "columns": "the means, standard deviations and categories computed from the rows of a table. Declare them "
@@ -51,5 +52,7 @@ def with_public_schema(data: Data, classes: Sequence[str] = (), agreed: Sequence
     labels = tuple(classes or data.public_classes or (agreed if "classes" in data.measured else data.labels))
     if not labels:
         raise undeclared_schema_error("classes")
+    # Each class is matched by itself, so that no sample affects the class of another.
+    data = replace(data, labels=tuple(find_name(label, labels) or label for label in data.labels))
     data, notes = renumber_classes(data, labels)
     return ConvertedData(replace(data, measured=frozenset()), notes)

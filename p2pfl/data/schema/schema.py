@@ -5,10 +5,10 @@ one schema before training (see the merge module) and convert their data to it (
 """
 
 import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from math import isfinite
 from types import MappingProxyType
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, TypeVar
 
 import msgspec
 import numpy as np
@@ -17,6 +17,7 @@ import torch
 
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.scales import Scale, round_scale
+from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.preprocessing import (
     CategoricalColumn,
     NumericColumn,
@@ -31,6 +32,8 @@ MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
 _MAX_COLUMNS_BYTES = (
     MAX_SCHEMA_BYTES * 3 // 4
 )  # fits about 800 columns; the rest is reserved for other members' additions
+
+_Value = TypeVar("_Value")
 
 
 class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +63,9 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
             resuming an earlier run.
         many: Whether the columns were replaced by one digest column, see `with_column_digest`.
         form: The text encoding. The words of a custom vocabulary are omitted and represented by its fingerprint.
+        units: The units that the user declared, by column.
+        matches_spelling: Whether the peer matches names regardless of their spelling, and compares units. Earlier
+            releases do not, and all members must then merge the schemas as those releases do.
     """
 
     kind: Literal["table", "image", "array", "text"]
@@ -74,6 +80,8 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     decided: bool = False
     many: bool = False
     form: TextPreprocessing | None = None
+    units: dict[str, str] = {}
+    matches_spelling: bool = False
 
 
 class TensorSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="tensors"):
@@ -100,10 +108,10 @@ def encode_schema(schema: PeerSchema | AgreedSchema) -> bytes:
 
 
 def without_scales(common: AgreedSchema) -> AgreedSchema:
-    """Return a copy of the schema with all means reset to 0 and all standard deviations reset to 1."""
+    """Return a copy of the schema with all means reset to 0, all standard deviations to 1, and no units."""
     if not isinstance(common, TablePreprocessing):
         return common
-    return msgspec.structs.replace(common, columns=_columns_without_scales(common), target_mean=0.0, target_std=1.0)
+    return TablePreprocessing(_columns_without_scales(common), common.target, common.task, common.labels)
 
 
 def _columns_without_scales(table: TablePreprocessing) -> tuple[NumericColumn | CategoricalColumn, ...]:
@@ -173,24 +181,27 @@ def build_peer_schema(
     kind = data.preparation.get("kind")
     if kind == "text":
         form = msgspec.structs.replace(decode_text_preprocessing(data.preparation), words="")
-        return PeerSchema(
-            "text", data.task, data.labels if disclose_all else disclosable_classes(data), decided=decided, form=form
-        )
+        classes = data.labels if disclose_all else disclosable_classes(data)
+        return PeerSchema("text", data.task, classes, decided=decided, form=form, matches_spelling=True)
     if kind != "table":
         classes = data.labels if disclose_all or all(map(str.isdecimal, data.labels)) else disclosable_classes(data)
         shape = data.input_shape if kind == "image" else ()
-        return PeerSchema("image" if shape else "array", data.task, classes, shape, decided=decided)
+        return PeerSchema(
+            "image" if shape else "array", data.task, classes, shape, decided=decided, matches_spelling=True
+        )
     table = decode_table_preprocessing(data.preparation)
     is_too_wide = len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES
     if is_too_wide:
         table = with_column_digest(table)
+    own_scales = column_scales(table)
+    requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
     scales = {
         name: scale if disclose_all else round_scale(scale)
-        for name, scale in column_scales(table).items()
-        if decided or name in columns
+        for name, scale in own_scales.items()
+        if decided or name in requested
     }
     classes = table.labels if disclose_all else disclosable_classes(data)
-    agreed_scales = {**summed, **{name: kept[name] for name in column_scales(table) if name in kept}}
+    agreed_scales = {**with_names(summed, [*own_scales]), **{name: kept[name] for name in own_scales if name in kept}}
     column_schemas = _disclosable_columns(data, table, disclose_all)
     return PeerSchema(
         "table",
@@ -204,7 +215,19 @@ def build_peer_schema(
         dealt,
         decided,
         is_too_wide,
+        units={} if public or is_too_wide else declared_units(data),
+        matches_spelling=True,
     )
+
+
+def with_names(by_column: Mapping[str, _Value], names: Sequence[str]) -> dict[str, _Value]:
+    """Return the mapping with its keys spelled as in `names`."""
+    return dict(zip(respell([*by_column], names), by_column.values(), strict=True))
+
+
+def declared_units(data: Data) -> dict[str, str]:
+    """Return the units that the user declared for a table's numeric columns."""
+    return {}
 
 
 def numeric_column_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:
@@ -213,7 +236,8 @@ def numeric_column_values(data: Data, columns: Collection[str]) -> dict[str, npt
     A column that the table lacks maps to an empty array.
     """
     table = decode_table_preprocessing(data.preparation)
-    values: dict[str, npt.NDArray[np.float64]] = {name: np.zeros(0) for name in columns}
+    own_names = respell([*columns], [*column_scales(table)])
+    values: dict[str, npt.NDArray[np.float64]] = {name: np.zeros(0) for name in own_names}
     offset = 0
     for column in table.columns:
         if isinstance(column, NumericColumn) and column.name in values:
@@ -221,7 +245,7 @@ def numeric_column_values(data: Data, columns: Collection[str]) -> dict[str, npt
         offset += 1 if isinstance(column, NumericColumn) else len(column.categories)
     if table.task == "regression" and table.target in values:
         values[table.target] = data.train.targets[:, 0].double().numpy() * table.target_std + table.target_mean
-    return values
+    return {name: values[own_name] for name, own_name in zip(columns, own_names, strict=True)}
 
 
 def numeric_column_names(data: Data) -> frozenset[str]:

@@ -66,6 +66,7 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     labels: tuple[str, ...] = ()
     target_mean: float = 0.0
     target_std: float = 1.0
+    units: tuple[tuple[str, str], ...] | msgspec.UnsetType = msgspec.UNSET  # (column, unit) that the members declared
 
     @property
     def numeric_columns(self) -> tuple[str, ...]:

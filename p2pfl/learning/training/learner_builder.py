@@ -224,7 +224,7 @@ class LearnerBuilder:
             )
 
         negotiate = partial(merge_schemas, classes=tuple(classes))
-        agreement = negotiate((("", encode_local_schema(tuple(numeric_column_names(full_dataset)))),))
+        agreement = negotiate((("this peer", encode_local_schema(tuple(numeric_column_names(full_dataset)))),))
         if agreement.refused:
             raise DataError(f"this peer{agreement.refused[0]}")
         local_schema = agreement.common

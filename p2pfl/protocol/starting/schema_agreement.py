@@ -147,9 +147,7 @@ class NegotiationStep:
 def _merge_schemas(
     local_schema: LocalSchema, members: Sequence[tuple[MemberRecord, ModelReady]], *, allow_sums: bool
 ) -> SchemaAgreement:
-    return local_schema.negotiate(
-        tuple((member.name, ready.meaning or UNSPECIFIED_SCHEMA) for member, ready in members), allow_sums
-    )
+    return local_schema.negotiate(tuple((member.name, ready.meaning) for member, ready in members), allow_sums)
 
 
 def schema_digest(schema: bytes) -> bytes:

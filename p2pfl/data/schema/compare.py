@@ -1,0 +1,35 @@
+"""Compares datasets on one machine, as peers with these datasets would before training."""
+
+from collections.abc import Mapping
+
+from p2pfl.data.examples import Data
+from p2pfl.data.schema.convert import convert_to_schema
+from p2pfl.data.schema.merge import merge_schemas
+from p2pfl.data.schema.scale_check import check_scales
+from p2pfl.data.schema.schema import build_peer_schema, decode_agreed_schema, encode_schema, numeric_column_names
+from p2pfl.data.tables.preprocessing import TablePreprocessing
+from p2pfl.errors import DataError
+
+
+def compare_datasets(datasets: Mapping[str, Data]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the errors and the warnings that peers with these datasets would report, given by name in seat order.
+
+    The scales come from the first dataset that has a column, as they do between two peers.
+    """
+    reports = tuple(
+        (name, encode_schema(build_peer_schema(data, numeric_column_names(data)))) for name, data in datasets.items()
+    )
+    agreement = merge_schemas(reports)
+    errors, warnings = [*agreement.differences], [*agreement.remarks]
+    encoded = agreement.common or merge_schemas(reports[:1]).common
+    common = decode_agreed_schema(encoded) if encoded else None
+    for index, (name, data) in enumerate(datasets.items()):
+        if common is not None and index not in agreement.refused:
+            try:
+                warnings += (f"{name}: {note}" for note in convert_to_schema(data, common).notes)
+            except DataError as error:
+                errors.append(f"{name}: {error}")
+        elif isinstance(common, TablePreprocessing) and numeric_column_names(data):
+            for finding in check_scales(data, common):
+                (errors if finding.is_error else warnings).append(f"{name}: {finding.text}")
+    return tuple(errors), tuple(warnings)

@@ -1,0 +1,200 @@
+"""Describes all differences between two datasets' schemas, each with the options that resolve it."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import isfinite
+from typing import NamedTuple
+
+from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema
+from p2pfl.data.schema.spelling import SIMILAR, pair_names, similarity
+from p2pfl.data.tables.preprocessing import MISSING
+from p2pfl.printable import format_names, printable, shell_join, shell_quote
+from p2pfl.specs.matching import match_key
+
+_KINDS = {"table": "tabular data", "text": "text data", "image": "images or arrays", "array": "images or arrays"}
+
+
+class Difference(NamedTuple):
+    """One difference between a peer's data and the reference data.
+
+    Attributes:
+        own: What the peer has, to follow its name in a sentence.
+        other: What the reference has, in the same form.
+        fix: How the peer can adapt to the reference, as complete sentences.
+        is_error: Whether the two cannot train together. Otherwise, the difference is only suspicious.
+    """
+
+    own: str
+    other: str
+    fix: str
+    is_error: bool = True
+
+    def describe(self, other_name: str, *, reverse: bool = False) -> str:
+        """Return a text that follows the peer's name or, with `reverse`, the name of the reference."""
+        first, second = (self.other, self.own) if reverse else (self.own, self.other)
+        return printable(f" {first}, but {other_name} {second}. {self.fix}")
+
+
+def join_reasons(reasons: Iterable[str]) -> str:
+    """Join texts that each follow the same peer's name, with one line for each."""
+    return "\nIt also".join(reasons)
+
+
+def find_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
+    """Yield every difference between the schema of the peer `name` and a reference with the same spelling of names."""
+    if _KINDS[own.kind] != _KINDS[other.kind]:
+        fix = "All members must use the same type of data."
+        yield Difference(f"has {_KINDS[own.kind]}", f"has {_KINDS[other.kind]}", fix)
+        return
+    if own.form and other.form and own.form.predicts != other.form.predicts:
+        fix = "Use the same predict option on all peers, for example --data notes/:predict=words."
+        yield Difference(f"predicts the {own.form.predicts} of a text", f"predicts the {other.form.predicts}", fix)
+        return
+    if own.form and other.form and own.form.fingerprint != other.form.fingerprint:
+        words = [form.vocabulary or f"from a file (hash {form.fingerprint[:6]})" for form in (own.form, other.form)]
+        fix = (
+            "Use the same vocabulary file on all peers (for example, --data notes/:vocabulary=words.txt), or the "
+            "built-in vocabulary on all peers."
+        )
+        yield Difference(f"uses the vocabulary {words[0]}", f"uses the vocabulary {words[1]}", fix)
+    if own.target != other.target:
+        fix = f"If they are the same column, start {name} with {_options('--rename', {own.target: other.target})}."
+        if any(column.name == other.target for column in own.columns):
+            fix = f"Start {name} with --target {shell_quote(other.target)}."
+        yield Difference(f"predicts the column {own.target!r}", f"predicts {other.target!r}", fix)
+    if own.task != other.task:
+        yield Difference(f"runs {own.task}", f"runs {other.task}", f"Start {name} with --task {other.task}.")
+    elif own.classes and other.classes:
+        yield from class_differences(own, other.classes, name)
+    if not own.many and not other.many:
+        yield from _column_differences(own, other, name)
+    elif own.columns != other.columns:
+        fix = "Tables with this many columns must have identical columns in the same order on all peers."
+        yield Difference(f"has {describe_width(own)}", f"has {describe_width(other)}", fix)
+    for column, unit in own.units.items():
+        if match_key(other_unit := other.units.get(column, unit)) != match_key(unit):
+            fix = f"In the --preparation file of {name}, give the column a factor that converts it, and the same unit."
+            yield Difference(f"declares the unit {unit!r} for column {column!r}", f"declares {other_unit!r}", fix)
+
+
+def describe_width(schema: PeerSchema) -> str:
+    """Return the number and digest of the columns of a very wide table, or a phrase that fits all other tables."""
+    return schema.columns[0].name if schema.many and schema.columns else "fewer columns"
+
+
+def class_differences(own: PeerSchema, classes: Sequence[str], name: str) -> Iterator[Difference]:
+    """Yield a difference if a peer's classes are incompatible with `classes`, or seem to have other names."""
+    is_error = not classes_are_compatible(own.classes, classes)
+    is_binary = own.kind == "table" and len(own.classes) == len(classes) == 2 and set(own.classes) != set(classes)
+    fix = recode_advice(own.target, own.classes, classes, name, is_suspect=is_error or is_binary)
+    if fix or is_error:
+        fix = f"{fix} To use different classes together, list them all with --classes on every peer.".lstrip()
+        descriptions = (f"has the classes {format_names(labels)}" for labels in (own.classes, classes))
+        yield Difference(next(descriptions), next(descriptions), fix, is_error)
+
+
+def recode_advice(column: str, own: Sequence[str], other: Sequence[str], name: str, *, is_suspect: bool = False) -> str:
+    """Return a sentence on how the peer `name` can give its values the names in `other`, or "" if none are similar.
+
+    Args:
+        column: The column that has the values, or "" for the classes of data that is not a table.
+        is_suspect: Whether to give advice for dissimilar values too.
+    """
+    extra, lacking = (_without(first, {*second, MISSING}) for first, second in ((own, other), (other, own)))
+    pairs = pair_names(extra, lacking, SIMILAR)
+    if is_suspect and len(own) == len(other) and all(map(is_finite_number, (*own, *other))):
+        pairs = dict(zip(sorted(own, key=float), sorted(other, key=float), strict=True))
+    elif is_suspect:
+        unpaired, free = _without(extra, pairs), _without(lacking, pairs.values())
+        is_last_pair = len(unpaired) == len(free) == 1 < len(own)
+        pairs |= dict.fromkeys(unpaired[:12], free[0] if is_last_pair else "NEW")
+    if not pairs:
+        return ""
+    if not column:
+        renamings = format_names([f"{old} to {new}" for old, new in pairs.items()])
+        return f"If they mean the same, rename the classes of {name}: {renamings}."
+    options = _options("--recode", {f"{column}:{old}": new for old, new in pairs.items() if old != new})
+    placeholder = ", where NEW is the matching value" * ("NEW" in pairs.values())
+    return f"If they mean the same, start {name} with {options}{placeholder}."
+
+
+def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
+    columns, other_columns = ({column.name: column for column in schema.columns} for schema in (own, other))
+    extra, lacking = _without(columns, {*other_columns, other.target}), _without(other_columns, {*columns, own.target})
+    pairs: dict[str, str] = {}
+    if extra and lacking:
+        pairs = pair_names(extra, lacking, 0.5, lambda old, new: _column_similarity(columns[old], other_columns[new]))
+        for is_numeric in (True, False):  # a column that is the only remaining one of its type on both sides
+            old = [column for column in _without(extra, pairs) if (columns[column].categories is None) == is_numeric]
+            free = _without(lacking, pairs.values())
+            new = [column for column in free if (other_columns[column].categories is None) == is_numeric]
+            pairs |= {old[0]: new[0]} if len(old) == len(new) == 1 else {}
+        ignored = [shell_join(("--ignore", column)) for column in extra]
+        unpaired = [option for column, option in zip(extra, ignored, strict=True) if column not in pairs]
+        options = " ".join([_options("--rename", pairs), *unpaired]) if pairs else "--rename OLD=NEW"
+        yield Difference(
+            f"has the column{'s' * (len(extra) > 1)} {', '.join(map(repr, extra))}",
+            f"has {', '.join(map(repr, lacking))} instead",
+            f"If only the names differ, start {name} with {options}. Otherwise, start it with {' '.join(ignored)}.",
+        )
+    for column in own.columns:
+        if counterpart := other_columns.get(pairs.get(column.name, column.name)):
+            yield from _value_differences(column, counterpart, name)
+
+
+def _column_similarity(own: InputColumnSchema, other: InputColumnSchema) -> float:
+    """Rate two columns by their names, their types and their common categories."""
+    shared = {*map(match_key, own.categories or ())} & {*map(match_key, other.categories or ())} - {MISSING}
+    return similarity(own.name, other.name) + 0.3 * (
+        bool(shared) - ((own.categories is None) != (other.categories is None))
+    )
+
+
+def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: str) -> Iterator[Difference]:
+    ignore = f"--ignore {shell_quote(own.name)}"
+    contents = [
+        "numbers" if column.categories is None else f"text ({format_names(column.categories) or 'rare values'})"
+        for column in (own, other)
+    ]
+    if (own.categories is None) != (other.categories is None):
+        recode = _options("--recode", {f"{own.name}:OLD": "NEW"})
+        fix = f"Start {name} with {recode} for each value, or exclude the column with {ignore}."
+    elif own.categories and other.categories and own.categories != other.categories:
+        values, other_values = (_without(categories, [MISSING]) for categories in (own.categories, other.categories))
+        is_disjoint = bool(other_values) and not set(values) & set(other_values)
+        fix = recode_advice(own.name, values, other_values, name, is_suspect=is_disjoint)
+    elif own.constant != other.constant:
+        contents = ["a single value" if column.constant else "varying values" for column in (own, other)]
+        fix = f"If the single value stands for 'not measured', start that peer with {ignore}."
+    else:
+        return
+    if fix:
+        is_error = (own.categories is None) != (other.categories is None)
+        yield Difference(f"has {contents[0]} in column {own.name!r}", f"has {contents[1]}", fix, is_error)
+
+
+def classes_are_compatible(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Return whether two class lists are compatible, which normally means that they have a class in common.
+
+    Purely numeric labels are compatible only if one list is a subset of the other.
+    """
+    common = set(first) & set(second)
+    if all(map(is_finite_number, (*first, *second))):
+        return common in (set(first), set(second))
+    return bool(common)
+
+
+def is_finite_number(label: str) -> bool:
+    """Return whether a class name is a number."""
+    try:
+        return isfinite(float(label))
+    except ValueError:
+        return False
+
+
+def _without(names: Iterable[str], excluded: Iterable[str]) -> list[str]:
+    known = set(excluded)
+    return [name for name in names if name not in known]
+
+
+def _options(flag: str, pairs: Mapping[str, str]) -> str:
+    return " ".join(shell_join((flag, f"{old}={new}")) for old, new in pairs.items())

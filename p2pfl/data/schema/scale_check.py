@@ -1,0 +1,79 @@
+"""Detects numeric columns whose unit or codes differ from the network's. It runs locally, and needs only the scales."""
+
+from collections.abc import Iterator
+from math import log
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl.data.examples import Data
+from p2pfl.data.scales import Scale, scale_mismatch
+from p2pfl.data.schema.differences import recode_advice
+from p2pfl.data.schema.schema import column_scales, declared_units, numeric_column_values
+from p2pfl.data.schema.spelling import respell
+from p2pfl.data.tables.preprocessing import TablePreprocessing, decode_table_preprocessing
+from p2pfl.printable import printable, shell_quote
+
+_CONVERSIONS = {"lb to kg": 0.4536, "kg to lb": 2.2046, "inches to cm": 2.54, "cm to inches": 0.3937}
+_MAX_CODES = 5  # a column of at most this many consecutive integers is taken to hold codes
+
+
+class ScaleFinding(NamedTuple):
+    """A column whose values do not fit the agreed scale. The text has local statistics, so it must not be sent."""
+
+    column: str
+    text: str
+    is_error: bool = False
+
+
+def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFinding]:
+    """Compare each numeric column of a table with the agreed scale, unless both declare the same unit for it."""
+    scales, agreed_scales = column_scales(decode_table_preprocessing(data.preparation)), column_scales(common)
+    columns, units, agreed_units = numeric_column_values(data, scales), declared_units(data), dict(common.units or ())
+    for own_name, name in zip(scales, respell([*scales], [*agreed_scales]), strict=True):
+        if name not in agreed_scales or (name in agreed_units and own_name in units):
+            continue  # `find_differences` compares the declared units
+        local, agreed, values = scales[own_name], agreed_scales[name], columns[own_name]
+        if (values != local[0]).any():
+            values = values[values != local[0]]  # empty cells were filled with the mean
+        mismatch = scale_mismatch(values, local, agreed, is_declared="columns" not in data.measured)
+        if advice := _coding_advice(name, values, agreed) or (mismatch and _unit_advice(name, local, agreed)):
+            text = (
+                f"column {name!r} has mean {local[0]:.3g} (std {values.std():.3g}) on this peer, but mean "
+                f"{agreed[0]:.3g} (std {agreed[1]:.3g}) in the network. {advice}"
+            )
+            yield ScaleFinding(name, printable(text), mismatch == "error")
+
+
+def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) -> str:
+    """Return advice if a column holds a few codes that cannot yield the agreed scale, whatever their frequencies."""
+    codes, (mean, std) = np.unique(values.round(4)) + 0.0, agreed
+    if len(codes) == 1 and abs(codes[0] - mean) > 3 * std:
+        return f"If its only value stands for 'not measured', start this peer with --ignore {shell_quote(name)}."
+    if not 1 < len(codes) <= _MAX_CODES or (codes != round(codes[0]) + np.arange(len(codes))).any():
+        return ""
+    is_too_wide = std > 0.68 * (codes[-1] - codes[0])  # the limit is half the range, before rounding
+    names = [f"{code:g}" for code in codes]
+    if not codes[0] <= mean <= codes[-1] and not (is_too_wide and std > len(codes) / 2):
+        shift = np.floor(mean - codes[0]) if mean < codes[0] else np.ceil(mean - codes[-1])
+        shifted = [f"{code + shift:g}" for code in codes]
+        advice = recode_advice(name, names, shifted, "this peer", is_suspect=True)
+        return f"Its codes are {', '.join(names)}, but other peers seem to use {', '.join(shifted)}. {advice}"
+    if is_too_wide and len(values) >= 50 and std < len(codes) / 2:
+        return f"Its codes are {', '.join(names)}, but another peer has other values. Align the codes with --recode."
+    return ""
+
+
+def _unit_advice(name: str, local: Scale, agreed: Scale) -> str:
+    """Return advice on converting a column, with the usual factor that is closest to the ratio of the means."""
+    factors = _CONVERSIONS | {f"a factor of {10.0**power:g}": 10.0**power for power in (-3, -2, -1, 1, 2, 3)}
+    ratio = agreed[0] / local[0] if agreed[0] * local[0] > 0 else 1.0
+    conversion = min(factors, key=lambda key: abs(log(factors[key] / ratio)))
+    is_close = abs(log(factors[conversion] / ratio)) < 0.15
+    option = shell_quote(f"{name}={factors[conversion]:g}" if is_close else f"{name}=NUMBER")
+    option += f" ({conversion})" * (is_close and conversion in _CONVERSIONS)
+    return (
+        f"If the units differ, convert the column with --factor {option}. "
+        "If they are the same, declare that unit for the column in the --preparation file of each peer."
+    )
