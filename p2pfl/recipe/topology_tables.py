@@ -85,12 +85,19 @@ def read_table(path: Path) -> Topology:
         TopologyError: The file is neither an edge list nor a matrix. The message gives the line number.
     """
     lines = [
-        _Line(number, line, _split_cells(line))
+        _Line(number, line, [])
         for number, line in enumerate(read_text(path, max_table_bytes()).split("\n"), start=1)
         if not _ONLY_DELIMITERS.fullmatch(line.partition("#")[0])
     ]
     if lines and re.fullmatch(r"sep=.", lines[0].text.strip()):  # Excel's delimiter declaration
         del lines[0]
+    # For compatibility with release 0.1.0, `a,b c` means the nodes `a,b` and `c`, unless the file is clearly delimited.
+    words = [line.text.partition("#")[0].split() for line in lines]
+    delimited = [sum("," in word or ";" in word for word in line) for line in words]
+    is_delimited = all(delimited) and (
+        any(len(line) != 2 for line in words) or (path.suffix == ".csv" and 1 in delimited)
+    )
+    lines = [line._replace(cells=_split_cells(line.text, is_delimited)) for line in lines]
     columns = _parse_header(lines) if lines else None
     matrix = _parse_matrix(lines) if columns is None else None
     if matrix is not None:
@@ -98,16 +105,15 @@ def read_table(path: Path) -> Topology:
     return Topology.from_networkx(_build_graph(lines, columns), name=path.stem)
 
 
-def _split_cells(line: str) -> list[str]:
+def _split_cells(line: str, is_delimited: bool) -> list[str]:
     """Split a line into cells, converting networkx edge data such as {'weight': 1} into a weight cell."""
     text, brace, data = line.partition("#")[0].strip(" ").partition("{")
     text = _ARROW.sub(" ", text)
     if brace:
         weight = _NETWORKX_WEIGHT.search(data)
         text = text.rstrip(" ,;") + ("" if weight is None else f"{_detect_delimiter(text)}{weight[1].strip()}")
-    separator, words = _detect_delimiter(text), text.split()
-    # For compatibility with release 0.1.0, read the line `a,b c` as the nodes `a,b` and `c`.
-    by_spaces = len(words) == 2 and not any(word.strip(",;") != word for word in words)
+    separator, words = _detect_delimiter(text), re.findall(r'"[^"]+"(?!\S)|\S+', text)
+    by_spaces = not is_delimited and len(words) == 2 and not any(word.strip(",;") != word for word in words)
     if separator == " " or by_spaces:
         return [_strip_quotes(word) for word in words]
     return [

@@ -4,6 +4,7 @@ import gzip
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 from unicodedata import normalize
 
 import numpy as np
@@ -18,11 +19,11 @@ from tests.support.messages import mentions, naming
 CLEAN = "age,city,income\n" + "".join(f"{20 + i},{['Köln', 'Rom'][i % 2]},{1500.25 + i}\n" for i in range(10))
 
 
-def write_and_read(folder: Path, content: str | bytes, name: str = "people.csv") -> TableFile:
+def write_and_read(folder: Path, content: str | bytes, name: str = "people.csv", **options: Any) -> TableFile:
     """Write `content` to a file, and read it as a table."""
     path = folder / name
     path.write_bytes(content.encode() if isinstance(content, str) else content)
-    return read_table(path)
+    return read_table(path, **options)
 
 
 def clean_with(old: str, new: str) -> str:
@@ -114,7 +115,7 @@ def test_period_separates_thousands_with_decimal_comma(tmp_path: Path) -> None:
             clean_with("25,", "25+,"),
             ("column 'age'", "'25+'", "row 7"),
         ),
-        ("A title\n\n" + clean_with("1502.25", "#DIV/0!"), ("column 'income'", "'#DIV/0!'", "row 6")),
+        ("A title\n\n" + clean_with("1502.25", "ask"), ("column 'income'", "'ask'", "row 6")),
         ("a;b\n" + "1.500;x\n2.500;y\n", ("column 'a'", "'1.500'", "1.500 or 1500")),
         ("a\tb\n" + "1,500\tx\n2,500\ty\n", ("column 'a'", "'1,500'", "1.500 or 1500")),
     ],
@@ -201,3 +202,63 @@ def test_missing_package_error_gives_install_command(
     monkeypatch.setitem(sys.modules, package, None)
     with pytest.raises(DataError, match=naming(package, "pip install '.[tables]'", "save")):
         write_and_read(tmp_path, "a,b\n", name)
+
+
+@pytest.mark.parametrize(("name", "separator"), [("a.txt", "\t"), ("a.txt", ";"), ("a.dat", "   "), ("a.data", ",")])
+def test_delimited_text_file_is_read_like_csv(tmp_path: Path, name: str, separator: str) -> None:
+    table = write_and_read(tmp_path, clean_with(",", separator), name)
+    pd.testing.assert_frame_equal(table.frame, write_and_read(tmp_path, CLEAN).frame)
+    assert decoding.is_table(name, "age")
+    assert decoding.is_table(name) == (name != "a.txt")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "facts"),
+    [
+        ("a.xls", b"\xd0\xcf\x11\xe0\xa1", ("Excel", "Export")),
+        ("a.xlsx", b"\xd0\xcf\x11\xe0\xa1", ("password", "Export")),
+        ("a.xls", b"<HTML><table>", ("HTML", "Export")),
+        ("a.csv", b"$FL2@(#) SPSS", ("SPSS", "Export")),
+        ("a.csv", b'[{"age": 1}]', ("JSON", "Export")),
+        ("a.csv", b"PAR1\x15\x04", ("Parquet", "Rename")),
+        ("a.sas7bdat", bytes(40), ("SAS", "Export")),
+        ("a.csv.gz", gzip.compress(CLEAN.encode())[:50], ("incomplete",)),
+        ("a.txt", b"a b c\n1 2 3\n4   6\n", ("row 3", "too few")),
+    ],
+)
+def test_other_format_is_named(tmp_path: Path, name: str, content: bytes, facts: tuple[str, ...]) -> None:
+    with pytest.raises(DataError, match=naming(name, *facts)):
+        write_and_read(tmp_path, content, name)
+
+
+def test_visible_sheet_with_target_is_chosen(tmp_path: Path) -> None:
+    openpyxl = pytest.importorskip("openpyxl")
+    book, path = openpyxl.Workbook(), tmp_path / "book.xlsx"
+    sheets = {"Old": ["age,ill", "1,no"], "Codes": ["name,meaning", "ill,sick"], "New": ["age,ill", "2,yes"]}
+    for title, lines in sheets.items():
+        sheet = book.create_sheet(title)
+        for line in lines:
+            sheet.append(line.split(","))
+    book["Old"].sheet_state = "hidden"
+    book.save(path)
+    table = read_table(path, target="ILL")
+    assert table.rows[0] == b"2\x1fyes"
+    assert mentions(table.notes[0], "'New'", "'Codes'", "--sheet")
+    assert read_table(path, target="ill", legacy=True).rows[0] == b"1\x1fno"
+    assert read_table(path, sheet="codes").rows[0] == read_table(path, sheet="3").rows[0] == b"ill\x1fsick"
+    assert decoding.sheet_names(path) == ["Sheet", *sheets]
+    with pytest.raises(DataError, match=naming("'Neww'", "'New'")):
+        read_table(path, sheet="Neww")
+
+
+@pytest.mark.parametrize(("name", "package"), [("a.xlsx", "openpyxl"), ("a.parquet", "pyarrow")])
+def test_codes_stored_as_text_stay_text(tmp_path: Path, name: str, package: str) -> None:
+    pytest.importorskip(package)
+    codes = ["042", "250.0", "250.00"] * 10
+    frame = pd.DataFrame({"code": codes, "ward": ["3", "17"] * 15, "weight": [f"{60 + i}.5" for i in range(30)]})
+    (frame.to_excel if name == "a.xlsx" else frame.to_parquet)(tmp_path / name, index=False)
+    table = read_table(tmp_path / name)
+    assert table.frame["code"].tolist() == codes
+    assert table.frame.iloc[1].tolist() == ["250.0", "17", 61.5]
+    assert [*table.column_notes] == ["code", "ward", "weight"]
+    assert read_table(tmp_path / name, legacy=True).frame.iloc[1].tolist() == [250, 17, 61.5]

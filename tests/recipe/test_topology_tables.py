@@ -229,3 +229,17 @@ def test_object_array_is_rejected_without_suggesting_pickle(tmp_path) -> None:
     np.save(tmp_path / "w.npy", np.array([{}, 1], dtype=object), allow_pickle=True)
     with pytest.raises(TopologyError, match=naming("numeric NumPy array", "numpy.save") + r"(?!.*pickle)"):
         load_topology(str(tmp_path / "w.npy"), None)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.txt", "source,target\nBerlin,New York\nNew York,Paris\n"),
+        ("a.csv", "Berlin,New York\nNew York,Paris\n"),
+        ("a.txt", 'Berlin "New York"\n"New York" Paris\n'),
+        ("a.txt", "0,0 0,1\n0,1 1,1\n"),
+    ],
+)
+def test_node_names_may_contain_spaces_or_commas(tmp_path: Path, name: str, text: str) -> None:
+    (tmp_path / name).write_text(text)
+    assert load_topology(tmp_path / name).edges == ((0, 1), (1, 2))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_row_sample, sample_row_indices
-from p2pfl.data.tables.decoding import is_table, read_text
+from p2pfl.data.tables.decoding import is_table, read_text, sheet_names
 from p2pfl.data.tables.files import TableFile, is_string_column, read_table
 from p2pfl.errors import DataError
 from p2pfl.privacy.row_sketch import CellHasher, TableSketch, Words, build_sketch, merge_chunks
@@ -106,12 +106,14 @@ def _hash_path(path: Path, hashes: CellHasher) -> HashedRows | None:
     Read errors are not reported here, but when the dataset is loaded for training.
     """
     try:
-        if is_table(path):
-            return _hash_table(read_table(path), hashes)
+        if is_table(path, target=path.suffix.lower() != ".txt") and path.is_file():
+            return _hash_table_file(path, hashes)
         if path.is_dir():
             return _hash_folder(path, hashes)
         if texts := _hash_text_files([path], hashes):
-            return texts
+            # A .txt file may also be used as a table.
+            table = _hash_table_file(path, hashes, min_columns=2) if is_table(path, target=True) else None
+            return texts if table is None else replace(texts, extra=(*texts.extra, table.exact), sample=table.sample)
         from p2pfl.data.sources.load import load_data
 
         data = load_data(path)
@@ -151,6 +153,19 @@ def _hash_builtin_dataset(name: str, hashes: CellHasher) -> HashedRows | None:
 
 
 # Tables
+
+
+def _hash_table_file(path: Path, hashes: CellHasher, min_columns: int = 1) -> HashedRows | None:
+    """Hash the uncleaned rows of a table file, so that the result covers any sheet, header row and recoding."""
+    tables = []
+    for sheet in sheet_names(path) or [""]:
+        for header_row in (None, 0):
+            with suppress(DataError):
+                tables.append(read_table(path, sheet=sheet, header_row=header_row, legacy=True))
+                break
+    tables.sort(key=lambda table: -table.frame.size)
+    parts = [rows for table in tables if table.frame.shape[1] >= min_columns and (rows := _hash_table(table, hashes))]
+    return replace(parts[0], extra=(*parts[0].extra, *(part.exact for part in parts[1:]))) if parts else None
 
 
 def _hash_table(table: TableFile, hashes: CellHasher) -> HashedRows | None:

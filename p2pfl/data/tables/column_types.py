@@ -1,8 +1,9 @@
 """Classifies table columns as numeric, boolean, categorical or text, and detects date and ID columns."""
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
+from p2pfl.data.tables.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.files import ignore_column_hint
 from p2pfl.data.tables.numbers import is_number
 from p2pfl.printable import format_names, shell_quote
@@ -10,8 +11,6 @@ from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:
     import pandas as pd
-
-MAX_CATEGORIES: Final = 50
 
 _MONTH = r"(jan|feb|m[aä]r|apr|ma[iy]|jun|jul|aug|sep|o[ck]t|nov|de[cz])[a-zé]*\.?"
 _TIME = r"([T ,]+\d\d?:\d\d.*)?"

@@ -7,14 +7,18 @@ import io
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, time
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
+from xml.etree import ElementTree
 
 from p2pfl.errors import DataError, suppress_warnings
-from p2pfl.printable import without_period
+from p2pfl.printable import format_names, without_period
+from p2pfl.specs.matching import find_name, match_key
 
 TABLE_EXTENSIONS: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".xlsx", ".parquet")
 MAX_BYTES: Final = 1 << 30  # maximum uncompressed file size: about 15 million rows of ten columns
@@ -24,6 +28,27 @@ CELL_SEPARATOR, ROW_TERMINATOR, NA_MARKER = (
     "\x1a",
 )  # control characters of normalized text (see `rows`), never part of a cell
 
+_PLAIN_EXTENSIONS = (".dat", ".data", ".tab")  # tables whose cells may also be separated by spaces
+# Formats that cannot be read, each with its file extensions and a pattern for its first bytes.
+_OTHER_FORMATS = (
+    ("a legacy or password-protected Excel file", (".xls",), rb"\xd0\xcf\x11\xe0"),
+    ("an OpenDocument spreadsheet", (".ods",), rb"PK.{28}mimetypeapplication/vnd.oasis"),
+    ("a binary Excel workbook", (".xlsb",), None),
+    ("an Apple Numbers spreadsheet", (".numbers",), None),
+    ("an SPSS file", (".sav", ".zsav", ".por"), rb"\$FL[23]"),
+    ("a Stata file", (".dta",), rb"<stata_dta>"),
+    ("a SAS file", (".sas7bdat", ".xpt"), None),
+    ("an R data file", (".rds", ".rdata", ".rda"), None),
+    ("a JSON file", (".json", ".jsonl", ".ndjson"), rb'\s*\[?\s*\{\s*"'),
+    ("a Feather file", (".feather", ".arrow"), rb"ARROW1\0"),
+    ("an HDF5 or MATLAB file", (".h5", ".hdf5", ".mat"), rb"\x89HDF"),
+    ("a database", (".db", ".sqlite", ".mdb", ".accdb", ".dbf"), rb"SQLite format"),
+    ("a Python pickle", (".pkl", ".pickle"), None),
+    ("a Weka file", (".arff",), None),
+    ("a PDF or Word document", (".pdf", ".doc", ".docx"), rb"%PDF-"),
+    ("an HTML or XML file", (".html", ".htm", ".xml"), rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype|html|table|meta|\?xml)"),
+    ("an archive that must be unpacked", (".zip", ".7z", ".rar", ".tar", ".bz2", ".xz"), None),
+)
 _HEAD_BYTES = 1 << 16
 _ENCODING_SAMPLE_BYTES = 1 << 24  # number of bytes inspected to find the predominant encoding
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
@@ -32,11 +57,15 @@ _CHUNK_BYTES = 1 << 20
 
 @dataclass(frozen=True, eq=False)
 class TableText:
-    """The raw content of a table file, its detected encoding, and notes for the user about how it was read."""
+    """The raw content of a table file, its detected encoding, and notes for the user about how it was read.
+
+    `text_columns` contains the indices of the columns that an Excel or Parquet file stores as text.
+    """
 
     data: bytes
     encoding: str
     notes: tuple[str, ...] = ()
+    text_columns: Collection[int] = ()
 
     def lines(self) -> Iterator[str]:
         """Yield the decoded lines, including their line endings."""
@@ -47,28 +76,58 @@ class TableText:
         return (line.translate(spaces) for line in lines)
 
 
-def is_table(name: str | Path) -> bool:
-    return str(name).lower().endswith(TABLE_EXTENSIONS)
+def is_table(name: str | Path, target: object = None) -> bool:
+    """Return whether a file is read as a table.
+
+    Args:
+        target: The column to predict, or any true value if a table is expected. A .txt file is then a table, too, and
+            so is a file in an unsupported format, for which reading explains how to convert it.
+    """
+    others = (".txt", ".txt.gz", ".xlsm", *(suffix for _, suffixes, _ in _OTHER_FORMATS for suffix in suffixes))
+    return str(name).lower().endswith((*TABLE_EXTENSIONS, *_PLAIN_EXTENSIONS, *(others if target else ())))
 
 
-def read_text(path: Path) -> TableText:
+def check_format(path: Path) -> None:
+    """Raise `DataError` if the content or else the extension of a file shows a table format that cannot be read."""
+    head = b""
+    if path.is_file():  # a pipe can be read only once
+        with suppress(OSError), path.open("rb") as file:  # reading the table reports the error
+            head = file.read(256)
+    kinds = [kind for kind, _, start in _OTHER_FORMATS if start and re.match(start, head, re.DOTALL)]
+    if head.startswith(b"PAR1\x15") and path.suffix.lower() != ".parquet":
+        raise DataError(f"{path.name} is a Parquet file. Rename it to end in .parquet.")
+    if kinds := kinds or [kind for kind, suffixes, _ in _OTHER_FORMATS if path.suffix.lower() in suffixes]:
+        raise DataError(
+            f"{path.name} is {kinds[0]}, which p2pfl cannot read. Export the table as .csv, for example with 'Save as' "
+            "in the program that opens the file, or with to_csv in pandas."
+        )
+
+
+def read_text(path: Path, sheet: str = "", wanted: Collection[str] | None = None) -> TableText:
     """Read a table file, decompress or convert it to CSV if necessary, and detect its text encoding.
+
+    Args:
+        sheet: The name or 1-based number of the Excel sheet to read.
+        wanted: Without `sheet`, the visible sheet with most of these columns is read. None selects the first sheet
+            that contains a table, even if it is hidden.
 
     Raises:
         DataError: If the file cannot be read, is too large, or is not text.
     """
     notes: list[str] = []
-    data = _read_uncompressed(path, notes)
-    return TableText(data, _detect_encoding(path.name, data, notes), tuple(notes))
+    data, text_columns = _read_uncompressed(path, notes, sheet, wanted)
+    return TableText(data, _detect_encoding(path.name, data, notes), tuple(notes), text_columns)
 
 
-def _read_uncompressed(path: Path, notes: list[str]) -> bytes:
+def _read_uncompressed(
+    path: Path, notes: list[str], sheet: str, wanted: Collection[str] | None
+) -> tuple[bytes, Collection[int]]:
     extension = path.suffix.lower()
     try:
         if path.stat().st_size > MAX_BYTES:
             raise _too_large_error(path.name)
-        if extension in (".xlsx", ".parquet"):
-            return _excel_to_csv(path, notes) if extension == ".xlsx" else _parquet_to_csv(path)
+        if extension in (".xlsx", ".xlsm", ".parquet"):
+            return _parquet_to_csv(path) if extension == ".parquet" else _excel_to_csv(path, notes, sheet, wanted)
         data = path.read_bytes()
         if data.startswith(b"\x1f\x8b"):
             with gzip.open(io.BytesIO(data)) as file:
@@ -76,28 +135,30 @@ def _read_uncompressed(path: Path, notes: list[str]) -> bytes:
     except (OSError, EOFError, zlib.error, zipfile.BadZipFile) as error:
         reason = getattr(error, "strerror", None) or str(error).rstrip(".")
         if isinstance(error, zipfile.BadZipFile):
-            reason = "the file is corrupt or is not an Excel workbook"
+            reason = (
+                "the file is corrupt or is not an Excel workbook. Export it again, or rename it if it is a .csv file"
+            )
+        elif isinstance(error, (EOFError, zlib.error)):
+            reason = "the compressed file is incomplete or corrupt. Copy or export it again"
         raise DataError(f"cannot read {path}: {reason}") from error
     if len(data) > MAX_BYTES:
         raise _too_large_error(path.name)
-    for signature, kind in (
-        (b"PK\x03\x04", "a ZIP archive or an Excel workbook"),
-        (b"\xd0\xcf\x11\xe0", "a legacy Excel file"),
-    ):
-        if data.startswith(signature):
-            raise DataError(
-                f"{path.name} is {kind}, not a text file. Save it as .csv or, if it is an .xlsx workbook, rename it "
-                "to end in .xlsx."
-            )
-    return data
+    if data.startswith(b"PK\x03\x04"):
+        raise DataError(
+            f"{path.name} is a ZIP archive or an Excel workbook, not a text file. Save it as .csv or, if it is an "
+            ".xlsx workbook, rename it to end in .xlsx."
+        )
+    return data, ()
 
 
 def _too_large_error(name: str) -> DataError:
     return DataError(f"{name} exceeds the size limit of {MAX_BYTES >> 30} GiB. Split it into smaller files.")
 
 
-def _excel_to_csv(path: Path, notes: list[str]) -> bytes:
-    """Convert the first Excel worksheet that contains a table to CSV, skipping any cover sheets."""
+def _excel_to_csv(
+    path: Path, notes: list[str], name: str, wanted: Collection[str] | None
+) -> tuple[bytes, Collection[int]]:
+    """Convert the best Excel worksheet that contains a table to CSV, and also return its text columns."""
     try:
         from openpyxl import load_workbook
     except ImportError as error:
@@ -105,46 +166,78 @@ def _excel_to_csv(path: Path, notes: list[str]) -> bytes:
     with zipfile.ZipFile(path) as archive:
         if sum(entry.file_size for entry in archive.infolist()) > MAX_BYTES:
             raise _too_large_error(path.name)
-    text, sheet_title = b"", ""
+    text, sheet_title, text_columns = b"", "", set[int]()
     try:
         with suppress_warnings():  # openpyxl warns about styles and extensions, which are not used here
             book = load_workbook(path, read_only=True, data_only=True)
-            for sheet in book.worksheets:
-                sheet_csv, has_table = _sheet_to_csv(sheet)
+            for sheet in _candidate_sheets(path, book.worksheets, name, wanted):
+                sheet_csv, has_table, sheet_text_columns = _sheet_to_csv(sheet)
                 if has_table or not text.strip(b',"\n'):
-                    text, sheet_title = sheet_csv, sheet.title
+                    text, sheet_title, text_columns = sheet_csv, sheet.title, sheet_text_columns
                 if has_table:
                     break
-            if len(book.worksheets) > 1:
+            if not name and (others := [repr(sheet.title) for sheet in book.worksheets if sheet.title != sheet_title]):
                 notes.append(
-                    f"the workbook has {len(book.worksheets)} sheets, and only the sheet {sheet_title!r} was read"
+                    f"the workbook has {len(book.worksheets)} sheets, and only the sheet {sheet_title!r} was read. To "
+                    f"read {format_names(others, conjunction='or')} instead, add --sheet NAME."
                 )
             book.close()
     except (ValueError, KeyError, TypeError, AttributeError, SyntaxError) as error:  # corrupt XML raises SyntaxError
         raise DataError(
             f"cannot read {path} as an Excel workbook: {without_period(error)}. Save the table as .csv."
         ) from error
-    return text
+    return text, text_columns
 
 
-def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool]:
-    """Return a worksheet as CSV, and whether it has at least two rows with multiple non-empty cells."""
-    sheet.reset_dimensions()  # some programs store incorrect dimensions
+def sheet_names(path: Path) -> list[str]:
+    """Return the names of the sheets of an Excel workbook, or an empty list for any other file."""
+    with suppress(OSError, KeyError, SyntaxError, zlib.error, zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+        book = ElementTree.fromstring(archive.open("xl/workbook.xml").read(_ENCODING_SAMPLE_BYTES))
+        return [sheet.get("name", "") for sheet in book.iterfind(".//{*}sheet")]
+    return []
+
+
+def _candidate_sheets(path: Path, sheets: list[Any], name: str, wanted: Collection[str] | None) -> list[Any]:
+    """Return the worksheets that may be read, best first. See `read_text`."""
+    for sheet in sheets:
+        sheet.reset_dimensions()  # some programs store incorrect dimensions
+    if name:
+        by_name = {str(number): sheet for number, sheet in enumerate(sheets, 1)} | {item.title: item for item in sheets}
+        if (found := find_name(name, by_name)) is None:
+            titles = format_names([repr(sheet.title) for sheet in sheets])
+            raise DataError(f"{path.name} has no sheet {name!r}. Set --sheet to one of {titles}.")
+        return [by_name[found]]
+    if wanted is None:
+        return sheets
+
+    def count_wanted(sheet: Any) -> int:
+        """Count the wanted names in the header, which is the first of the widest rows. A codebook lists them below."""
+        rows = ([cell for cell in row if cell is not None] for row in islice(sheet.iter_rows(values_only=True), 20))
+        return len({match_key(str(cell)) for cell in max(rows, key=len, default=[])} & {*map(match_key, wanted)})
+
+    return sorted((sheet for sheet in sheets if sheet.sheet_state == "visible"), key=count_wanted, reverse=True)
+
+
+def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool, set[int]]:
+    """Return a worksheet as CSV, whether it has two rows with multiple non-empty cells, and its text columns."""
     multi_cell_rows = 0
+    cell_types: set[tuple[int, type]] = set()
     out = io.StringIO(newline="")
     writer = csv.writer(out, lineterminator="\n")
     for row in sheet.iter_rows(values_only=True):
         writer.writerow([cell.date() if _is_midnight(cell) else cell for cell in row])
         multi_cell_rows += multi_cell_rows < 2 and len(row) - row.count(None) > 1
-    return out.getvalue().encode(), multi_cell_rows > 1
+        cell_types.update(enumerate(map(type, row)))
+    typed = {column for column, kind in cell_types if kind not in (str, type(None))}
+    return out.getvalue().encode(), multi_cell_rows > 1, {column for column, _ in cell_types} - typed
 
 
 def _is_midnight(cell: object) -> bool:
     return isinstance(cell, datetime) and cell.time() == time()
 
 
-def _parquet_to_csv(path: Path) -> bytes:
-    """Convert a Parquet file to CSV, including the index if it is named."""
+def _parquet_to_csv(path: Path) -> tuple[bytes, Collection[int]]:
+    """Convert a Parquet file to CSV, including the index if it is named, and also return its text columns."""
     try:
         from pyarrow import ArrowException
         from pyarrow.parquet import read_metadata
@@ -158,10 +251,18 @@ def _parquet_to_csv(path: Path) -> bytes:
             raise _too_large_error(path.name)
         frame = pd.read_parquet(path, engine="pyarrow", dtype_backend="numpy_nullable")  # integers stay integers
     except (ArrowException, ValueError) as error:
-        raise DataError(f"cannot read {path} as a Parquet file: {str(error).splitlines()[0]}") from error
+        reason = without_period(str(error).splitlines()[0])
+        raise DataError(f"cannot read {path} as a Parquet file: {reason}. Copy or export it again.") from error
     if any(name is not None for name in frame.index.names):
         frame = frame.reset_index()
-    return frame.to_csv(index=False, lineterminator="\n").encode()
+    stored = (meta.schema.to_arrow_schema().pandas_metadata or {}).get("columns", [])
+    categories = {column["name"] for column in stored if column["pandas_type"] == "categorical"}
+    text_columns = [
+        index
+        for index, (name, dtype) in enumerate(frame.dtypes.items())
+        if name in categories or dtype in ("string", "category")
+    ]
+    return frame.to_csv(index=False, lineterminator="\n").encode(), text_columns
 
 
 def _missing_dependency_error(path: Path, error: ImportError) -> DataError:

@@ -3,7 +3,7 @@
 import csv
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from p2pfl.data.tables.numbers import is_number
 
@@ -21,20 +21,27 @@ class CsvDialect:
         title: The first text above the header.
         quotes_strings: Whether all column names and strings are quoted, as in files written by R. An unquoted NA then
             denotes a missing value.
+        width: The largest number of cells in the inspected rows.
     """
 
     separator: str
     rows_above_header: int = 0
     title: str = ""
     quotes_strings: bool = False
+    width: int = field(default=0, compare=False)
 
 
-def detect_dialect(lines: Sequence[str]) -> CsvDialect:
-    """Detect the CSV dialect, choosing the separator for which the most rows have as many cells as the header."""
+def detect_dialect(lines: Sequence[str], *, allow_spaces: bool = False) -> CsvDialect:
+    """Detect the CSV dialect, choosing the separator for which the most rows have as many cells as the header.
+
+    Args:
+        allow_spaces: Whether runs of spaces separate the cells if no other separator occurs in the header.
+    """
     if lines and (directive := re.fullmatch(r'"?sep=(.)"?[,;\t|]*\s*', lines[0], re.IGNORECASE)):  # as in Excel
         candidate = _score_separator(lines[1:], directive[1])[1]
         return replace(candidate, rows_above_header=candidate.rows_above_header + 1)
-    return max((_score_separator(lines, separator) for separator in _SEPARATORS), key=lambda candidate: candidate[0])[1]
+    score, dialect = max((_score_separator(lines, separator) for separator in _SEPARATORS), key=lambda pair: pair[0])
+    return _score_separator(lines, " ")[1] if allow_spaces and not score[0] else dialect
 
 
 def _score_separator(lines: Sequence[str], separator: str) -> tuple[tuple[float, int], CsvDialect]:
@@ -47,7 +54,8 @@ def _score_separator(lines: Sequence[str], separator: str) -> tuple[tuple[float,
     rows_above_header, title = _find_title(rows)
     header, *rest = [cells for cells in rows[rows_above_header:] if any(cells)] or [[]]
     column_count = len(strip_trailing_empty(header))
-    dialect = CsvDialect(separator, rows_above_header, title, _quotes_all_strings(lines[rows_above_header:], separator))
+    quotes_strings = _quotes_all_strings(lines[rows_above_header:], separator)
+    dialect = CsvDialect(separator, rows_above_header, title, quotes_strings, max(map(len, rows), default=0))
     if column_count < 2:
         return (0.0, column_count), dialect
     matching_rows = sum(len(strip_trailing_empty(cells)) <= column_count <= len(cells) for cells in rest)

@@ -10,12 +10,14 @@ from csv import QUOTE_NONE
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, read_text
+from p2pfl.data.tables.cleaning import clean_column, match_replacements, missing_code_notes
+from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, check_format, read_text
+from p2pfl.data.tables.layout import find_summary_rows, find_text_rows
 from p2pfl.data.tables.numbers import (
     MISSING_MARKERS,
     DecimalSeparator,
@@ -27,6 +29,7 @@ from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED, NormalizedRows, normalize
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.specs import did_you_mean_suffix, split_names
+from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:  # importing pandas is slow, and `--help` does not need it
     import pandas as pd
@@ -41,7 +44,7 @@ class TableFile:
 
     Attributes:
         name: The file name.
-        frame: The typed columns. Empty and infinite cells are NaN. The index numbers the rows from 0.
+        frame: The typed columns. Empty and infinite cells are NaN. The index is the position of each row in `rows`.
         rows: The rows of the file as normalized text.
         column_errors: An error message for each column that is numeric except for a few cells, or whose number format
             is ambiguous.
@@ -58,7 +61,7 @@ class TableFile:
 
     def cells(self, name: str) -> Sequence[str]:
         """Return the text of a column before any cleaning, with one cell for each row of `rows`."""
-        header = _parse_frame(self.rows.text[: self.rows.text.index(ROW_TERMINATOR.encode()) + 1], [])
+        header = _parse_frame(self.rows.header + ROW_TERMINATOR.encode(), [])
         column = _parse_frame(self.rows.text, [], [[*header.columns].index(name)], as_text=True)
         return column.iloc[:, 0].fillna("").tolist()
 
@@ -122,22 +125,137 @@ def read_table(
     """Read a CSV, TSV, Excel or Parquet file into a table with typed columns.
 
     Args:
-        keep: The columns to retain. An unnamed first column of row names is dropped unless it is listed here as
-            "Unnamed: 0".
-        string_columns: The columns in which strings such as "None" are always ordinary values, not missing-value
-            markers.
+        keep: The columns that the caller expects, as numbers unless they are in `string_columns`. An unnamed first
+            column of row names is dropped unless it is listed here as "Unnamed: 0".
+        string_columns: The columns whose cells stay text as written, including "042" and "None".
         sheet: The name or 1-based number of the Excel sheet. By default, the sheet is detected.
         header_row: The 1-based row of the column names, 0 if there is none, or None to detect it.
-        target: The column to predict.
+        target: The column to predict. It selects the sheet, and its missing-value markers are not classes.
         replacements: A function that maps a column name to the replacements (old text to new text) for its cells.
-        legacy: Whether to read the file as releases up to 0.2 did, without cleaning it.
+        legacy: Whether to read the file as earlier releases did: without cleaning cells, skipping rows or applying
+            stored types. `TableFile.rows` is the same either way.
 
     Raises:
         DataError: If the file cannot be read or its structure is ambiguous.
     """
-    rows = normalize_rows(path.name, read_text(path), keep)
+    check_format(path)
+    text = read_text(path, sheet, None if legacy else [target, *keep])
+    rows = normalize_rows(path.name, text, keep, header_row)
+    del text  # a large file should not stay in memory twice
+    table = _parse_table(path.name, rows, string_columns if legacy else (), rows.file_row_number)
+    if legacy:
+        return table
+    names = [*table.frame.columns]
+    roles = _ColumnRoles(
+        *({find_name(name, names) for name in group} for group in (keep, string_columns)), find_name(target, names)
+    )
+    skipped = find_text_rows(path.name, rows, check_header=header_row is None)
+    cleaned = _clean_table(table, rows, skipped, roles, replacements)
+    if summary_rows := find_summary_rows(cleaned.frame):
+        skipped |= summary_rows
+        cleaned = _clean_table(table, rows, skipped, roles, replacements)
+    notes = list(cleaned.notes)
+    for kind in dict.fromkeys(skipped.values()):
+        numbers = [str(rows.file_row_number(row)) for row in skipped if skipped[row] == kind]
+        notes.append(f"skipped {kind} in row {format_names(numbers, MAX_COLUMNS_LISTED)}")
+    column_notes = dict(cleaned.column_notes)
+    header = rows.header.decode().split(CELL_SEPARATOR)
+    for written, (name, column) in zip(header, cleaned.frame.items(), strict=True):
+        found = missing_code_notes(str(name), column.to_numpy()) if column.dtype.kind in "if" and len(column) else []
+        if written.lstrip("\ufeff") != name:
+            found.append(f"several columns are named {written!r}, so one of them was renamed to {name!r}")
+        if found:
+            column_notes[str(name)] = (*column_notes.get(str(name), ()), *found)
+    return replace(cleaned, rows=table.rows, notes=tuple(notes), column_notes=column_notes)
+
+
+class _ColumnRoles(NamedTuple):
+    declared: Collection[str | None]
+    text: Collection[str | None]
+    target: str | None
+
+
+def _clean_table(
+    table: TableFile,
+    rows: NormalizedRows,
+    skipped: Collection[int],
+    roles: _ColumnRoles,
+    replacements: Callable[[str], Mapping[str, str]] | None,
+) -> TableFile:
+    """Parse a table again without the `skipped` rows and with cleaned cells, unless that would change nothing.
+
+    Args:
+        table: The result of parsing `rows` as they are.
+    """
+    frame = table.frame
+    wanted = {name: new for name in frame.columns if replacements and (new := replacements(name))}
+    inspected = [
+        index
+        for index, (name, column) in enumerate(frame.items())
+        if name in wanted or name in roles.text or name in rows.text_columns or is_string_column(column)
+    ]
+    edits: dict[int, Mapping[str, str]] = {}
+    notes: dict[str, tuple[str, ...]] = {}
+    errors: dict[str, str] = {}
+    texts = {}
+    for index, cells in _read_cells(rows, frame, inspected):
+        name = frame.columns[index]
+        new = match_replacements(cells, frame[name], wanted[name]) if name in wanted else {}
+        cells = (cells.map(lambda cell, new=new: new.get(cell, cell)) if new else cells).drop(index=[*skipped])
+        is_text = name in roles.text
+        if not is_text and (frame[name].dtype.kind not in "iuf" or new or name in rows.text_columns):
+            cleaning = clean_column(
+                name,
+                cells,
+                is_declared=name in roles.declared,
+                is_target=name == roles.target,
+                stored_as=Path(table.name).suffix.lower() if name in rows.text_columns and not new else "",
+            )
+            if cleaning.invalid_cell:
+                row = rows.file_row_number(int((cells == cleaning.invalid_cell).idxmax()))
+                errors[name] = f"row {row}: {cleaning.notes[0]}"
+            elif cleaning.notes:
+                notes[name] = cleaning.notes
+            new = {**cleaning.edits, **{old: cleaning.edits.get(cell, cell) for old, cell in new.items()}}
+            is_text = cleaning.is_text
+        if is_text:
+            texts[name] = cells.where(cells != "")
+        elif new:
+            edits[index] = {**new, NA_MARKER: new.get("", NA_MARKER)}
+    if skipped or edits:
+        kept = frame.index.delete([*skipped])
+        table = _parse_table(
+            table.name, rows.edited(skipped, edits), texts, lambda row: rows.file_row_number(kept[row])
+        )
+        frame = table.frame.set_axis(kept)
+    frame = frame.copy(deep=False)
+    for name, cells in texts.items():
+        frame[name] = cells
+    errors = {name: message for name, message in table.column_errors.items() if name not in texts} | errors
+    return replace(table, frame=frame, column_errors=errors, column_notes=notes)
+
+
+def _read_cells(
+    rows: NormalizedRows, frame: "pd.DataFrame", indices: Sequence[int]
+) -> "Iterator[tuple[int, pd.Series[str]]]":
+    """Yield the index and the text of some columns, parsing only those whose text `frame` does not contain."""
+    typed = [index for index in indices if not is_string_column(frame.iloc[:, index])]
+    parsed = _parse_frame(rows.text, [], typed, as_text=True) if typed else frame
+    for index in indices:
+        name = frame.columns[index]
+        yield index, (parsed if name in parsed else frame)[name].fillna("")
+
+
+def _parse_table(
+    file_name: str, rows: NormalizedRows, string_columns: Collection[str], row_number: Callable[[int], int]
+) -> TableFile:
+    """Infer the column types and number formats of normalized rows.
+
+    Args:
+        row_number: A function that maps the position of a row to its row number in the file.
+    """
     frame = _parse_frame(rows.text, [])
-    detector = _NumberFormatDetector(rows, frame, string_columns)
+    detector = _NumberFormatDetector(rows, frame, string_columns, row_number)
     decimals = detector.decimal_separators()
     notes = list(rows.notes)
     if any(decimals.values()):
@@ -160,7 +278,7 @@ def read_table(
         values = frame[name].to_numpy()
         if np.isinf(values).any():
             frame[name] = np.where(np.isinf(values), np.nan, values)
-    return TableFile(path.name, frame, rows, detector.column_errors, tuple(notes))
+    return TableFile(file_name, frame, rows, detector.column_errors, tuple(notes))
 
 
 def ignore_column_hint(name: str) -> str:
@@ -171,10 +289,17 @@ def ignore_column_hint(name: str) -> str:
 class _NumberFormatDetector:
     """A detector for columns whose number format pandas misreads, such as numbers with a decimal comma."""
 
-    def __init__(self, rows: NormalizedRows, frame: "pd.DataFrame", string_columns: Collection[str]) -> None:
+    def __init__(
+        self,
+        rows: NormalizedRows,
+        frame: "pd.DataFrame",
+        string_columns: Collection[str],
+        row_number: Callable[[int], int],
+    ) -> None:
         self.column_errors: dict[str, str] = {}
         self.comma_columns: list[int] = []  # indices of numeric columns that contain commas
         self._rows = rows
+        self._row_number = row_number
         self._frame = frame
         self._to_reparse: dict[int, DecimalSeparator | None] = {}  # None if only missing-value markers prevent parsing
         self._ambiguous: dict[int, str] = {}  # an example cell from each ambiguous column
@@ -213,9 +338,10 @@ class _NumberFormatDetector:
         if numbers is None:
             return
         if numbers.invalid_cell:
-            row = self._rows.file_row_number(int((column == numbers.invalid_cell).to_numpy().argmax()))
+            row = self._row_number(int((column == numbers.invalid_cell).to_numpy().argmax()))
             self.column_errors[name] = (
-                f"column {name!r} is numeric, but row {row} contains {numbers.invalid_cell!r}. Correct that cell."
+                f"column {name!r} is numeric, but row {row} contains {numbers.invalid_cell!r}. Correct that cell, "
+                f"or add --missing-code {shell_quote(f'{name}={numbers.invalid_cell}')} if it means 'missing'."
             )
             return
         if "," in numbers.sample:

@@ -100,6 +100,14 @@ def is_number(cell: str) -> bool:
     return _is_plain_number(cell) or any(regex.fullmatch(cell) for regex in _NUMBER_REGEXES.values())
 
 
+def parse_number(cell: str) -> float | None:
+    """Return the value of a finite number, or None for other text. An ambiguous cell such as 1,234 is read as 1234."""
+    for decimal in (".", ","):
+        if _NUMBER_REGEXES[decimal].fullmatch(cell):
+            return float(cell.translate(_TO_PLAIN[decimal]))
+    return None
+
+
 def infer_decimal_separator(
     sample: str, others: Collection[DecimalSeparator], separator: str
 ) -> DecimalSeparator | None:

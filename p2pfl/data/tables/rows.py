@@ -9,20 +9,21 @@ import csv
 import io
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from typing import Final
 from unicodedata import normalize
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TableText
+from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TABLE_EXTENSIONS, TableText
 from p2pfl.data.tables.dialect import CsvDialect, detect_dialect, strip_trailing_empty
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names
+from p2pfl.specs.matching import find_name
 
 MAX_COLUMNS: Final = 100_000
 
@@ -42,12 +43,14 @@ class NormalizedRows:
         row_number_anchors: Pairs of (row index, row number in the file) for the first row and for each row that follows
             skipped rows.
         notes: Messages about content that was dropped or changed.
+        text_columns: The columns that an Excel or Parquet file stores as text.
     """
 
     text: bytes
     separator: str
     row_number_anchors: Sequence[tuple[int, int]] = ((0, 2),)
     notes: tuple[str, ...] = ()
+    text_columns: Collection[str] = ()
 
     def file_row_number(self, row: int) -> int:
         """Convert a 0-based row index to the 1-based row number that a spreadsheet shows for the original file."""
@@ -61,12 +64,38 @@ class NormalizedRows:
         text = self.text[self._ends[row] + 1 : self._ends[row + 1]]
         return text.replace(NA_MARKER.encode(), b"NA") if NA_MARKER.encode() in text else text
 
+    @property
+    def header(self) -> bytes:
+        """The column names as normalized text."""
+        return self.text[: self.text.index(ROW_TERMINATOR.encode())]
+
+    def __len__(self) -> int:
+        return len(self._ends) - 1
+
+    def cells(self, row: int) -> list[str]:
+        """Return the cells of a row."""
+        return self[row].decode().split(CELL_SEPARATOR)
+
+    def edited(self, skipped: Collection[int], edits: Mapping[int, Mapping[str, str]]) -> "NormalizedRows":
+        """Return the table without the `skipped` rows, and with the cells of some columns replaced, by column index."""
+
+        def edit(columns: list[Sequence[str]]) -> list[Sequence[str]]:
+            for index, new in edits.items():
+                columns[index] = [new.get(cell, cell) for cell in columns[index]]
+            return columns
+
+        bounds = pairwise([-1, *sorted(skipped), len(self)])
+        body = b"".join(self.text[self._ends[start + 1] + 1 : self._ends[end] + 1] for start, end in bounds)
+        return replace(self, text=self.text[: self._ends[0] + 1] + (transform_columns(body, edit) if edits else body))
+
     @cached_property
     def _ends(self) -> npt.NDArray[np.int64]:
         return np.flatnonzero(np.frombuffer(self.text, np.uint8) == ord(ROW_TERMINATOR))
 
 
-def normalize_rows(name: str, text: TableText, keep: Collection[str] = ()) -> NormalizedRows:
+def normalize_rows(
+    name: str, text: TableText, keep: Collection[str] = (), header_row: int | None = None
+) -> NormalizedRows:
     """Parse the text of a table file into normalized rows.
 
     Args:
@@ -74,21 +103,28 @@ def normalize_rows(name: str, text: TableText, keep: Collection[str] = ()) -> No
         text: The content of the file.
         keep: The columns to retain. An unnamed first column of row names is dropped unless it is listed here as
             "Unnamed: 0".
+        header_row: The 1-based row of the column names, 0 if there is none, or None to detect it.
 
     Raises:
         DataError: If there is no header, a row has more cells than the header, or a quote is never closed.
     """
-    dialect = detect_dialect(_first_lines(text))
-    normalizer = _RowNormalizer(name, dialect)
+    above = max(0, (header_row or 0) - 1)
+    dialect = detect_dialect(_first_lines(text, above), allow_spaces=not name.lower().endswith(TABLE_EXTENSIONS))
+    if header_row:
+        dialect = replace(dialect, rows_above_header=above, title="")
+    normalizer = _RowNormalizer(name, dialect, has_header=header_row != 0)
     normalizer.read(text.lines())
     if not normalizer.names:
-        raise DataError(f"{name} is empty. Provide a table with a header row.")
+        problem = (
+            f"has no row {header_row}. Correct --header-row" if above else "is empty. Provide a table with a header row"
+        )
+        raise DataError(f"{name} {problem}.")
     names, notes = normalizer.names, normalizer.notes()
     dropped = {index for index in normalizer.unnamed_columns if index not in normalizer.unnamed_with_values}
     if (
         0 in normalizer.unnamed_with_values
         and len(names) > len(normalizer.unnamed_columns)
-        and _default_column_name(0) not in keep
+        and find_name(_default_column_name(0), keep) is None
     ):
         dropped.add(0)
         notes.append(
@@ -97,7 +133,11 @@ def normalize_rows(name: str, text: TableText, keep: Collection[str] = ()) -> No
     cleaned = normalizer.text()
     if dropped:
         cleaned = transform_columns(cleaned, partial(_drop_columns, dropped))
-    return NormalizedRows(cleaned, dialect.separator, tuple(normalizer.row_number_anchors), (*text.notes, *notes))
+    anchors, text_columns = (
+        tuple(normalizer.row_number_anchors),
+        {names[i] for i in text.text_columns if i < len(names)},
+    )
+    return NormalizedRows(cleaned, dialect.separator, anchors, (*text.notes, *notes), text_columns)
 
 
 def transform_columns(text: bytes, transform: Callable[[list[Sequence[str]]], list[Sequence[str]]]) -> bytes:
@@ -118,8 +158,8 @@ def transform_columns(text: bytes, transform: Callable[[list[Sequence[str]]], li
 class _RowNormalizer:
     """A parser that converts CSV lines to normalized text and records what it dropped or changed."""
 
-    def __init__(self, name: str, dialect: CsvDialect) -> None:
-        self.names: list[str] = []
+    def __init__(self, name: str, dialect: CsvDialect, *, has_header: bool) -> None:
+        self.names = [] if has_header else [f"column{index + 1}" for index in range(dialect.width)]
         self.unnamed_columns: list[int] = []  # indices of unnamed columns
         self.unnamed_with_values: set[int] = set()  # indices of unnamed columns that contain a value
         self.row_number_anchors: list[tuple[int, int]] = []
@@ -137,7 +177,7 @@ class _RowNormalizer:
             f"{NA_MARKER}end"
         ]  # a sentinel that is parsed as a separate row unless an earlier quote is unclosed
         reader = csv.reader(chain(lines, sentinel), delimiter=self._dialect.separator, skipinitialspace=True)
-        rows: list[str] = []
+        rows = [CELL_SEPARATOR.join(self.names)] if self.names else []
         count, last_row_number = 0, 0  # number of rows read, and the last row's number in the file
         try:
             for number, cells in enumerate(
@@ -210,6 +250,11 @@ class _RowNormalizer:
         if len(row) != width:
             if any(row[width:]):
                 raise DataError(self._too_many_cells_message(number, row))
+            if self._dialect.separator == " " and len(row) < width - len(self.unnamed_columns):
+                raise DataError(
+                    f"{self._file}: row {number} has too few cells, and spaces as separators do not show which are "
+                    "empty. Write NA in empty cells, or save the table as .csv."
+                )
             row = row[:width] + [""] * (width - len(row))
         if row != cells:
             self._stripped_columns.update(index for index, cell in enumerate(cells[:width]) if cell != row[index])
@@ -223,7 +268,8 @@ class _RowNormalizer:
         return (
             f"{self._file}: row {number} has {len(strip_trailing_empty(row))} cells, but the header has only {names} "
             f"column names. The first extra cell is {extra!r}. Name every column (in R, write the file with "
-            "col.names=NA), or put quotes around values that contain the separator."
+            "col.names=NA), put quotes around values that contain the separator, or select the header with "
+            "--header-row."
         )
 
     def _write(self, rows: list[str]) -> None:
@@ -234,9 +280,9 @@ class _RowNormalizer:
             rows.clear()
 
 
-def _first_lines(text: TableText) -> list[str]:
+def _first_lines(text: TableText, start: int) -> list[str]:
     lines, characters = [], 0
-    for line in text.lines():
+    for line in islice(text.lines(), start, None):
         lines.append(line)
         characters += len(line)
         if characters > _SAMPLE_CHARS and len(lines) > 1:

@@ -96,7 +96,7 @@ def parse_text_source(name: str | Path, target: str | None = None) -> TextSource
         DataError: If an option is unknown or has an invalid value.
     """
     if (path := _existing_path(name)) is not None:
-        return TextSource(path) if not is_table(name) and _has_texts(path) else None
+        return TextSource(path) if not is_table(name, target) and _has_texts(path) else None
     match = _SPEC_PATTERN.fullmatch(str(name))
     if match is None or (path := _existing_path(match["path"])) is None:
         return None
@@ -114,7 +114,7 @@ def parse_text_source(name: str | Path, target: str | None = None) -> TextSource
         )
     if is_table(path) and "text" not in options:
         raise DataError(f"no text column was specified for {path.name}. Specify it as in {path.name}:text=review.")
-    if not is_table(path):
+    if not is_table(path, options.get("text")):
         for key in ("text", "target", "writer"):
             if key in options:
                 raise DataError(
@@ -133,7 +133,7 @@ def parse_text_source(name: str | Path, target: str | None = None) -> TextSource
 
 def read_texts(source: TextSource) -> TextCorpus:
     """Read all texts from a file, folder or table column, or raise `DataError` if the source is invalid."""
-    if is_table(source.path):
+    if is_table(source.path, source.text):
         return _read_table_column(source)
     if source.path.is_file():
         files = [source.path]
@@ -243,7 +243,7 @@ def _read_table_column(source: TextSource) -> TextCorpus:
 
     used_columns = [name for name in (source.text, source.target, source.writer) if name]
     _check_size(source.path.name, [source.path])
-    file = read_table(source.path, keep=used_columns, string_columns=used_columns)
+    file = read_table(source.path, keep=used_columns, string_columns=used_columns, legacy=True)
     for name in used_columns:
         if name not in file.frame:
             columns = ", ".join(map(str, file.frame.columns))

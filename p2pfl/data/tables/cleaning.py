@@ -1,0 +1,209 @@
+"""Finds the cells that hide the numbers or classes of a column, such as #DIV/0!, <5, 12%, "unknown" and -999."""
+
+import re
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+
+from p2pfl.data.tables.numbers import MISSING_MARKERS, is_number, parse_number
+from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.specs.matching import match_key
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+MAX_CATEGORIES: Final = 50
+
+_MAX_LEVELS = 10  # a column with more distinct numbers is a measurement rather than an ordinal scale
+_MAX_CELLS_LISTED = 3
+_SAMPLE_CELLS = 1000  # number of cells inspected to decide whether a column is text
+# Spreadsheet errors in any language, and the missing values of SAS, Stata and MySQL.
+_ERROR_CELL = re.compile(r"#[^\d\s]\S*[!?]|#N/?[ADV]|#{3,}|Err:\d+|\.[a-z]?|\\N")
+_NO_NUMBER = {*map(str.casefold, MISSING_MARKERS), "", "–", "—", "--", "..", "...", "n.a."}
+_CURRENCY = r"[A-Z]{0,2}[$€£¥₹₩₽₺₪]|USD|EUR|GBP|CHF"
+_AMOUNT = re.compile(
+    rf"(?P<bound>[<>≤≥]=?)?\s*(?P<open>\()?(?P<sign>[-−])?(?P<currency>{_CURRENCY})?\s*"
+    rf"(?P<number>[-+−]?[\d.,](?:[\d.,'’\s]*\d)?(?:[eE][-+]?\d+)?)\s*(?P<unit>%|{_CURRENCY})?(?(open)\))"
+)
+_NINES = [float("9" * digits + tail) for digits in range(1, 10) for tail in ("", ".9", ".99") if digits > 1 or not tail]
+_CODES = [*_NINES, *(-code for code in _NINES), -1, -7, -8, -77, -88, -98, 77, 88, 97, 98, 777, 888, 997, 998, 8888]
+
+
+@dataclass(frozen=True)
+class Cleaning:
+    """How to read a column.
+
+    Attributes:
+        edits: The new text of the cells that change.
+        notes: Messages for the user.
+        invalid_cell: A cell that makes the column unusable, as explained by the first note.
+        is_text: Whether the cells stay text although they look like numbers.
+    """
+
+    edits: Mapping[str, str] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    invalid_cell: str = ""
+    is_text: bool = False
+
+
+def is_missing_marker(cell: str) -> bool:
+    """Return whether a cell of a numeric column denotes a missing value."""
+    return cell.casefold() in _NO_NUMBER or _ERROR_CELL.fullmatch(cell) is not None
+
+
+def is_amount(cell: str) -> bool:
+    """Return whether a cell is a number, optionally with a currency, a percent sign or a bound such as "<"."""
+    return is_number(cell) or ((match := _AMOUNT.fullmatch(cell)) is not None and is_number(match["number"]))
+
+
+def match_replacements(cells: "pd.Series[str]", values: "pd.Series[Any]", new: Mapping[str, str]) -> dict[str, str]:
+    """Return the new text of each cell that `new` lists. Numbers match by value, and other text by `match_key`.
+
+    Args:
+        cells: The text of a column.
+        values: The same column after parsing.
+    """
+
+    def key(text: str) -> float | str:
+        return match_key(text) if (number := parse_number(text)) is None else number
+
+    by_key = {key(old): " ".join(text.split()) for old, text in new.items()}
+    edits = {}
+    if values.dtype.kind in "iuf":
+        is_listed = values.isin([old for old in by_key if isinstance(old, float)])
+        edits = {cell: by_key[value] for cell, value in zip(cells[is_listed], values[is_listed], strict=True)}
+        cells = cells[values.isna()]
+    return edits | {cell: by_key[old] for cell in cells.unique() if (old := key(cell)) in by_key}
+
+
+def clean_column(name: str, cells: "pd.Series[str]", *, is_declared: bool, is_target: bool, stored_as: str) -> Cleaning:
+    """Return how to read the text of a column.
+
+    Args:
+        is_declared: Whether the caller expects numbers in this column.
+        stored_as: The extension of the file if it stores the column as text, and "" otherwise.
+    """
+    sample = [cell for cell in cells.iloc[:: 1 + len(cells) // _SAMPLE_CELLS].unique() if not is_missing_marker(cell)]
+    is_numeric = 2 * sum(map(is_amount, sample)) >= len(sample)
+    if not (is_numeric or is_target):
+        return Cleaning()
+    counts = Counter(cells.tolist())
+    cleaning = _clean_numbers(name, counts, is_declared and not is_target) if is_numeric else None
+    if is_target and (cleaning is None or (cleaning.notes and not cleaning.edits and not cleaning.invalid_cell)):
+        classes = _clean_classes(name, counts)
+        return classes if cleaning is None else replace(classes, notes=classes.notes + cleaning.notes)
+    if cleaning == Cleaning() and stored_as and sample and not (is_declared or is_target):
+        return _keep_stored_text(name, counts, stored_as)
+    return cleaning or Cleaning()
+
+
+def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> Cleaning | None:
+    """Return how to read a text column as numbers, or None if it contains categories, such as 1, 2 and >2."""
+    others = [cell for cell in counts if not is_number(cell)]
+    amounts = {cell: match for cell in others if (match := _AMOUNT.fullmatch(cell)) and is_number(match["number"])}
+    markers = [cell for cell in others if cell and is_missing_marker(cell)]
+    words = [cell for cell in others if cell not in amounts and not is_missing_marker(cell)]
+    levels = [match for match in amounts.values() if match["bound"] or match["open"]]
+    distinct = len(counts) - len(others) + len(amounts) - len(levels)
+    is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < sum(counts.values())
+    if words:
+        if distinct <= len(words) or (is_ordinal and any(map(str.isdigit, "".join(words)))):
+            return None
+        word = max(words, key=counts.__getitem__)
+        note = (
+            f"column {name!r} contains {distinct} different numbers, but also {_list_cells(words, counts)}, so it is "
+            f"not read as numeric. If {word!r} means 'missing', add --missing-code {shell_quote(f'{name}={word}')}. "
+            f"To replace it with a number, add --recode {shell_quote(f'{name}:{word}=NUMBER')}."
+        )
+        is_measurement = distinct > 2 * _MAX_LEVELS and len(word) > 2 and not any(map(str.isdigit, word))
+        return Cleaning({}, (note,), word if is_measurement or len(counts) > MAX_CATEGORIES else "")
+    has_fractions = any((parse_number(cell) or 0) % 1 for cell in counts) if is_ordinal else False
+    if (levels and is_ordinal and not has_fractions) or not (distinct or is_declared):
+        return None
+    edits = {cell: ("-" if match["open"] or match["sign"] else "") + match["number"] for cell, match in amounts.items()}
+    units = {match["currency"] or match["unit"]: cell for cell, match in amounts.items()}
+    units.pop(None, None)
+    plain = {cell: abs(parse_number(cell) or 0) for cell in counts} if "%" in units else {}
+    if 0 < max(plain.values(), default=0) <= 1:
+        units["fraction"] = max(plain, key=plain.__getitem__)
+    if len(units) > 1:
+        examples = format_names([*map(repr, units.values())], _MAX_CELLS_LISTED, conjunction="and")
+        return Cleaning(
+            {}, (f"column {name!r} mixes units, as in {examples}. Convert it to one unit.",), [*units.values()][-1]
+        )
+    notes = []
+    if amounts:
+        examples = {(match["bound"], match["open"]): f"{cell!r} as {edits[cell]}" for cell, match in amounts.items()}
+        notes.append(
+            f"column {name!r}: read {format_names([*examples.values()], _MAX_CELLS_LISTED)}, and so on."
+            " To change that, use --recode, --missing-code or --factor."
+        )
+    if {*markers} - MISSING_MARKERS:
+        notes.append(f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode.")
+    return Cleaning(edits | dict.fromkeys(markers if notes else (), ""), tuple(notes))
+
+
+def _clean_classes(name: str, counts: Mapping[str, int]) -> Cleaning:
+    """Return how to read a target column of text, in which a missing-value marker is not a class."""
+    markers = [cell for cell in counts if cell in MISSING_MARKERS or _ERROR_CELL.fullmatch(cell)]
+    classes = {*counts} - {*markers, ""}
+    is_class = {
+        "None": not {*map(match_key, classes)} <= {"yes", "no"},  # as in None, Mild, Severe
+        "-": any(cell.startswith("+") for cell in classes),
+        "NA": all(re.fullmatch("[A-Z]{2}", cell) for cell in classes),  # as in EU, AS, NA
+    }
+    notes = [
+        f"the target column {name!r} has the class {cell!r}. If that means 'missing', add --missing-code "
+        f"{shell_quote(f'{name}={cell}')}."
+        for cell in markers
+        if is_class.get(cell)
+    ]
+    if markers := [cell for cell in markers if not is_class.get(cell)]:
+        notes.append(
+            f"the target column {name!r}: read {_list_cells(markers, counts)} as missing. To keep such a value as a "
+            "class, give it another name with --recode."
+        )
+    return Cleaning(dict.fromkeys(markers, ""), tuple(notes))
+
+
+def _keep_stored_text(name: str, counts: Mapping[str, int], extension: str) -> Cleaning:
+    """Return how to read numbers that a file stores as text: as codes, unless they are plainly a measurement."""
+    numbers = [number for number in map(parse_number, counts) if number is not None]
+    limit = _MAX_LEVELS if extension != ".parquet" else max(_MAX_LEVELS, sum(counts.values()) // 2)
+    is_code = len({*numbers}) < len(numbers) or any(re.match(r"0\d", cell) for cell in counts) or len(counts) <= limit
+    is_text = is_code and len(counts) <= MAX_CATEGORIES
+    note = (
+        f"column {name!r} contains numbers that are stored as text, and was read as "
+        f"{'categories' if is_text else 'numbers'}. To change that, set the kind of the column with --preparation."
+    )
+    return Cleaning({}, (note,), is_text=is_text)
+
+
+def missing_code_notes(name: str, values: np.ndarray) -> list[str]:
+    """Return a note for each typical missing-value code, such as -999, that lies far outside the other values."""
+    if not np.isin([np.fmin.reduce(values), np.fmax.reduce(values)], _CODES).any():
+        return []
+    distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
+    is_code = np.isin(distinct, _CODES)
+    others, other_counts = distinct[~is_code], counts[~is_code]
+    if len(others) < 2 or other_counts.sum() < _MAX_LEVELS:
+        return []
+    notes = []
+    for code, count in zip(distinct[is_code].tolist(), counts[is_code].tolist(), strict=True):
+        gap = max(others[0] - code, code - others[-1])
+        is_far = gap >= max(3, others[-1] - others[0]) and (code != 9 or count > 2)
+        is_only_negative = code < 0 <= others[0] and len(others) > _MAX_LEVELS
+        if is_far or (is_only_negative and (gap > 5 * np.median(np.diff(others)) or count > 2 * other_counts[0])):
+            notes.append(
+                f"column {name!r} contains {code:.12g} in {pluralize(count, 'cell')}, but its other values range from "
+                f"{others[0]:g} to {others[-1]:g}. If that means 'missing', add --missing-code "
+                f"{shell_quote(f'{name}={code:.12g}')}."
+            )
+    return notes
+
+
+def _list_cells(cells: Collection[str], counts: Mapping[str, int]) -> str:
+    return format_names([f"{cell!r} ({pluralize(counts[cell], 'cell')})" for cell in cells], _MAX_CELLS_LISTED)

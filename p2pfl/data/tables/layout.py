@@ -1,0 +1,129 @@
+"""Finds the rows of a table that are not samples, such as totals, footnotes and extra headers, and missing headers."""
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pfl.data.tables.cleaning import is_amount, is_missing_marker
+from p2pfl.data.tables.decoding import CELL_SEPARATOR
+from p2pfl.data.tables.numbers import is_number, parse_number
+from p2pfl.data.tables.rows import NormalizedRows
+from p2pfl.errors import DataError
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_SAMPLE_CELLS = 1 << 14  # number of cells inspected to find the numeric columns
+_MIN_ROWS = 5  # fewer rows do not show what is typical of a column
+_MAX_EDGE_ROWS = 5  # maximum number of extra header rows, and of summary rows
+_SUMMARY_LABEL = re.compile(
+    r"(grand |sub-?)?(tota|sum|som|gesamt|mean|average|avg|mittel|moyenne|media)", re.IGNORECASE
+)
+
+
+def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> dict[int, str]:
+    """Return the indices of repeated headers, additional header rows and footnotes, each with its description.
+
+    Raises:
+        DataError: If `check_header` is set, and the row that was read as the header does not name the columns.
+    """
+    first_line = rows.header
+    header = ["" if cell.startswith("Unnamed: ") else cell for cell in first_line.decode().split(CELL_SEPARATOR)]
+    found = {}
+    if len(header) > 1 and rows.text.count(first_line) > 1 and not all(map(is_number, header)):
+        repeats = [row for row in range(len(rows)) if rows[row].removeprefix("\ufeff".encode()) == first_line]
+        found = dict.fromkeys(repeats if 4 * len(repeats) < len(rows) else (), "a repetition of the header")
+    sample = [row for row in range(min(len(rows), 20 + _SAMPLE_CELLS // len(header))) if row not in found]
+    if len(sample) < _MIN_ROWS:
+        return found
+    columns = [Counter(filter(None, cells)) for cells in zip(*map(rows.cells, sample), strict=True)]
+    is_numeric = [2 * sum(map(is_amount, cells)) > len(cells) for cells in columns]
+
+    def is_text_row(cells: Sequence[str]) -> bool:
+        filled = [(cell, seen) for cell, seen in zip(cells, columns, strict=True) if not is_missing_marker(cell)]
+        return all(seen[cell] <= 1 and not is_amount(cell) for cell, seen in filled)
+
+    for row in sample[:_MAX_EDGE_ROWS]:
+        cells = rows.cells(row)
+        words = [cell for cell, numeric in zip(cells, is_numeric, strict=True) if numeric]
+        if not is_text_row(cells) or all(map(is_missing_marker, words)):
+            break
+        if check_header and header.count("") > cells.count(""):
+            raise DataError(
+                f"{name}: the header leaves columns unnamed, and row {rows.file_row_number(row)} looks like another "
+                f"header. Select the row with the column names, as in --header-row {rows.file_row_number(row)}."
+            )
+        found[row] = "a second header row (--header-row selects the row of column names)"
+    if check_header and _is_data_row(header, columns, is_numeric):
+        raise DataError(
+            f"{name} seems to have no header, because its first row looks like data: {header[:5]}. Add --header-row 0 "
+            f"to name the columns column1, column2 and so on, or --header-row {rows.file_row_number(0) - 1} if that "
+            "row does contain the column names."
+        )
+    for row in range(len(rows) - 1, _MIN_ROWS - 1, -1):
+        cells = rows.cells(row)
+        is_note = re.search(r"^[*#†]|:|\w \w", cells[0]) and not cells[-1] and any(is_numeric)
+        if not (is_note and is_text_row(cells if ":" not in cells[0] else [cells[0], *[""] * len(cells[1:])])):
+            break
+        found[row] = f"the footnote {cells[0][:40]!r}"
+    return found
+
+
+def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_numeric: Sequence[bool]) -> bool:
+    """Return whether the header looks like the rows below it, and not like years, wavelengths or column numbers."""
+    numbers, in_range, recurring = [], [], []
+    for name, cells, numeric in zip(header, columns, is_numeric, strict=True):
+        if not numeric and 2 * len(cells) < cells.total():
+            recurring.append(name in cells)
+        elif numeric and not is_missing_marker(name):
+            if (number := parse_number(name)) is None:
+                return False
+            values = [value for value in map(parse_number, cells) if value is not None] or [number]
+            numbers.append(number)
+            in_range.append(2 * min(values) - max(values) <= number <= 2 * max(values) - min(values))
+    if recurring:
+        return 2 * sum(recurring) > len(recurring) and len(header) > 1 and (bool(numbers) or all(recurring))
+    steps = np.diff(numbers)
+    is_series = len({*np.sign(steps)}) == 1 and steps[0] != 0 and (len(steps) > 4 or len({*steps}) == 1)
+    return 2 * sum(in_range) > len(in_range) and not (is_series and (len(steps) > 1 or steps[0] == 1))
+
+
+def find_summary_rows(frame: "pd.DataFrame") -> dict[int, str]:
+    """Return the index and description of a first or last row that contains the sums or means of the other rows.
+
+    The few rows below such a last row are included, because they contain further statistics or remarks.
+    """
+    values = frame.select_dtypes("number").to_numpy(np.float64)
+    if len(values) <= _MIN_ROWS or not values.size:
+        return {}
+    for row in (*range(max(_MIN_ROWS, len(values) - _MAX_EDGE_ROWS), len(values)), 0):
+        others = values[:row] if row else values[1:]
+        is_labeled = any(
+            isinstance(cell, str) and _SUMMARY_LABEL.match(cell) and (frame.iloc[:, column] == cell).sum() == 1
+            for column, cell in enumerate(frame.iloc[row])
+        )
+        if statistic := _matching_statistic(values[row], others, is_labeled):
+            below = dict.fromkeys(frame.index[row + 1 :] if row else (), f"a remark below the {statistic}")
+            return {frame.index[row]: f"the {statistic} of the other rows", **below}
+    return {}
+
+
+def _matching_statistic(row: np.ndarray, others: np.ndarray, is_labeled: bool) -> str:
+    """Return "totals" or "means" if a row summarizes the other rows too well to be a sample, and "" otherwise."""
+    is_filled = ~np.isnan(others)
+    with np.errstate(all="ignore"):  # a column may be empty, constant or huge
+        sums = others.sum(axis=0, where=is_filled)
+        rounding = 0.5 * 0.1 ** sum(np.round(row, decimals) != row for decimals in range(8))
+        is_sum = np.isclose(row, sums, rtol=0.002) & (np.abs(row) > np.fmax.reduce(np.abs(others)))
+        is_mean = np.abs(row - sums / is_filled.sum(axis=0)) <= rounding
+        is_sum[is_sum] = np.count_nonzero(np.nan_to_num(others[:, is_sum]), axis=0) >= _MIN_ROWS
+        if is_sum.any() and (is_labeled or 2 * (is_sum | is_mean).sum() >= (~np.isnan(row)).sum()):
+            return "totals"
+        if not is_mean.any() or not (is_mean | np.isnan(row)).all():
+            return ""
+        is_mean &= row != 0
+        chance = np.fmin(1, rounding[is_mean] / np.nanstd(others[:, is_mean], axis=0)).prod()
+    return "means" if is_labeled or chance < 1e-5 else ""
