@@ -103,6 +103,22 @@ def test_different_rows_have_separate_budget(spent_table: Path, rows: list[tuple
     )
 
 
+@pytest.mark.parametrize("name", ["copy.txt", "copy.dat", "copy.xlsx"])
+def test_budget_follows_rows_into_text_file_or_later_sheet(tmp_path: Path, name: str) -> None:
+    original, copy = tmp_path / "patients.csv", tmp_path / name
+    original.write_text(to_csv_text(PATIENTS), "utf-8")
+    copy.write_text(to_csv_text(PATIENTS).replace(",", "\t"), "utf-8")
+    if name == "copy.xlsx":
+        pytest.importorskip("openpyxl")
+        with pd.ExcelWriter(copy) as book:
+            pd.DataFrame(OTHER_ROWS).to_excel(book, sheet_name="other", index=False)
+            pd.read_csv(original).to_excel(book, sheet_name="patients", index=False)
+    store_row_hashes(name_of(str(original)))
+    record_release(name_of(str(original)))
+    store_row_hashes(name_of(str(copy)))
+    assert spent_steps(name_of(str(copy))) == 10
+
+
 def test_spending_on_copy_is_charged_to_original(spent_table: Path) -> None:
     other = Path(shutil.copy(spent_table, spent_table.with_name("copy.csv")))
     store_row_hashes(str(other))

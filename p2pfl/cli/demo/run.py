@@ -138,7 +138,7 @@ class Demo:
 
     def _print_header(self) -> None:
         from p2pfl.data.sources.load import load_data
-        from p2pfl.data.tables.decoding import is_table
+        from p2pfl.data.tables.reading import reads_as_table
         from p2pfl.learning.training.learner_builder import preprocessing_privacy_warning
         from p2pfl.recipe.from_settings import build_network_recipe
 
@@ -155,11 +155,11 @@ class Demo:
             print_prose(
                 self.console, f"accuracy: fraction of correct predictions on the test {self.scenario.everybodys}"
             )
-        if is_table(self.data):  # report an invalid table once here, rather than from every peer
-            options = read_options(self.read_settings)
+        options = read_options(self.read_settings)
+        if reads_as_table(self.data, options):  # report an invalid table once here, rather than from every peer
             with suggest_table_options(self.data, options):
                 print_column_summary(self.console, load_data(self.data, **options))
-        privacy_warning = preprocessing_privacy_warning(self.data, recipe.privacy)
+        privacy_warning = preprocessing_privacy_warning(self.data, recipe.privacy, options.get("target"))
         if privacy_warning:
             self.console.print(Text(f"warning: {privacy_warning}"))
         if self.insecure:

@@ -91,13 +91,14 @@ def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset
         DataError: The data cannot be used for training, or a required target column is not specified.
     """
     from p2pfl.data.sources.load import load_data
-    from p2pfl.data.tables.decoding import is_table
+    from p2pfl.data.tables.reading import reads_as_table
     from p2pfl.data.text.reading import parse_text_source
 
     options, path = read_options(settings), Path(data).expanduser()
-    if parse_text_source(data, options.get("target")) is not None:
+    is_table = reads_as_table(data, options)
+    if not is_table and parse_text_source(data, options.get("target")) is not None:
         return UserDataset("texts", load_data(data, **options), settings)
-    if not (is_table(data) and path.exists()):
+    if not (is_table and path.exists()):
         return UserDataset("images" if path.is_dir() else "data", load_data(data, **options), settings)
     inferred = infer_table_options(path, options)
     dataset, ignored = load_data(data, **(options | inferred)), tuple(inferred.get("ignore", ()))

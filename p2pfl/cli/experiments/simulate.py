@@ -204,7 +204,7 @@ def describe_run(recipe: "Recipe") -> str:
     from p2pfl.learning.models.named import default_model_for
 
     is_quadratic = recipe.data.partition(":")[0] == "quadratic"  # the quadratic dataset ignores the model setting
-    model = "" if is_quadratic else f"{default_model_for(recipe.data, recipe.model)} on "
+    model = "" if is_quadratic else f"{default_model_for(recipe.data, recipe.model, recipe.target or None)} on "
     return (
         f"{pluralize(recipe.peers, 'peer')}, {topology}: {model}{recipe.data}{alpha_text}, "
         f"{pluralize(recipe.rounds, 'round')} of {local_work}, {recipe.optimizer_summary}, batch {recipe.batch_size}, "

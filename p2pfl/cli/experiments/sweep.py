@@ -198,7 +198,11 @@ def _describe_tables(console: Console, plan: "Sweep") -> None:
     described: set[tuple[str, ...]] = set()
     for recipe in plan.recipes():
         table_key = (recipe.data, *(str(getattr(recipe, name)) for name in READ_SETTINGS))
-        if is_table(recipe.data) and table_key not in described and len(described) < _MAX_TABLES_DESCRIBED:
+        if (
+            is_table(recipe.data, recipe.target)
+            and table_key not in described
+            and len(described) < _MAX_TABLES_DESCRIBED
+        ):
             described.add(table_key)
             with suppress(DataError):
                 print_column_summary(console, data_in(recipe))

@@ -179,7 +179,7 @@ def _default_missing_policy(metadata: "ModelMetadata", name: str) -> Missing:
     from p2pfl.data.tables.decoding import is_table
     from p2pfl.data.tables.preprocessing import MISSING, CategoricalColumn, decode_table_preprocessing
 
-    if not is_table(name) or metadata.preparation.get("kind") != "table":
+    if not is_table(name, target=True) or metadata.preparation.get("kind") != "table":
         return "refuse"
     columns = decode_table_preprocessing(metadata.preparation).columns
     return (
@@ -209,7 +209,7 @@ def _load_evaluation_data(
     kind, target = metadata.preparation.get("kind"), reading.get("target")
     if kind == "text":
         return load_text_dataset(file, metadata, name, target)
-    is_tabular = is_table(name)
+    is_tabular = is_table(name, target or kind == "table")
     if is_tabular and kind not in (None, "table"):
         raise ModelError(
             f"{file} expects {_describe_inputs(metadata)}, but {name} is a table. Set --data to the kind of data that "

@@ -195,7 +195,7 @@ def _predict_tables(
     names = [column.name for column in table.columns]
     predictions: list[dict[str, Any]] = []
     for path in paths:
-        if not is_table(path):
+        if not is_table(path, table.target):
             columns = printable(", ".join(names[:8])) + (" …" if len(names) > 8 else "")
             raise ModelError(
                 f"{model.name} expects table rows, but {path} is not a table. Pass a .csv file with the columns "

@@ -119,7 +119,7 @@ def table_setting_overrides(recipe: Path, overrides: Mapping[str, Setting]) -> S
         return {}
     project_settings = read_explicit_settings(recipe)
     inherited = [name for name in READ_SETTINGS if name in project_settings and name not in overrides]
-    if not is_table(split_path(str(overrides["data"]))[0]):
+    if not is_table(split_path(str(overrides["data"]))[0], overrides.get("target") or project_settings.get("target")):
         is_folder = Path(str(overrides["data"])).expanduser().is_dir()
         return {name: SETTINGS[name].default for name in inherited if not (is_folder and name == "image_size")}
     # Another site's table may not have all the columns that the project excludes.

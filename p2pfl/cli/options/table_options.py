@@ -69,9 +69,9 @@ def _find_working_options(data: str, current: ReadOptions) -> tuple[str, tuple[s
     The flags are empty if none help, or if loading the table did not fail.
     """
     from p2pfl.data.sources.load import load_data
-    from p2pfl.data.tables.decoding import is_table
+    from p2pfl.data.tables.reading import reads_as_table
 
-    if not is_table(data):
+    if not reads_as_table(data, current):
         return "", ()
     try:
         load_data(data, **current)

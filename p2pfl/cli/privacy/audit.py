@@ -102,7 +102,7 @@ def command(
     result = _report_to_json(full_recipe, report)
     if request is not None and loop is not None:
         result |= {"data": request.dataset, "request": request_details(request, loop)}
-    elif warning := preprocessing_privacy_warning(full_recipe.data, full_recipe.privacy):
+    elif warning := preprocessing_privacy_warning(full_recipe.data, full_recipe.privacy, full_recipe.target):
         console.print(f"warning: {warning}. The attacks do not test these values.", soft_wrap=True)
     if out is not None:
         result["picture"] = _plot_reconstructions(report, out)

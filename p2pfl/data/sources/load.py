@@ -23,9 +23,10 @@ from p2pfl.data.sources.chats import load_chats
 from p2pfl.data.sources.heart_and_voices import HEART, SPOKEN_DIGITS, load_heart_or_spoken_digits
 from p2pfl.data.sources.vision import SOURCES, load_vision
 from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
-from p2pfl.data.tables.decoding import is_table
+from p2pfl.data.tables.decoding import check_format
 from p2pfl.data.tables.loading import load_table
 from p2pfl.data.tables.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.reading import reads_as_table
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.examples import load_texts
 from p2pfl.data.text.reading import parse_text_source
@@ -139,8 +140,8 @@ def load_data(
     """
     options = read_options(locals())
     unload_modified_files()  # loading the data marks the start of a run
-    text_source = None if str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
-    is_tabular = text_source is None and is_table(name)
+    is_tabular = reads_as_table(name, {**options, "preparation": encoding} if encoding else options)
+    text_source = None if is_tabular or str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
     preparation = None if is_tabular else encoding or resolve_preparation(preparation)
     form = None
     if text_source is not None:
@@ -275,6 +276,7 @@ def _load_by_name_or_path(
         return _with_origin(path, load_image_folder(path, image_shape, size=size))
     if path.suffix.lower() == ".npz":
         return _with_origin(path, _load_npz(path))
+    check_format(path)
     raise DataError(
         f"{path} has an unsupported file type. Use a folder of images or text files, a .csv file or an .npz file."
     )

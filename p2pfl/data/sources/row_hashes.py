@@ -106,7 +106,7 @@ def _hash_path(path: Path, hashes: CellHasher) -> HashedRows | None:
     Read errors are not reported here, but when the dataset is loaded for training.
     """
     try:
-        if is_table(path, target=path.suffix.lower() != ".txt") and path.is_file():
+        if is_table(path, target=path.suffix.lower() != ".txt"):
             return _hash_table_file(path, hashes)
         if path.is_dir():
             return _hash_folder(path, hashes)

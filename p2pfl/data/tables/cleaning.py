@@ -91,7 +91,7 @@ def clean_column(name: str, cells: "pd.Series[str]", *, is_declared: bool, is_ta
     if not (is_numeric or is_target):
         return Cleaning()
     counts = Counter(cells.tolist())
-    cleaning = _clean_numbers(name, counts, is_declared and not is_target) if is_numeric else None
+    cleaning = _clean_numbers(name, counts, is_declared) if is_numeric else None
     if is_target and (cleaning is None or (cleaning.notes and not cleaning.edits and not cleaning.invalid_cell)):
         classes = _clean_classes(name, counts)
         return classes if cleaning is None else replace(classes, notes=classes.notes + cleaning.notes)

@@ -84,7 +84,10 @@ def is_table(name: str | Path, target: object = None) -> bool:
             so is a file in an unsupported format, for which reading explains how to convert it.
     """
     others = (".txt", ".txt.gz", ".xlsm", *(suffix for _, suffixes, _ in _OTHER_FORMATS for suffix in suffixes))
-    return str(name).lower().endswith((*TABLE_EXTENSIONS, *_PLAIN_EXTENSIONS, *(others if target else ())))
+    text = str(name).lower()
+    if text.endswith((*_PLAIN_EXTENSIONS, *(others if target else ()))):
+        return not (re.search(r":\w+=", text) or Path(name).expanduser().is_dir())  # such as :vocabulary=words.txt
+    return text.endswith(TABLE_EXTENSIONS)
 
 
 def check_format(path: Path) -> None:

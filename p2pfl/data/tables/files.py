@@ -116,6 +116,7 @@ def read_table(
     *,
     keep: Collection[str] = (),
     string_columns: Collection[str] = (),
+    number_columns: Collection[str] = (),
     sheet: str = "",
     header_row: int | None = None,
     target: str = "",
@@ -125,9 +126,10 @@ def read_table(
     """Read a CSV, TSV, Excel or Parquet file into a table with typed columns.
 
     Args:
-        keep: The columns that the caller expects, as numbers unless they are in `string_columns`. An unnamed first
-            column of row names is dropped unless it is listed here as "Unnamed: 0".
+        keep: The columns to retain. An unnamed first column of row names is dropped unless it is listed here as
+            "Unnamed: 0".
         string_columns: The columns whose cells stay text as written, including "042" and "None".
+        number_columns: The columns that are known to be numeric, even if they look like codes or ordinal levels.
         sheet: The name or 1-based number of the Excel sheet. By default, the sheet is detected.
         header_row: The 1-based row of the column names, 0 if there is none, or None to detect it.
         target: The column to predict. It selects the sheet, and its missing-value markers are not classes.
@@ -147,7 +149,8 @@ def read_table(
         return table
     names = [*table.frame.columns]
     roles = _ColumnRoles(
-        *({find_name(name, names) for name in group} for group in (keep, string_columns)), find_name(target, names)
+        *({find_name(name, names) for name in group} for group in (number_columns, string_columns)),
+        find_name(target, names),
     )
     skipped = find_text_rows(path.name, rows, check_header=header_row is None)
     cleaned = _clean_table(table, rows, skipped, roles, replacements)
@@ -170,7 +173,7 @@ def read_table(
 
 
 class _ColumnRoles(NamedTuple):
-    declared: Collection[str | None]
+    numeric: Collection[str | None]
     text: Collection[str | None]
     target: str | None
 
@@ -207,7 +210,7 @@ def _clean_table(
             cleaning = clean_column(
                 name,
                 cells,
-                is_declared=name in roles.declared,
+                is_declared=name in roles.numeric,
                 is_target=name == roles.target,
                 stored_as=Path(table.name).suffix.lower() if name in rows.text_columns and not new else "",
             )

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column, merge_spellings
 from p2pfl.data.tables.declared_preprocessing import resolve_preparation
+from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import TableFile, read_table
 from p2pfl.data.tables.numbers import is_number
 from p2pfl.data.tables.personal import find_group_column
@@ -62,6 +63,14 @@ class Table:
         wanted = set(names)
         sources = (column.file_name for column in self.schema.columns if column.name in wanted)
         self.file.check_columns(sources, required=required)
+
+
+def reads_as_table(name: str | Path, options: ReadOptions) -> bool:
+    """Return whether a dataset is a table. A .txt file is one if the options contain a target or a table schema."""
+    if is_table(name, options.get("target")):
+        return True
+    preparation = resolve_preparation(options.get("preparation")) if is_table(name, target=True) else None
+    return preparation is not None and preparation.get("kind", "table") == "table"
 
 
 def read_with_schema(
@@ -140,14 +149,17 @@ def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | N
     if encoding is None:
         used: Sequence[str] = schema.names("input")
         texts: Sequence[str] = [column.name for column in schema.columns if column.kind == "category"]
+        numbers: Sequence[str] = [column.name for column in schema.columns if column.kind == "number"]
     else:
         used = [*(column.name for column in encoding.columns), encoding.target]
         texts = encoding.literal_na_columns if legacy else encoding.text_columns
+        numbers = encoding.numeric_columns
     has_replacements = schema.missing_codes or any(column.recode or column.missing_codes for column in schema.columns)
     return read_table(
         path,
         keep=[sources.get(match_key(name), name) for name in used],
         string_columns=[sources.get(match_key(name), name) for name in texts],
+        number_columns=[sources.get(match_key(name), name) for name in numbers],
         sheet=str(schema.sheet),
         header_row=schema.header_row,
         target=sources.get(match_key(schema.target), ""),

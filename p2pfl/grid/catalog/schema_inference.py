@@ -70,7 +70,7 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
     Raises:
         DataError: If the data cannot be read or used, or does not match the owner's declarations.
     """
-    if is_table(source.data):
+    if is_table(source.data, source.target):
         if source.declared_shape is not None:
             raise DataError(
                 f"{source.data} is a table, but --image-shape only applies to a folder of images. Remove --image-shape."

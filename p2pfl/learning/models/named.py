@@ -71,7 +71,7 @@ def build_model(spec: str | Builder, input_shape: Sequence[int], outputs: int, s
         return _build_builtin(spec, shape, outputs)
 
 
-def default_model_for(data: str, spec: str) -> str:
+def default_model_for(data: str, spec: str, target: str | None = None) -> str:
     """Return the name of the model to train, replacing a default model with `gru` for text datasets.
 
     The dataset is not loaded.
@@ -79,8 +79,9 @@ def default_model_for(data: str, spec: str) -> str:
     Args:
         data: The name of the dataset.
         spec: The model name in the recipe.
+        target: The column to predict, with which a .txt file is a table.
     """
-    return _DEFAULT_TEXT_MODEL if spec in _DEFAULT_MODELS and parse_text_source(data) is not None else spec
+    return _DEFAULT_TEXT_MODEL if spec in _DEFAULT_MODELS and parse_text_source(data, target) is not None else spec
 
 
 def adapt_model_spec(data: Data, spec: str) -> str:

@@ -36,6 +36,7 @@ from p2pfl.data.sources.load import Data, load_data, part_of
 from p2pfl.data.sources.quadratic import loss_for_dataset
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.preprocessing import TablePreprocessing
+from p2pfl.data.tables.reading import reads_as_table
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
@@ -104,7 +105,7 @@ class LearnerBuilder:
             name,
             **self.options,
             encoding=encoding,
-            one_class=not self.is_demo_data and is_table(name),
+            one_class=not self.is_demo_data and reads_as_table(name, self.options),
             root=self.root,
             private=self._is_private,
         )
@@ -161,7 +162,8 @@ class LearnerBuilder:
         is_private = privacy is not None and not self.is_demo_data
         # A resumed run keeps its scales. With peer-level privacy, the noise also covers how they encode the rows.
         may_infer_schema = self._is_resumed and privacy is not None and privacy.unit == "peer"
-        if is_private and not may_infer_schema and "preparation" not in self.options and is_table(self.name):
+        is_undeclared = "preparation" not in self.options and reads_as_table(self.name, self.options)
+        if is_private and not may_infer_schema and is_undeclared:
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
         if is_private != self._is_private:
@@ -353,13 +355,13 @@ class LearnerBuilder:
         return {label: counts.get(index, 0) for index, label in enumerate(self.loaded.labels)}
 
 
-def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None) -> str:
+def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None, target: str | None = None) -> str:
     """Return a warning if differential privacy does not cover the preprocessing of a CSV table, and "" otherwise.
 
     Means and standard deviations are computed from the rows. An outlier therefore changes the inputs of all rows, not
     just its own gradient.
     """
-    if privacy is None or not is_table(data):
+    if privacy is None or not is_table(data, target):
         return ""
     return (
         "the privacy guarantee (epsilon) does not cover the means, standard deviations and categories that are "

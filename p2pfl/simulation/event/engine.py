@@ -343,7 +343,7 @@ def _make_trainer(problem: Problem, recorder: Recorder) -> PeerTrainer:
         learners.checkpoint_warning,
         *learners.privacy_notes,
         dp_defaults_hint(recipe),
-        preprocessing_privacy_warning(recipe.data, recipe.privacy),
+        preprocessing_privacy_warning(recipe.data, recipe.privacy, recipe.target),
     ):
         if message:
             recorder.warn(message)
