@@ -90,6 +90,8 @@ def test_missing_target_is_not_a_class(tmp_path: Path, classes: str, is_missing:
     table = read_column(tmp_path, cells * 5, target="X")
     assert values(table)[:3] == [None if is_missing else cells[0], *cells[1:]]
     assert mentions(table.column_notes["x"][0], repr(cells[0]))
+    assert values(read_column(tmp_path, cells * 5, target="x", string_columns=["x"])) == values(table)
+    assert values(read_column(tmp_path, cells, target="x", classes=cells)) == cells
 
 
 @pytest.mark.parametrize(

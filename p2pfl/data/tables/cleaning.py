@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 
@@ -30,6 +30,16 @@ _AMOUNT = re.compile(
 )
 _NINES = [float("9" * digits + tail) for digits in range(1, 10) for tail in ("", ".9", ".99") if digits > 1 or not tail]
 _CODES = [*_NINES, *(-code for code in _NINES), -1, -7, -8, -77, -88, -98, 77, 88, 97, 98, 777, 888, 997, 998, 8888]
+
+
+class ColumnRoles(NamedTuple):
+    """What is known about the columns of a file, by their names in that file. See `files.read_table`."""
+
+    numeric: Collection[str | None]
+    text: Collection[str | None]
+    stored_as: Mapping[str, str]  # the file extension, for each column that the file stores as text
+    target: str | None
+    classes: Collection[str]
 
 
 @dataclass(frozen=True)
@@ -79,25 +89,19 @@ def match_replacements(cells: "pd.Series[str]", values: "pd.Series[Any]", new: M
     return edits | {cell: by_key[old] for cell in cells.unique() if (old := key(cell)) in by_key}
 
 
-def clean_column(name: str, cells: "pd.Series[str]", *, is_declared: bool, is_target: bool, stored_as: str) -> Cleaning:
-    """Return how to read the text of a column.
-
-    Args:
-        is_declared: Whether the caller expects numbers in this column.
-        stored_as: The extension of the file if it stores the column as text, and "" otherwise.
-    """
+def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Cleaning:
+    """Return how to read the text of a column."""
+    is_text, is_target = name in roles.text, name == roles.target
     sample = [cell for cell in cells.iloc[:: 1 + len(cells) // _SAMPLE_CELLS].unique() if not is_missing_marker(cell)]
-    is_numeric = 2 * sum(map(is_amount, sample)) >= len(sample)
-    if not (is_numeric or is_target):
-        return Cleaning()
-    counts = Counter(cells.tolist())
-    cleaning = _clean_numbers(name, counts, is_declared) if is_numeric else None
+    is_numeric = not is_text and 2 * sum(map(is_amount, sample)) >= len(sample)
+    counts = Counter(cells.tolist() if is_numeric or is_target else ())
+    cleaning = _clean_numbers(name, counts, name in roles.numeric) if is_numeric else None
     if is_target and (cleaning is None or (cleaning.notes and not cleaning.edits and not cleaning.invalid_cell)):
-        classes = _clean_classes(name, counts)
-        return classes if cleaning is None else replace(classes, notes=classes.notes + cleaning.notes)
-    if cleaning == Cleaning() and stored_as and sample and not (is_declared or is_target):
-        return _keep_stored_text(name, counts, stored_as)
-    return cleaning or Cleaning()
+        classes = _clean_classes(name, counts, roles.classes)
+        return replace(classes, notes=classes.notes + (cleaning or Cleaning()).notes, is_text=is_text)
+    if cleaning == Cleaning() and name in roles.stored_as and sample and not (name in roles.numeric or is_target):
+        return _keep_stored_text(name, counts, roles.stored_as[name])
+    return cleaning or Cleaning(is_text=is_text)
 
 
 def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> Cleaning | None:
@@ -146,14 +150,16 @@ def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> C
     return Cleaning(edits | dict.fromkeys(markers if notes else (), ""), tuple(notes))
 
 
-def _clean_classes(name: str, counts: Mapping[str, int]) -> Cleaning:
+def _clean_classes(name: str, counts: Mapping[str, int], known: Collection[str]) -> Cleaning:
     """Return how to read a target column of text, in which a missing-value marker is not a class."""
-    markers = [cell for cell in counts if cell in MISSING_MARKERS or _ERROR_CELL.fullmatch(cell)]
+    markers = [
+        cell for cell in counts if (cell in MISSING_MARKERS or _ERROR_CELL.fullmatch(cell)) and cell not in known
+    ]
     classes = {*counts} - {*markers, ""}
     is_class = {
         "None": not {*map(match_key, classes)} <= {"yes", "no"},  # as in None, Mild, Severe
         "-": any(cell.startswith("+") for cell in classes),
-        "NA": all(re.fullmatch("[A-Z]{2}", cell) for cell in classes),  # as in EU, AS, NA
+        "NA": bool(classes) and all(re.fullmatch("[A-Z]{2}", cell) for cell in classes),  # as in EU, AS, NA
     }
     notes = [
         f"the target column {name!r} has the class {cell!r}. If that means 'missing', add --missing-code "

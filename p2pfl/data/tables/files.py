@@ -10,12 +10,12 @@ from csv import QUOTE_NONE
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.cleaning import clean_column, match_replacements, missing_code_notes
+from p2pfl.data.tables.cleaning import ColumnRoles, clean_column, match_replacements, missing_code_notes
 from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, check_format, read_text
 from p2pfl.data.tables.layout import find_summary_rows, find_text_rows
 from p2pfl.data.tables.numbers import (
@@ -120,6 +120,7 @@ def read_table(
     sheet: str = "",
     header_row: int | None = None,
     target: str = "",
+    classes: Collection[str] = (),
     replacements: Callable[[str], Mapping[str, str]] | None = None,
     legacy: bool = False,
 ) -> TableFile:
@@ -133,6 +134,7 @@ def read_table(
         sheet: The name or 1-based number of the Excel sheet. By default, the sheet is detected.
         header_row: The 1-based row of the column names, 0 if there is none, or None to detect it.
         target: The column to predict. It selects the sheet, and its missing-value markers are not classes.
+        classes: The known classes of the target, which may include a marker such as "NA".
         replacements: A function that maps a column name to the replacements (old text to new text) for its cells.
         legacy: Whether to read the file as earlier releases did: without cleaning cells, skipping rows or applying
             stored types. `TableFile.rows` is the same either way.
@@ -148,9 +150,12 @@ def read_table(
     if legacy:
         return table
     names = [*table.frame.columns]
-    roles = _ColumnRoles(
-        *({find_name(name, names) for name in group} for group in (number_columns, string_columns)),
-        find_name(target, names),
+    roles = ColumnRoles(
+        numeric=_find_columns(number_columns, names),
+        text=_find_columns(string_columns, names),
+        stored_as=dict.fromkeys(rows.text_columns, path.suffix.lower()),
+        target=find_name(target, names),
+        classes=classes,
     )
     skipped = find_text_rows(path.name, rows, check_header=header_row is None)
     cleaned = _clean_table(table, rows, skipped, roles, replacements)
@@ -172,17 +177,16 @@ def read_table(
     return replace(cleaned, rows=table.rows, notes=tuple(notes), column_notes=column_notes)
 
 
-class _ColumnRoles(NamedTuple):
-    numeric: Collection[str | None]
-    text: Collection[str | None]
-    target: str | None
+def _find_columns(wanted: Collection[str], names: Sequence[str]) -> set[str | None]:
+    exact = {*wanted} & {*names}
+    return {*exact, *(find_name(name, names) for name in wanted if name not in exact)}
 
 
 def _clean_table(
     table: TableFile,
     rows: NormalizedRows,
     skipped: Collection[int],
-    roles: _ColumnRoles,
+    roles: ColumnRoles,
     replacements: Callable[[str], Mapping[str, str]] | None,
 ) -> TableFile:
     """Parse a table again without the `skipped` rows and with cleaned cells, unless that would change nothing.
@@ -195,7 +199,7 @@ def _clean_table(
     inspected = [
         index
         for index, (name, column) in enumerate(frame.items())
-        if name in wanted or name in roles.text or name in rows.text_columns or is_string_column(column)
+        if name in wanted or name in roles.text or name in roles.stored_as or is_string_column(column)
     ]
     edits: dict[int, Mapping[str, str]] = {}
     notes: dict[str, tuple[str, ...]] = {}
@@ -204,25 +208,18 @@ def _clean_table(
     for index, cells in _read_cells(rows, frame, inspected):
         name = frame.columns[index]
         new = match_replacements(cells, frame[name], wanted[name]) if name in wanted else {}
+        if frame[name].dtype.kind in "iuf" and not (new or name in roles.text or name in roles.stored_as):
+            continue
         cells = (cells.map(lambda cell, new=new: new.get(cell, cell)) if new else cells).drop(index=[*skipped])
-        is_text = name in roles.text
-        if not is_text and (frame[name].dtype.kind not in "iuf" or new or name in rows.text_columns):
-            cleaning = clean_column(
-                name,
-                cells,
-                is_declared=name in roles.numeric,
-                is_target=name == roles.target,
-                stored_as=Path(table.name).suffix.lower() if name in rows.text_columns and not new else "",
-            )
-            if cleaning.invalid_cell:
-                row = rows.file_row_number(int((cells == cleaning.invalid_cell).idxmax()))
-                errors[name] = f"row {row}: {cleaning.notes[0]}"
-            elif cleaning.notes:
-                notes[name] = cleaning.notes
-            new = {**cleaning.edits, **{old: cleaning.edits.get(cell, cell) for old, cell in new.items()}}
-            is_text = cleaning.is_text
-        if is_text:
-            texts[name] = cells.where(cells != "")
+        cleaning = clean_column(name, cells, roles)
+        if cleaning.invalid_cell:
+            row = rows.file_row_number(int((cells == cleaning.invalid_cell).idxmax()))
+            errors[name] = f"row {row}: {cleaning.notes[0]}"
+        elif cleaning.notes:
+            notes[name] = cleaning.notes
+        new = {**cleaning.edits, **{old: cleaning.edits.get(cell, cell) for old, cell in new.items()}}
+        if cleaning.is_text:
+            texts[name] = cells.mask(cells.isin(["", *cleaning.edits]))
         elif new:
             edits[index] = {**new, NA_MARKER: new.get("", NA_MARKER)}
     if skipped or edits:

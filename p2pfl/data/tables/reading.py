@@ -163,6 +163,7 @@ def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | N
         sheet=str(schema.sheet),
         header_row=schema.header_row,
         target=sources.get(match_key(schema.target), ""),
+        classes=encoding.labels if encoding else (),
         replacements=partial(cell_replacements, schema) if has_replacements else None,
         legacy=legacy,
     )
