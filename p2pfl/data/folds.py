@@ -100,7 +100,8 @@ def with_fold(data: Data, fold: Fold) -> Data:
         raise DataError(
             f"{data.name} has no samples to hold out, because its loss is known exactly. Remove the fold setting."
         )
-    if fold.column:
+    rows = data.train.rows and data.train.rows.followed_by(data.test.rows)  # images that a table groups
+    if fold.column and rows is None:
         raise DataError(
             f"{data.name} is not a table, so it has no column {fold.column!r}. Remove by={fold.column} from the fold "
             "setting."
@@ -108,7 +109,10 @@ def with_fold(data: Data, fold: Fold) -> Data:
     pooled = data.train.followed_by(data.test) if len(data.test) else data.train
     order = np.random.default_rng(derive_seed(0, "folds")).permutation(len(pooled))
     groups = pooled.held_by.numpy() if pooled.held_by is not None and data.holders else None
-    train, test = (np.sort(positions) for positions in fold.split(data.name, order, groups))
+    split = (
+        replace(fold, whole=True).split(data.name, order, rows.groups) if rows else fold.split(data.name, order, groups)
+    )
+    train, test = (np.sort(positions) for positions in split)
     notes = data.notes
     if groups is not None and fold.whole:
         test_owners = ", ".join(data.holders[index] for index in np.unique(groups[test]).tolist())

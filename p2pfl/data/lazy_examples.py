@@ -15,6 +15,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 from p2pfl.data.examples import Batch, Examples
 from p2pfl.data.model_call import TARGET_NAMES, Fields
 from p2pfl.data.nested import map_tensors, tensors_in
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tokenized import collate_tokenized, drop_text_columns, is_tokenized
 from p2pfl.errors import DataError
 
@@ -82,6 +83,7 @@ class LazyExamples(Examples):
     given: "LazyExamples | None" = None
     origin: str = ""
     held_by: torch.Tensor | None = None
+    rows: SourceRows | None = None
 
     @classmethod
     def wrap(cls, samples: Any, loader: LoaderSettings = LoaderSettings()) -> "LazyExamples":  # immutable
@@ -111,7 +113,8 @@ class LazyExamples(Examples):
 
     def subset(self, indices: torch.Tensor) -> "LazyExamples":
         given = None if self.given is None else self.given.subset(indices)
-        return replace(self, indices=self.indices[indices], targets=self.targets[indices], given=given)
+        rows = None if self.rows is None else self.rows.subset(indices.numpy())
+        return replace(self, indices=self.indices[indices], targets=self.targets[indices], given=given, rows=rows)
 
     def with_targets(self, targets: torch.Tensor) -> "LazyExamples":
         given = None if self.given is None else self.given.with_targets(targets)
@@ -126,6 +129,7 @@ class LazyExamples(Examples):
             indices=torch.cat([self.indices, len(self.samples) + other.indices]),
             targets=torch.cat([self.targets, other.targets]),
             given=None if self.given is None or other.given is None else self.given.followed_by(other.given),
+            rows=None if self.rows is None else self.rows.followed_by(other.rows),
         )
 
     def fingerprint(self) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
-from p2pfl.data.sources.load import mixed_writers
+from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
 from p2pfl.errors import UsageError
 from p2pfl.graphs.named import is_generator_spec
@@ -115,6 +115,9 @@ def simulate(
     if isinstance(topology, Topology | Schedule) and recipe is None and not resume:
         settings.setdefault("peers", topology.nodes)
     full_recipe = merge_recipe(_read_saved_recipe(folder) if resume and recipe is None else recipe, settings)
+    if model is None and train is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
+        file = Path(recipe) if isinstance(recipe, str | Path) else None
+        check_default_model({**(recipe if isinstance(recipe, Mapping) else {}), **settings}, file)
     custom_model = None if isinstance(model, str) else model
     if custom_model is None and train is None and OWN in (full_recipe.model, full_recipe.data):
         raise UsageError(

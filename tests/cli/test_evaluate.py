@@ -504,7 +504,8 @@ def test_invalid_predict_input_gives_one_line_error(
     text = tmp_path / "text.png"
     text.write_text("no image")
     message = usage_error(run, "predict", digits.file, mnist, text, tmp_path / "absent.png")
-    assert f"{text}, {tmp_path / 'absent.png'} (no such file)" in message
+    assert f"{text} (damaged" in message
+    assert f"{tmp_path / 'absent.png'} (no such file)" in message
     deep = tmp_path / "deep.png"
     Image.fromarray(np.zeros((28, 28), dtype=np.uint16)).save(deep)
     assert "more than 8 bits" in usage_error(run, "predict", digits.file, deep)

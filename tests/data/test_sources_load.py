@@ -16,7 +16,8 @@ import torch
 from PIL import Image
 
 from p2pfl.data.examples import assemble, hold_back
-from p2pfl.data.images import prepare_image, stack_images
+from p2pfl.data.images.decoding import prepare_image
+from p2pfl.data.images.loading import stack_images
 from p2pfl.data.sources.load import Data, Examples, load_data, parts_of
 from p2pfl.data.sources.vision import SOURCES
 from p2pfl.errors import DataError, ModelError
@@ -523,11 +524,10 @@ def test_unreadable_images_are_listed_in_one_error(tmp_path: Path) -> None:
     _write_image(tmp_path / "a" / "1.png", 1)
     (tmp_path / "a" / "broken.png").write_bytes((tmp_path / "a" / "1.png").read_bytes()[:40])
     (tmp_path / "a" / "notes.txt").write_text("hello")
-    Image.new("I;16", (4, 4)).save(tmp_path / "a" / "deep.png")
     with pytest.raises(DataError) as caught:
         load_data(tmp_path)
     message = str(caught.value)
-    assert all(name in message for name in ("broken.png", "notes.txt", "deep.png (more than 8 bits per channel)"))
+    assert all(name in message for name in ("broken.png", "notes.txt"))
     assert "1.png," not in message
     assert message.endswith("Convert or remove them.")
 
@@ -544,8 +544,6 @@ def test_folder_without_classes_is_rejected(tmp_path: Path) -> None:
 def test_prepare_image_converts_size_and_channels() -> None:
     assert prepare_image(Image.new("RGB", (4, 2), (9, 9, 9)), 1, 2, 4).tolist() == [[[9] * 4] * 2]
     assert prepare_image(Image.new("L", (40, 20), 7), 3, 2, 4).shape == (3, 2, 4)
-    with pytest.raises(DataError, match="Convert it to 8"):
-        prepare_image(Image.new("I;16", (4, 2)), 1, 2, 4)
 
 
 def test_images_exceeding_memory_are_rejected_before_loading() -> None:

@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 
 from p2pfl import LocalNetwork, load_data
-from p2pfl.data.images import image_preprocessing
+from p2pfl.data.images.loading import image_preprocessing
 from p2pfl.data.schema.schema import decode_peer_schema
 from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
 from p2pfl.errors import RecipeError

@@ -163,6 +163,9 @@ def command(
             **{**defaults, **(selected.settings_for(user_settings) if selected else {}), **user_settings}
         )
         _check_topology(settings, peers)
+        from p2pfl.data.sources.load import check_default_model
+
+        check_default_model({**settings, **read_settings, "data": data})
         checks.check_secure_has_tls(settings, insecure)
         demo_page.show_settings(settings)
         telemetry = stack.enter_context(

@@ -90,7 +90,7 @@ def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset
     Raises:
         DataError: The data cannot be used for training, or a required target column is not specified.
     """
-    from p2pfl.data.sources.load import load_data
+    from p2pfl.data.sources.load import check_default_model, image_source, load_data
     from p2pfl.data.tables.reading import reads_as_table
     from p2pfl.data.text.reading import parse_text_source
 
@@ -98,8 +98,10 @@ def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset
     is_table = reads_as_table(data, options)
     if not is_table and parse_text_source(data, options.get("target")) is not None:
         return UserDataset("texts", load_data(data, **options), settings)
-    if not (is_table and path.exists()):
-        return UserDataset("images" if path.is_dir() else "data", load_data(data, **options), settings)
+    check_default_model({**settings, "data": data})
+    is_images = image_source(data, options) is not None
+    if is_images or not (is_table and path.exists()):
+        return UserDataset("images" if is_images else "data", load_data(data, **options), settings)
     inferred = infer_table_options(path, options)
     dataset, ignored = load_data(data, **(options | inferred)), tuple(inferred.get("ignore", ()))
     assert dataset.train.rows is not None

@@ -117,11 +117,15 @@ def command(
             )
     checks.check_size_limits(source, settings, preset)
     with console.status("loading PyTorch …"):
+        from p2pfl.data.sources.load import check_default_model
         from p2pfl.simulation.simulate import merge_recipe, simulate
 
     if recipe is not None:
         settings |= table_setting_overrides(recipe, settings)
-    full_recipe = merge_recipe(source, apply_preset(preset, settings, console))
+    settings = apply_preset(preset, settings, console)
+    full_recipe = merge_recipe(source, settings)
+    if not resume:
+        check_default_model(settings, source)
     if full_recipe.engine == "scalars":
         if out is not None or resume or references or page is not None:
             raise UsageError(

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+import msgspec
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
@@ -25,7 +26,7 @@ from p2pfl.cli.output.tables import TableColumn, number_column, print_column_sum
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.folds import expand_folds
-from p2pfl.recipe.read_options import READ_SETTINGS
+from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
 
@@ -192,6 +193,7 @@ def _describe_tables(console: Console, plan: "Sweep") -> None:
 
     Tables that cannot be loaded are skipped, because their runs report the error.
     """
+    from p2pfl.data.sources.load import image_source
     from p2pfl.data.tables.decoding import is_table
     from p2pfl.simulation.setup.resolve import data_in
 
@@ -205,7 +207,8 @@ def _describe_tables(console: Console, plan: "Sweep") -> None:
         ):
             described.add(table_key)
             with suppress(DataError):
-                print_column_summary(console, data_in(recipe))
+                if image_source(recipe.data, read_options(msgspec.structs.asdict(recipe))) is None:
+                    print_column_summary(console, data_in(recipe))
 
 
 def _parse_grid(arguments: list[str]) -> dict[str, list[Any]]:

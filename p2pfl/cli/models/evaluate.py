@@ -202,14 +202,15 @@ def _load_evaluation_data(
     from p2pfl.data.lazy_examples import LazyExamples
     from p2pfl.data.schema.drift_check import drift_warnings
     from p2pfl.data.sources.heart_and_voices import HEART
-    from p2pfl.data.sources.load import NAMES, load_data
+    from p2pfl.data.sources.load import image_source, load_data
     from p2pfl.data.tables.decoding import is_table
     from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 
     kind, target = metadata.preparation.get("kind"), reading.get("target")
     if kind == "text":
         return load_text_dataset(file, metadata, name, target)
-    is_tabular = is_table(name, target or kind == "table")
+    is_images = kind == "image" and image_source(name, reading) is not None
+    is_tabular = is_table(name, target or kind == "table") and not is_images
     if is_tabular and kind not in (None, "table"):
         raise ModelError(
             f"{file} expects {_describe_inputs(metadata)}, but {name} is a table. Set --data to the kind of data that "
@@ -225,9 +226,7 @@ def _load_evaluation_data(
             f"p2pfl: {file} does not record how its input columns were scaled, so the scaling is fitted on {name}",
             err=True,
         )
-    image_preprocessing = (
-        metadata.preparation if kind == "image" and parse_name(name) not in NAMES and Path(name).is_dir() else None
-    )
+    image_preprocessing = metadata.preparation if is_images else None
     data = load_data(
         name,
         **reading,

@@ -147,7 +147,7 @@ def _predict_images(model: "SavedModel", paths: Sequence[Path], invert: str, top
     tables = [path for path in paths if is_table(path)]
     if tables:
         raise ModelError(f"{model.name} expects images, but {tables[0]} is a table. Pass image files instead.")
-    prepared = read_images([(str(path), path) for path in paths], image_format)
+    prepared = read_images([(str(path), path) for path in paths], image_format, _print_note)
     inverted = [
         _should_invert(path, pixels, model.facts.data, invert) for path, pixels in zip(paths, prepared, strict=True)
     ]

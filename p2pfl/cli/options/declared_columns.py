@@ -80,7 +80,7 @@ def declared_preprocessing(
     Raises:
         UsageError: The declarations are malformed, or they lack a target or input columns.
     """
-    from p2pfl.data.images import image_preprocessing
+    from p2pfl.data.images.loading import image_preprocessing
     from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
     from p2pfl.data.tables.preprocessing import MISSING
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, Self
 
 import typer
 from rich.console import Console
-from rich.progress import Progress, ProgressColumn
+from rich.progress import Progress, ProgressColumn, TaskID
 from rich.text import Text
 
 from p2pfl.cli.output.terminal import Terminal
@@ -43,7 +43,18 @@ def progress_bars(
     console: Console, columns: tuple[ProgressColumn, ...], silent: bool
 ) -> AbstractContextManager[Progress | None]:
     """Return a context manager that shows progress bars, unless `silent` is set or the output is redirected."""
-    return Progress(*columns, console=console) if console.is_terminal and not silent else nullcontext()
+    return _DeferredProgress(*columns, console=console) if console.is_terminal and not silent else nullcontext()
+
+
+class _DeferredProgress(Progress):
+    """Progress bars that leave the terminal to other bars, such as that for reading images, until they have a task."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def add_task(self, *arguments: Any, **fields: Any) -> TaskID:
+        self.start()
+        return super().add_task(*arguments, **fields)
 
 
 def format_percent(fraction: float | None) -> str:

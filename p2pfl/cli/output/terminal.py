@@ -9,6 +9,7 @@ from rich.status import Status
 from rich.text import Span, Text
 
 from p2pfl.printable import CONTROL_CHARACTERS, escape_control_characters
+from p2pfl.telemetry.loop_progress import progress_display
 from p2pfl.telemetry.streams import escape_streams, unescaped_stream
 
 
@@ -72,6 +73,15 @@ class _LiteralStatus(Status):
 
     def update(self, status: RenderableType | None = None, **settings: Any) -> None:
         super().update(None if status is None else _without_markup(status), **settings)
+
+    def start(self) -> None:
+        """Start the spinner, and show the progress of long loops in place of its message."""
+        self._token = progress_display.set(self.update if self.console.is_terminal else None)
+        super().start()
+
+    def stop(self) -> None:
+        super().stop()
+        progress_display.reset(self._token)
 
 
 def _without_markup(status: RenderableType) -> RenderableType:

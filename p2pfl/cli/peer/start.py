@@ -262,6 +262,7 @@ def command(
                 )  # import Opacus now (takes seconds), so that peers need not wait
             import torch
 
+            from p2pfl.data.sources.load import check_default_model
             from p2pfl.learning.devices import choose_device
             from p2pfl.learning.training.custom_metrics import SINGLE_PEER_HINT, SINGLE_PEER_KINDS, load_custom_metrics
             from p2pfl.learning.training.learner_builder import LearnerBuilder
@@ -288,9 +289,11 @@ def command(
         )
         run_name = f"{safe_file_name(network)}-{safe_file_name(peer_name)}"
         has_checkpoint = not is_new_run and any((out or Path("runs", run_name)).glob("checkpoints/*"))
+        recipe = build_network_recipe(settings)
+        if not (has_checkpoint or init or recipe.privacy):  # with differential privacy, images have a fixed shape
+            check_default_model({**settings, **builder.options, "data": data})
         with suggest_table_options(data, builder.options):
             with console.status(f"reading {builder.data} …"):
-                recipe = build_network_recipe(settings)
                 builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
             _print_dataset_summary(console, builder)
         folder = out or (Path("runs", run_name) if service else create_run_folder(run_name))

@@ -7,7 +7,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 import numpy as np
 import torch
@@ -15,7 +15,9 @@ import torch
 from p2pfl.data.examples import JSON, Data, Examples, Task, assemble, fixed_fifth, hold_back
 from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
-from p2pfl.data.images import DEFAULT_SHAPE, declared_shape, load_image_folder
+from p2pfl.data.images.folders import LabeledImages
+from p2pfl.data.images.labels import find_images
+from p2pfl.data.images.loading import DEFAULT_SHAPE, DRAFT, check_default_model_size, declared_shape, load_images
 from p2pfl.data.partition import Indices, split_samples
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.chats import NAME as CHATS
@@ -32,8 +34,9 @@ from p2pfl.data.text.examples import load_texts
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, without_period
-from p2pfl.recipe.read_options import Entries, read_options
-from p2pfl.recipe.size_limits import parse_image_size
+from p2pfl.recipe.from_settings import dependent_defaults
+from p2pfl.recipe.read_options import Entries, ReadOptions, read_options
+from p2pfl.recipe.size_limits import parse_image_size, peek_settings
 from p2pfl.recipe.user_code.loading import import_user_function, unload_modified_files
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name
@@ -94,7 +97,7 @@ def load_data(
             `quadratic:dim=10,groups=16` (see the manual page "Components"), and torchvision datasets such as
             `fashion-mnist` or `emnist:split=letters`. A function is specified as `package.module:function` or
             `folder/data.py:function`. It is called without arguments and returns `Data` or (train, test), each a
-            Dataset, a DataLoader or a pair of arrays. A path may point to a folder of images (one subfolder per class),
+            Dataset, a DataLoader or a pair of arrays. A path may point to images (class folders or a label table),
             a table (.csv, .tsv, .xlsx or .parquet), an .npz file (arrays x and y, or x_train, y_train, x_test and
             y_test), a .txt file, or a folder of text files. A text column of a table is specified as
             `reviews.csv:text=review` (see the manual page "Data formats").
@@ -142,7 +145,12 @@ def load_data(
     unload_modified_files()  # loading the data marks the start of a run
     is_tabular = reads_as_table(name, {**options, "preparation": encoding} if encoding else options)
     text_source = None if is_tabular or str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
+    is_fixed_table = is_tabular and (encoding.get("kind") == "table" if encoding else legacy)
+    by_group: ReadOptions = {"group": fold.column} if fold is not None and fold.whole and fold.column else {}
+    images = None if is_fixed_table or text_source else image_source(name, by_group | options, private)
+    is_tabular = is_tabular and images is None
     preparation = None if is_tabular else encoding or resolve_preparation(preparation)
+    size = parse_image_size(str(image_size)) if image_size else None
     form = None
     if text_source is not None:
         form, preparation = None if preparation is None else decode_text_preprocessing(preparation), None
@@ -150,16 +158,20 @@ def load_data(
     shape, classes = None, None
     if preparation is not None:
         if preparation.get("kind") == "image":
-            shape, preparation = declared_shape(preparation), None
+            shape = declared_shape(preparation)
+            if size and size != shape[1:] and encoding is None:
+                raise DataError("--image-size and --image-shape (or --preparation) name different sizes. Remove one.")
+            size, preparation = shape[1:] if images and preparation.get(DRAFT) else size, None
         elif preparation.get("kind") == "array":
             classes, preparation = declared_classes(preparation), None
     unused = {**options, "target": target, "preparation": preparation, "image_size": None, "if_present": None}
-    if not is_tabular and (names := [key for key, value in unused.items() if value is not None]):
+    if not (is_tabular or (images and not images.classes)) and (
+        names := [key for key, value in unused.items() if value is not None]
+    ):
         raise DataError(
             f"options such as {format_names(names)} apply only to tables such as .csv files. Omit them for {name}."
         )
-    size = parse_image_size(str(image_size)) if image_size else None
-    if size and (text_source is not None or not Path(name).expanduser().is_dir()):
+    if size and images is None:
         raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-size.")
     if missing not in get_args(Missing) or task not in (None, "classification", "regression"):
         raise DataError(
@@ -180,10 +192,15 @@ def load_data(
         data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, **flags))
     elif text_source is not None:
         data = _with_origin(text_source.path, load_texts(text_source, form))
+    elif images is not None:
+        path = Path(name).expanduser()
+        shape = shape or ((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])) if private else None)
+        data = _with_origin(path, load_images(path.name, images, shape, size))
+        data = replace(data, public_classes=classes) if classes else data
     else:
         root = Path("data") if root is None else root.expanduser()
-        data = _load_by_name_or_path(name, root, shape or (DEFAULT_SHAPE if private else None), size)
-        if shape is not None and size is None and data.input_shape != shape:
+        data = _load_by_name_or_path(name, root)
+        if shape is not None and data.input_shape != shape:
             raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-shape.")
         data = replace(data, public_classes=classes) if classes else data
     if fold is not None and not is_tabular:
@@ -191,6 +208,32 @@ def load_data(
     if part is None:
         return data
     return part_of(data, part, alpha, seed)
+
+
+def image_source(name: str | Path, options: ReadOptions, private: bool = False) -> LabeledImages | None:
+    """List the images of a dataset without opening them, or return None if it does not consist of image files."""
+    if isinstance(name, str) and (_is_builtin(name) or is_function_reference(name)):
+        return None
+    if not (path := Path(name).expanduser()).exists():
+        return None
+    if (resolve_preparation(options.get("preparation")) or {}).get("kind", "table") != "table":
+        options = {**options, "preparation": None}  # it describes the images, not their table
+    return None if parse_text_source(name) else find_images(path, options, private)
+
+
+def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None) -> None:
+    """Raise `DataError` if a new run names no model and no image size, and its images make the default model huge.
+
+    Args:
+        settings: The settings that the user has passed. They override those in the file `recipe`.
+    """
+    settings = peek_settings(recipe, settings) if recipe else settings
+    name, options = settings.get("data"), read_options(settings)
+    has_model = settings.get("model") or "model" in dependent_defaults(settings)  # the default of DP-SGD stays small
+    if isinstance(name, str | Path) and not has_model and "image_size" not in options:
+        is_declared = (resolve_preparation(options.get("preparation")) or {}).get("kind") == "image"
+        if not is_declared and (images := image_source(name, options)):
+            check_default_model_size(str(name), images.files)
 
 
 def part_of(data: Data, part: tuple[int, int], alpha: float | None, seed: int) -> Data:
@@ -263,23 +306,27 @@ def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:
     )
 
 
-def _load_by_name_or_path(
-    name: str | Path, root: Path, image_shape: tuple[int, int, int] | None, size: tuple[int, int] | None
-) -> Data:
+def _load_by_name_or_path(name: str | Path, root: Path) -> Data:
     if isinstance(name, str):
         if (data := _load_builtin(name, root)) is not None:
             return replace(data, measured=frozenset())  # the schema of a built-in dataset is public
         if is_function_reference(name):
             return _load_from_function(name)
     path = _resolve_existing_path(name)
-    if path.is_dir():
-        return _with_origin(path, load_image_folder(path, image_shape, size=size))
     if path.suffix.lower() == ".npz":
         return _with_origin(path, _load_npz(path))
     check_format(path)
     raise DataError(
         f"{path} has an unsupported file type. Use a folder of images or text files, a .csv file or an .npz file."
     )
+
+
+def _is_builtin(spec: str) -> bool:
+    # These names were not built in as of release 0.1.0, so a file, folder or module with the same name takes
+    # precedence. Project and run folders do not, because they are often named after their dataset.
+    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED):
+        return not spec.endswith(":") and (not Path(spec).exists() or Path(spec, RECIPE_FILE).exists())
+    return spec in NAMES
 
 
 def _load_builtin(spec: str, root: Path) -> Data | None:
@@ -290,10 +337,7 @@ def _load_builtin(spec: str, root: Path) -> Data | None:
         return _load_digits()
     if spec.partition(":")[0] == quadratic.NAME and not spec.endswith(":"):
         return quadratic.make_quadratic_dataset(quadratic.parse_options(_parse_dataset_spec(spec)), spec)
-    # These names were not built in as of release 0.1.0, so a file, folder or module with the same name takes
-    # precedence. Project and run folders do not, because they are often named after their dataset.
-    is_shadowed = Path(spec).exists() and not Path(spec, RECIPE_FILE).exists()
-    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED) and not spec.endswith(":") and not is_shadowed:
+    if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED) and _is_builtin(spec):
         return (load_chats if spec_has_name(spec, CHATS) else load_heart_or_spoken_digits)(_parse_dataset_spec(spec))
     if spec.partition(":")[0] in SOURCES and not spec.endswith(":"):
         if ":" in spec and "=" not in spec:

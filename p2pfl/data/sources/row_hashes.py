@@ -107,7 +107,11 @@ def _hash_path(path: Path, hashes: CellHasher) -> HashedRows | None:
     """
     try:
         if is_table(path, target=path.suffix.lower() != ".txt"):
-            return _hash_table_file(path, hashes)
+            from p2pfl.data.images.labels import read_label_table
+
+            rows, labels = _hash_table_file(path, hashes), read_label_table(path, {})
+            images = labels and _hash_images([file for _, files in labels.matches for file in files], hashes)
+            return replace(rows, extra=(*rows.extra, images.exact)) if rows and images else rows
         if path.is_dir():
             return _hash_folder(path, hashes)
         if texts := _hash_text_files([path], hashes):
@@ -128,7 +132,7 @@ def _hash_folder(path: Path, hashes: CellHasher) -> HashedRows | None:
     If there are only a few files of one of the two types, such as a logo among texts, those files are ignored.
     """
     texts = _hash_text_files((file for file in path.rglob("*") if not _NON_DATA_FILES.match(file.name)), hashes)
-    images = _hash_images(path, hashes)
+    images = _hash_images(sorted(path.rglob("*")), hashes)
     if texts is None or images is None:
         return images or texts
     fewer, more = sorted((texts, images), key=lambda rows: len(rows.exact.rows))
@@ -254,11 +258,11 @@ def _text_sketch(unit: str, texts: Iterable[str], hashes: CellHasher) -> TableSk
 # Images and arrays
 
 
-def _hash_images(folder: Path, hashes: CellHasher) -> HashedRows | None:
-    from p2pfl.data.images import iter_image_bytes
+def _hash_images(files: Sequence[Path], hashes: CellHasher) -> HashedRows | None:
+    from p2pfl.data.images.loading import iter_image_bytes
 
     column = hashes.column_id("image")
-    image_hashes = hashes.hash_bytes(column, iter_image_bytes(folder))
+    image_hashes = hashes.hash_bytes(column, iter_image_bytes(files))
     return HashedRows(build_sketch({column: image_hashes}), is_distinctive=True) if len(image_hashes) else None
 
 

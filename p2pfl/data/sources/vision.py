@@ -15,7 +15,7 @@ from typing import Any, Literal
 import numpy as np
 
 from p2pfl.data.examples import JSON, Array, Data, assemble
-from p2pfl.data.images import stack_images
+from p2pfl.data.images.loading import stack_images
 from p2pfl.errors import DataError
 from p2pfl.printable import without_period
 from p2pfl.specs import ParsedSpec

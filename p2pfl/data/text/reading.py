@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
-from p2pfl.data.images import find_split_folders, list_children
+from p2pfl.data.images.folders import find_split_folders, list_children
 from p2pfl.data.tables.decoding import is_table, read_text
 from p2pfl.data.tables.files import read_table
 from p2pfl.errors import DataError

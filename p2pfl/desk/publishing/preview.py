@@ -70,12 +70,16 @@ def preview_dataset(
         similar_table = find_similar_table(table.columns, get_remote_cards())
         target = guess_target_column(table.columns)
         return {**preview, "kind": "table", **msgspec.to_builtins(table), "target": target, "alike": similar_table}
-    from p2pfl.data.sources.load import load_data
+    from p2pfl.data.images.loading import majority_shape
+    from p2pfl.data.sources.load import image_source, load_data
     from p2pfl.grid.catalog.schema_inference import reject_text_data
 
-    loaded = load_data(data)
+    images = image_source(data, {})
+    shape = None if images is None else majority_shape(images.files)  # the shape that would be published
+    scale = max(1, max(shape[1:]) // _THUMBNAIL_SIZE) if shape else 1
+    loaded = load_data(data, image_size=f"{-(-shape[2] // scale)}x{-(-shape[1] // scale)}" if shape else "")
     reject_text_data(loaded)
-    return {**preview, "kind": "examples", **_summarize_samples(loaded)}
+    return {**preview, "kind": "examples", **_summarize_samples(loaded, shape or loaded.input_shape)}
 
 
 def unique_dataset_name(text: str, taken: Collection[str] = ()) -> str:
@@ -94,8 +98,7 @@ def guess_target_column(columns: "Sequence[ColumnAdvice]") -> str:
     return next((name for name in names if _TARGET_NAME_PATTERN.fullmatch(name)), names[-1] if names else "")
 
 
-def _summarize_samples(data: "Data") -> dict[str, Any]:
-    shape = tuple(data.input_shape)
+def _summarize_samples(data: "Data", shape: tuple[int, ...]) -> dict[str, Any]:
     is_image = len(shape) == 3 and shape[0] in (1, 3)
     counts = Counter[int]()
     if data.task == "classification":

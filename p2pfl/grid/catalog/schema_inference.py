@@ -16,8 +16,9 @@ import msgspec
 import torch
 
 from p2pfl.data.examples import Data, Task, hold_back
-from p2pfl.data.images import majority_shape
+from p2pfl.data.images.loading import majority_shape
 from p2pfl.data.scales import scale_from_range
+from p2pfl.data.sources.load import image_source
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import read_table
@@ -31,7 +32,6 @@ from p2pfl.data.tables.preprocessing import (
     is_continuous,
 )
 from p2pfl.data.text.encoding import is_text_preprocessing
-from p2pfl.data.text.reading import parse_text_source as text_source_of
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
@@ -103,7 +103,7 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
 def _image_shape(source: DatasetSource) -> tuple[int, int, int] | None:
     """Return the shape for loading a folder of images: the declared shape, or else the most common shape."""
     if source.declared_shape is None and source.path is not None and source.path.is_dir():
-        return majority_shape(source.path) if text_source_of(source.path) is None else None
+        return majority_shape(images.files) if (images := image_source(source.path, {})) else None
     return source.declared_shape
 
 

@@ -54,7 +54,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     @property
     def image_preprocessing(self) -> "Mapping[str, JSON] | None":
         """The preprocessing specification for a folder of images, or None for other data."""
-        from p2pfl.data.images import image_preprocessing
+        from p2pfl.data.images.loading import image_preprocessing
 
         return None if self.image_shape is None else image_preprocessing(self.image_shape)
 

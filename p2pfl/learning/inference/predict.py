@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import Examples
-from p2pfl.data.images import prepare_image
+from p2pfl.data.images.decoding import read_pixels
 from p2pfl.data.schema.drift_check import drift_warnings
 from p2pfl.data.tables import preprocessing
-from p2pfl.errors import DataError, ModelError, suppress_warnings
+from p2pfl.errors import DataError, ModelError
 from p2pfl.printable import format_names, pluralize, printable, without_period
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.types import Missing
@@ -40,6 +40,7 @@ class InputImageShape(msgspec.Struct, frozen=True):
     channels: Literal[1, 3]
     height: Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE_PIXELS)]
     width: Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE_PIXELS)]
+    draft: bool = False  # see `read_pixels`
 
 
 @dataclass(frozen=True)
@@ -69,27 +70,23 @@ def input_image_shape(model: SavedModel) -> InputImageShape:
         ) from error
 
 
-def read_images(files: Sequence[tuple[str, Path | BinaryIO]], shape: InputImageShape) -> list[Pixels]:
+def read_images(
+    files: Sequence[tuple[str, Path | BinaryIO]], shape: InputImageShape, warn: WarningCallback
+) -> list[Pixels]:
     """Read images from (name, file) pairs and convert each to an array of shape [channels, height, width].
 
     Raises:
         DataError: Some files are not readable images. The message lists the first few.
     """
-    from PIL import Image, ImageOps
-    from PIL.Image import DecompressionBombError
-
     images, unreadable = [], []
     for name, file in files:
+        remarks: list[str] = []
         try:
-            with suppress_warnings("Image size"), Image.open(file) as image:  # large images are scaled down
-                upright = ImageOps.exif_transpose(image)
-            images.append(prepare_image(upright, shape.channels, shape.height, shape.width))
-        except FileNotFoundError:
-            unreadable.append(f"{name} (no such file)")
-        except (OSError, SyntaxError, ValueError, DecompressionBombError):
-            unreadable.append(name)
+            images.append(read_pixels(file, (shape.channels, shape.height, shape.width), shape.draft, remarks.append))
         except DataError as error:
-            raise DataError(f"{name}: {error}") from error
+            unreadable.append(f"{name} ({error})")
+        for remark in remarks:
+            warn(f"{name}: {remark}")
     if unreadable:
         raise DataError(
             f"cannot read these files as images: {format_names(unreadable, _MAX_LISTED_FILES)}. Check the files, "

@@ -15,7 +15,7 @@ import torch
 from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.data.examples import JSON
 from p2pfl.data.from_python import with_stream_length
-from p2pfl.data.images import image_preprocessing
+from p2pfl.data.images.loading import image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.convert import ConvertedData, convert_to_schema
@@ -32,7 +32,7 @@ from p2pfl.data.schema.schema import (
     numeric_column_values,
     without_scales,
 )
-from p2pfl.data.sources.load import Data, load_data, part_of
+from p2pfl.data.sources.load import Data, image_source, load_data, part_of
 from p2pfl.data.sources.quadratic import loss_for_dataset
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.preprocessing import TablePreprocessing
@@ -131,8 +131,10 @@ class LearnerBuilder:
     def _has_fixed_shape(self) -> bool:
         """Whether the dataset is an image folder whose images are resized to a declared or default shape."""
         data = self.read()
-        is_folder = isinstance(self.data, str) and data.train.origin != "" and Path(data.train.origin).is_dir()
-        return is_folder and (self._is_private or self._is_declared)
+        origin = data.train.origin if isinstance(self.data, str) and data.preparation.get("kind") == "image" else ""
+        is_folder = origin != "" and (Path(origin).is_dir() or is_table(origin))
+        is_resized = "image_size" in self.options or isinstance(data.train, LazyExamples)
+        return is_folder and (self._is_private or self._is_declared or is_resized)
 
     def check(self, privacy: PrivacySettings | None, classes: Sequence[str] = (), *, resumed: bool = False) -> None:
         """Load the dataset and check that the run's privacy settings cover everything that other peers learn about it.
@@ -163,7 +165,7 @@ class LearnerBuilder:
         # A resumed run keeps its scales. With peer-level privacy, the noise also covers how they encode the rows.
         may_infer_schema = self._is_resumed and privacy is not None and privacy.unit == "peer"
         is_undeclared = "preparation" not in self.options and reads_as_table(self.name, self.options)
-        if is_private and not may_infer_schema and is_undeclared:
+        if is_private and not may_infer_schema and is_undeclared and not image_source(self.name, self.options, True):
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
         if is_private != self._is_private:
@@ -280,10 +282,11 @@ class LearnerBuilder:
                 self.notes += (
                     "the preprocessing declared by another peer is used instead of the one declared on this peer",
                 )
-        if self._has_fixed_shape and (not self._is_declared or data.input_shape != self.read().input_shape):
+        is_default = self._is_private and not self._is_declared and "image_size" not in self.options
+        if self._has_fixed_shape and (is_default or data.input_shape != self.read().input_shape):
             self.notes += (
                 f"images are resized to {'x'.join(map(str, data.input_shape))} (channels x height x width). To use "
-                "another shape, pass the same --image-shape to all peers.",
+                "another shape, pass the same --image-size or --image-shape to all peers.",
             )
         validation_set = None
         if self.validation and self._is_private and isinstance(data.train, LazyExamples):

@@ -220,9 +220,10 @@ def _prepare_image(model: SavedModel, encoded: Any, invert: Any) -> PreparedInpu
         raise DataError(
             f"the image has {megapixels:.0f} megapixels, but the limit is {MAX_MEGAPIXELS}. Use a smaller image."
         )
-    (pixels,) = read_images([("this file", io.BytesIO(content))], input_image_shape(model))
+    notes: list[str] = []
+    (pixels,) = read_images([("this file", io.BytesIO(content))], input_image_shape(model), notes.append)
     inverted = is_inverted(pixels, model.facts.data) if invert is None else bool(invert)
-    notes = ["the image has only one color"] if pixels.min() == pixels.max() else []
+    notes += ["the image has only one color"] if pixels.min() == pixels.max() else []
     return _prepare_pixels(255 - pixels if inverted else pixels, inverted=inverted, notes=notes)
 
 

@@ -4,6 +4,7 @@ import copy
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -252,7 +253,11 @@ def _resolve_data(
                 "groups option."
             )
         recipe = msgspec.structs.replace(recipe, data=str(ParsedSpec(spec.name, options)))
-    elif recipe.target and not is_table(recipe.data, recipe.target) and parse_text_source(recipe.data) is None:
+    elif (
+        recipe.target
+        and not (is_table(recipe.data, recipe.target) or Path(recipe.data).expanduser().is_dir())
+        and parse_text_source(recipe.data) is None
+    ):
         raise RecipeError(
             f"the target setting selects a column of a .csv file, but the dataset is {recipe.data!r}. Remove the "
             "target setting."

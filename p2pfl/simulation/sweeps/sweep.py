@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from p2pfl.data.sources.load import check_default_model
 from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
@@ -148,6 +149,11 @@ def sweep(
     folder = Path(out).resolve() if on == "ray" else Path(out)  # Ray workers have other working directories
     with lock_run_folder(folder):
         plan = _build_plan(base, grid, references, folds, folder)
+        if not (folder / SWEEP_PLAN_FILE).exists():
+            for data in plan.grid.get("data", [plan.base.get("data")]):
+                check_default_model(
+                    {**plan.base, **{key: values[0] for key, values in plan.grid.items()}, "data": data}
+                )
         return _run_plan(plan, folder, workers, on, address, track, progress, say)
 
 

@@ -1,0 +1,154 @@
+"""Lists the images of a folder that has one subfolder per class."""
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl.data.source_rows import SourceRows
+from p2pfl.errors import DataError
+from p2pfl.printable import printable
+
+MAX_FILES_LISTED = 5  # maximum number of files listed in a message
+_PART_NAME = r"((seg|ima?ge?s?|labels?)[ _-]?)?({})[ _-]?(set|data|ima?ge?s?|photos|labels?|\d+)?"
+TRAIN_NAME = re.compile(_PART_NAME.format("train|training"), re.IGNORECASE)
+TEST_NAME = re.compile(_PART_NAME.format("test|testing|val|valid|validation"), re.IGNORECASE)
+MASKS_NAME = re.compile(r"masks?|labels?|annotations?|seg(mentations?)?|gt|ground[ _-]?truths?", re.IGNORECASE)
+IMAGES_NAME = re.compile(r"images?|imgs?|photos?|scans?|frames?|inputs?|originals?", re.IGNORECASE)
+_TABLE_FIX = "or add a table such as labels.csv with a column of file names and a column of classes."
+_TEST_FOLDER_NAMES = ("test", "val", "valid", "validation")
+# Files and folders that Windows, macOS and network drives create automatically.
+_SYSTEM_FILE_NAMES = (
+    "thumbs.db",
+    "ehthumbs.db",
+    "desktop.ini",
+    "icon",
+    "@eadir",
+    "$recycle.bin",
+    "system volume information",
+)
+
+
+@dataclass(frozen=True)
+class LabeledImages:
+    """Image files and their targets, before any file is opened.
+
+    Attributes:
+        targets: For each file, its index into `classes`, its class name, or its regression target.
+        classes: The names of the class folders. Empty if the targets come from a table.
+        test_count: The number of files at the end that form the test set, or 0 if the source defines no test set.
+        rows: The file names, labels and groups, if the files are grouped by a column such as the patient.
+    """
+
+    files: Sequence[Path]
+    targets: npt.NDArray[Any]
+    classes: Sequence[str] = ()
+    test_count: int = 0
+    notes: tuple[str, ...] = ()
+    rows: SourceRows | None = None
+
+
+def list_class_folders(folder: Path) -> LabeledImages:
+    """List the files in the class subfolders of a folder, which may be inside train/ and test/.
+
+    Raises:
+        DataError: If the folder has no class subfolders with files, or its subfolders are clearly not classes.
+    """
+    split_folders = find_split_folders(folder)
+    classes = sorted({child.name for part in split_folders for child in list_children(part, True)})
+    parts = [_list_labeled_files(part, classes) for part in split_folders]
+    if not parts[0] or not parts[-1]:
+        raise DataError(_no_classes_message(folder))
+    if any(map(TRAIN_NAME.fullmatch, classes)) and any(map(TEST_NAME.fullmatch, classes)):
+        raise DataError(
+            f"{folder}: the subfolders {printable(', '.join(classes))} are parts of a dataset, not classes. Sort their "
+            f"images into one subfolder per class, such as train/cat/1.png, {_TABLE_FIX}"
+        )
+    masks = next(filter(MASKS_NAME.fullmatch, classes), None)
+    if masks and (images := next(filter(IMAGES_NAME.fullmatch, classes), None)):
+        raise DataError(
+            f"{folder}: {images}/ and {masks}/ look like images and their annotations for segmentation or detection, "
+            "not like classes. Load the pairs with a function (--data data.py:function), and pass a model for them. "
+            "If they are classes, rename the folders."
+        )
+    files, targets = zip(*(pair for part in parts for pair in part), strict=True)
+    notes = tuple(_folder_layout_notes(folder, split_folders))
+    if masks and 2 * len({file.stem for file in files}) <= len(files):
+        notes += (f"{masks}/ repeats the file names of another folder, as in segmentation, but is used as a class",)
+    return LabeledImages(files, np.array(targets), classes, len(parts[1]) if len(parts) > 1 else 0, notes)
+
+
+def _no_classes_message(folder: Path) -> str:
+    """Return the error message for a folder that has no class subfolders containing images."""
+    for child in list_children(folder, True):
+        if any(list_children(grandchild, False) for grandchild in list_children(child, True)):
+            return f"{folder} has no class subfolders with images, but {child} does. Use that folder instead."
+    problem = (
+        "contains files but no class subfolders with images" if list_children(folder, False) else "contains no images"
+    )
+    return f"{folder} {problem}. Put the images into one subfolder per class, such as {folder}/cat/1.png, {_TABLE_FIX}"
+
+
+def _folder_layout_notes(folder: Path, split_folders: Sequence[Path]) -> Iterator[str]:
+    """Yield notes about subfolders that were skipped and about classes that occur only in the test folder."""
+    if split_folders != [folder]:
+        unused = [child for child in list_children(folder, True) if child not in split_folders]
+        if unused:
+            yield (
+                f"skipped these folders next to {split_folders[0].name}: "
+                f"{', '.join(child.name for child in unused[:MAX_FILES_LISTED])}"
+            )
+    nested = [
+        grandchild
+        for part in split_folders
+        for child in list_children(part, True)
+        for grandchild in list_children(child, True)
+    ]
+    if nested:
+        listing = ", ".join(str(path.relative_to(folder)) for path in nested[:MAX_FILES_LISTED])
+        yield f"skipped these folders because they are nested inside a class folder: {listing}"
+    if len(split_folders) > 1:
+        train_classes = {child.name for child in list_children(split_folders[0], True)}
+        test_only_classes = [
+            child.name for child in list_children(split_folders[1], True) if child.name not in train_classes
+        ]
+        if test_only_classes:
+            yield (
+                f"the folder {split_folders[1].name} has classes that are missing from {split_folders[0].name}: "
+                f"{', '.join(test_only_classes[:MAX_FILES_LISTED])}"
+            )
+
+
+def find_split_folders(folder: Path) -> list[Path]:
+    """Return the folders that contain the class subfolders: the train and test folders, or else `folder` itself."""
+    subfolders = {child.name.lower(): child for child in list_children(folder, True)}
+    train, tests = subfolders.get("train"), [subfolders[name] for name in _TEST_FOLDER_NAMES if name in subfolders]
+    # A folder named "train" that has no subfolders is a class, not the training set.
+    if train is None or not list_children(train, True):
+        return [folder]
+    return [train, *[part for part in tests if list_children(part, True)][:1]]
+
+
+def list_children(folder: Path, folders: bool) -> list[Path]:
+    """List a folder's subfolders (if `folders` is true) or files, excluding hidden and system entries."""
+    return sorted(
+        child
+        for child in folder.iterdir()
+        if child.is_dir() == folders
+        and not child.name.startswith((".", "__"))
+        and child.name.strip().lower() not in _SYSTEM_FILE_NAMES
+    )
+
+
+def _list_labeled_files(folder: Path, names: Sequence[str]) -> list[tuple[Path, int]]:
+    """Return `(file, class index)` pairs for the files in all class subfolders, in a deterministic order."""
+    return [
+        (file, target)
+        for target, name in enumerate(names)
+        if (folder / name).is_dir()
+        for file in list_children(folder / name, False)
+    ]

@@ -1,0 +1,258 @@
+"""Reads the labels of images from a table that has a column of file names."""
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import compress, islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
+
+from p2pfl.data.images.folders import (
+    IMAGES_NAME,
+    MASKS_NAME,
+    MAX_FILES_LISTED,
+    TEST_NAME,
+    TRAIN_NAME,
+    LabeledImages,
+    list_children,
+    list_class_folders,
+)
+from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.tables.decoding import is_table
+from p2pfl.data.tables.files import is_string_column
+from p2pfl.data.tables.reading import Table, read_with_schema
+from p2pfl.data.tables.schema_file import Column
+from p2pfl.data.tables.split import group_keys, is_test_group
+from p2pfl.errors import DataError
+from p2pfl.printable import format_names, pluralize, printable
+from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.specs.matching import find_name, match_key
+
+_EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[bgp]m)\b", re.IGNORECASE)
+_IMAGE_FOLDER_NAME = re.compile(r"image|img|photo|pic|scan|jpe?g|png|train|test|val", re.IGNORECASE)
+_MAX_DEPTH = 3  # the number of subfolder levels that are searched for a file name
+_MIN_IMAGES = 5
+
+
+@dataclass(frozen=True)
+class LabelTable:
+    """A table in which one column names image files.
+
+    Attributes:
+        column: The column of file names.
+        matches: For each row, its file name and the files that the name may refer to.
+    """
+
+    path: Path
+    table: Table
+    column: str
+    matches: list[tuple[str, list[Path]]]
+
+
+def find_images(path: Path, options: ReadOptions, private: bool = False) -> LabeledImages | None:
+    """List the images of a folder or a label table, without opening them. Return None for any other file.
+
+    The subfolders of a folder are its classes, unless a target is named or they cannot be classes.
+
+    Raises:
+        DataError: If the images have no usable labels.
+    """
+    if not path.is_dir():
+        table = read_label_table(path, options, private) if is_table(path) else None
+        return table and _label_images(path.parent, [table], options, private)
+    with suppress(DataError):  # raised again below unless a table has the labels
+        images = None if "target" in options else list_class_folders(path)
+        if images and not all(IMAGES_NAME.fullmatch(name) or TRAIN_NAME.fullmatch(name) for name in images.classes):
+            return images
+    tables = _find_label_tables(path, options, private)
+    return _label_images(path, tables, options, private) if tables else list_class_folders(path)
+
+
+def read_label_table(path: Path, options: ReadOptions, private: bool = False) -> LabelTable | None:
+    """Read a table as the labels of images, or return None if its rows are the samples themselves."""
+    try:
+        with path.open("rb") as file:
+            has_file_names = _EXTENSION.search(file.read(1 << 16).decode("latin-1").replace("\0", ""))
+        folders = filter(lambda child: _IMAGE_FOLDER_NAME.search(child.name), list_children(path.parent, True))
+        nearby = (file for folder in (path.parent, *folders) for file in _find_images(folder, 0))
+        if not has_file_names and next(islice(nearby, _MIN_IMAGES - 1, None), None) is None:
+            return None  # most tables are ruled out without parsing them
+        return _match_files(path, options, private, is_expected=False)
+    except (OSError, DataError):  # reported when the file is loaded as a table
+        return None
+
+
+def _find_label_tables(folder: Path, options: ReadOptions, private: bool) -> list[LabelTable]:
+    """Return the tables in a folder or its subfolders that name images, with those of test images last."""
+    paths = [path for part in (folder, *list_children(folder, True)) for path in list_children(part, False)]
+    paths = [path for path in paths if is_table(path) and "submission" not in path.name.lower()]
+    tables: list[LabelTable] = []
+    errors = []
+    for path in sorted(paths, key=lambda path: _is_test(path, folder)):
+        try:
+            own: ReadOptions = {**options, "if_present": True} if tables else options
+            tables += filter(None, [_match_files(path, own, private, is_expected=True)])
+        except DataError as error:  # matters only if this may be the table of the training images
+            errors.append(error)
+    if errors and "target" in options and all(_is_test(table.path, folder) for table in tables):
+        raise errors[0]
+    return tables
+
+
+def _label_images(folder: Path, tables: Sequence[LabelTable], options: ReadOptions, private: bool) -> LabeledImages:
+    """List the images that tables label. Those in a folder or a table named like test/ form the test set.
+
+    Raises:
+        DataError: If the target column is unknown, a file is missing or ambiguous, or its labels conflict.
+    """
+    import pandas as pd
+
+    tables, target = _with_target(tables)
+    if tables[0].table.schema.names("time"):
+        raise DataError("--time does not apply to images. Move the latest images into a folder test/ instead.")
+    labels: dict[Path, str] = {}
+    spellings: dict[str, str] = {}
+    groups: dict[Path, int] = {}
+    test, notes = set(), []
+    for source in tables:
+        frame, faults = source.table.frame, []
+        cells = frame[find_name(target, frame)]
+        for (name, files), cell, is_labeled in zip(source.matches, cells, cells.notna(), strict=True):
+            label = str(cell).strip().removesuffix(".0")
+            if not is_labeled or (not files and options.get("missing") == "drop"):
+                continue
+            label = spellings.setdefault(match_key(label), label)
+            if len(files) != 1:
+                faults.append(f"{name!r} matches {pluralize(len(files), 'file')}")
+            elif labels.setdefault(files[0], label) != label:
+                faults.append(f"{name!r} has several labels")
+            elif _is_test(source.path, folder) or _is_test(files[0], folder):
+                test.add(files[0])
+        if faults or not labels:
+            listing = format_names(faults, MAX_FILES_LISTED) or "no image has a label"
+            raise DataError(
+                f"{source.path}, column {source.column!r}: {listing}. Give each image one label and its path relative "
+                "to the table. To skip rows whose file is missing, add --missing drop."
+            )
+        for group in source.table.schema.names("group"):
+            keys = group_keys(frame[group], (name.encode() for name, _ in source.matches)).tolist()
+            groups |= {files[0]: key for (_, files), key in zip(source.matches, keys, strict=True) if files}
+        notes += [
+            f"the images in column {source.column!r} of {source.path.name} are labeled by column {target!r}",
+            *source.table.notes,
+        ]
+    if unlabeled := sum(file not in labels for file in _find_images(folder, _MAX_DEPTH)):
+        notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
+    test = test if len(test) < len(labels) else set()
+    group = next(iter(tables[0].table.schema.names("group")), "")
+    if group and not test:
+        is_test = is_test_group(group, np.array([groups[file] for file in labels]))
+        test = set(compress(labels, is_test))
+    elif (
+        group
+        and not private
+        and (shared := {groups.get(file) for file in test} & {groups.get(file) for file in labels.keys() - test})
+    ):
+        test = {file for file in labels if file in test or groups.get(file) in shared}
+        notes.append(
+            f"moved the training images of {pluralize(len(shared), 'test group')} in {group!r} to the test set"
+        )
+    files = sorted(labels, key=lambda file: (file in test, file))
+    targets = _convert_labels(target, [labels[file] for file in files], tables[0].table.schema.task)
+    rows = None
+    if group:
+        keys = np.array([groups.get(file, 0) for file in files])
+        frame = pd.DataFrame({tables[0].column: [file.name for file in files], target: targets, group: keys})
+        columns = Column(name=tables[0].column), Column(name=target, role="target"), Column(name=group, role="group")
+        rows = SourceRows(frame, replace(tables[0].table.schema, columns=columns), np.arange(len(files)), keys)
+    return LabeledImages(files, targets, (), len(test), tuple(notes), rows)
+
+
+def _with_target(tables: Sequence[LabelTable]) -> tuple[list[LabelTable], str]:
+    """Return the tables that have the target column, and its name: by default, the only unused column."""
+    first = tables[0]
+    others = [name for name in first.table.schema.names("input") if name != first.column]
+    target = first.table.schema.target or (others[0] if len(others) == 1 else "")
+    labeled = [source for source in tables if find_name(target, source.table.frame)]
+    if not labeled:
+        problem = f"has no column {target!r}" if target else "the label column is unknown"
+        raise DataError(
+            f"{first.path} names image files, but {problem}. Choose the label with --target from its other columns: "
+            f"{printable(format_names(others)) or 'none'}."
+        )
+    return labeled, target
+
+
+def _convert_labels(column: str, labels: Sequence[str], task: str | None) -> npt.NDArray[Any]:
+    try:
+        numbers = np.array(labels, dtype=np.float64)
+    except ValueError as error:
+        if task == "regression":
+            raise DataError(f"column {column!r} has labels that are not numbers. Remove --task regression.") from error
+        return np.array(labels)
+    if task is None and (numbers % 1).any():
+        raise DataError(f"column {column!r} has fractions as labels. Add --task regression or --task classification.")
+    return numbers if task == "regression" else np.array(labels)
+
+
+def _match_files(path: Path, options: ReadOptions, private: bool, *, is_expected: bool) -> LabelTable | None:
+    """Find the column that names the most images, with or without their folders and extensions.
+
+    Args:
+        is_expected: Whether the table is known to be about images. If not, a match must not be a coincidence.
+    """
+    table = read_with_schema(path, options, detect_group=not private)
+    text = next(table.file.chunks(max(1, len(table.frame)))).fillna("")  # keeps the zeros of "007"
+    index = defaultdict(list)
+    for file in _find_images(path.parent, _MAX_DEPTH):
+        for key in {match_key(file.name), match_key(file.stem)}:
+            index[key].append(file)
+
+    def find(cell: str) -> list[Path]:
+        cell = cell.replace("\\", "/")
+        if _EXTENSION.search(cell) and os.path.isfile(path.parent / cell):  # noqa: PTH113  # false if too long
+            return [Path(os.path.normpath(path.parent / cell))]
+        *folders, name = match_key(cell).split("/")
+        files = index.get(name, [])
+        ranks = [
+            (
+                match_key(file.parent.name) in folders,
+                _is_test(file, path.parent) == _is_test(path, path.parent),
+                not MASKS_NAME.fullmatch(file.parent.name),
+            )
+            for file in files
+        ]
+        return [file for file, rank in zip(files, ranks, strict=True) if rank == max(ranks)]
+
+    best, best_score = None, 0 if is_expected else len(text) // 2
+    inputs = [column for column in table.schema.columns if column.role == "input"]
+    for column in sorted(inputs, key=lambda column: not is_string_column(table.frame[column.name])):
+        if is_expected or is_string_column(table.frame[column.name]) or len(inputs) == 1:
+            cells = text[column.file_name].str.strip().tolist()
+            matches = {cell: find(cell) for cell in set(cells)}
+            score = sum(bool(files or _EXTENSION.search(cell)) for cell, files in matches.items())
+            if score > best_score and any(matches.values()):
+                best, best_score = (
+                    LabelTable(path, table, column.name, [(cell, matches[cell]) for cell in cells]),
+                    score,
+                )
+    return best
+
+
+def _find_images(folder: Path, depth: int) -> Iterator[Path]:
+    yield from (file for file in list_children(folder, False) if _EXTENSION.fullmatch(file.suffix))
+    for child in list_children(folder, True) if depth else ():
+        yield from _find_images(child, depth - 1)
+
+
+def _is_test(path: Path, folder: Path) -> bool:
+    """Return whether a table's name, or a subfolder of `folder` that contains a file, marks it as test data."""
+    names = [*path.parent.parts[len(folder.parts) :], *([path.stem] if is_table(path) else [])]
+    return any(map(TEST_NAME.fullmatch, names))

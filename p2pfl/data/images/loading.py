@@ -1,0 +1,231 @@
+"""Loads labeled image files at a common shape: into memory if they fit, and otherwise on demand."""
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+
+import msgspec
+import numpy as np
+import torch
+from torch.utils.data import Dataset
+
+from p2pfl.data.examples import JSON, Data, Examples, Measured, assemble, hold_back
+from p2pfl.data.images.decoding import Pixels, Shape, open_image, prepare_image, read_pixels, read_shape, upright
+from p2pfl.data.images.folders import MAX_FILES_LISTED, LabeledImages
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.errors import DataError
+from p2pfl.printable import format_names, printable
+from p2pfl.recipe.size_limits import MAX_IMAGE_BYTES, machine_memory_bytes
+from p2pfl.telemetry.loop_progress import track
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
+
+DEFAULT_SHAPE = (3, 32, 32)  # (channels, height, width) when the shape must not be inferred from the images
+DRAFT = "draft"  # key in `Data.preparation`: whether JPEG files are decoded at a reduced scale, see `read_pixels`
+
+_MAX_DEFAULT_MODEL_BYTES = 10**8
+_MODEL_BYTES_PER_INPUT = 128 * 4  # the float32 weights in the first layer of the default `mlp`
+_Result = TypeVar("_Result")
+
+
+class _DeclaredShape(msgspec.Struct, frozen=True, tag_field="kind", tag="image"):
+    channels: Literal[1, 3]
+    height: Annotated[int, msgspec.Meta(ge=1)]
+    width: Annotated[int, msgspec.Meta(ge=1)]
+
+
+def image_preprocessing(shape: Sequence[int]) -> Mapping[str, JSON]:
+    """Return the preprocessing specification for images of shape (channels, height, width)."""
+    return {"kind": "image", **dict(zip(("channels", "height", "width"), shape, strict=True))}
+
+
+def declared_shape(preprocessing: Mapping[str, JSON]) -> tuple[int, int, int]:
+    """Return (channels, height, width) from an image preprocessing specification.
+
+    Raises:
+        DataError: If the specification is invalid.
+    """
+    try:
+        shape = msgspec.convert(preprocessing, _DeclaredShape, strict=True)
+    except msgspec.ValidationError as error:
+        raise DataError(
+            f"invalid image preprocessing settings ({error}). Specify channels, height and width."
+        ) from error
+    return shape.channels, shape.height, shape.width
+
+
+def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: tuple[int, int, int]) -> Pixels:
+    """Convert `n` images to a common shape and stack them into one array [n, channels, height, width].
+
+    Args:
+        name: The dataset name, used in error messages.
+        n: The number of images.
+        get_image: A function that returns the image at an index.
+        shape: The target (channels, height, width).
+
+    Raises:
+        DataError: If the array would need more than 8 GiB.
+    """
+    channels, height, width = shape
+    size = n * channels * height * width
+    if size > MAX_IMAGE_BYTES:
+        raise DataError(
+            f"{name}: {n} images of {height}×{width} pixels would need {size / 2**30:.0f} GiB of memory. Use a "
+            "smaller image size."
+        )
+    pixels = np.empty((n, *shape), dtype=np.uint8)
+    for index in range(n):
+        pixels[index] = prepare_image(get_image(index), channels, height, width)
+    return pixels
+
+
+def load_images(
+    name: str, images: LabeledImages, shape: Shape | None = None, size: tuple[int, int] | None = None
+) -> Data:
+    """Load images as a dataset. If they include no test set, about 20% are held out.
+
+    Args:
+        shape: The (channels, height, width) of the inputs. By default, images get the size of the first image, and are
+            grayscale only if all of them are.
+        size: The (height, width) that the user named. It applies unless `shape` is given, and enables `DRAFT`.
+
+    Raises:
+        DataError: If some files are not readable images. The message lists the first few.
+    """
+    files, notes, draft = images.files, list(images.notes), size is not None
+    shapes = _read_shapes(files)
+    measured: frozenset[Measured] = frozenset(["image shape"] if shape is None else [])
+    if shape is None:
+        # The EXIF orientation of a PNG file may follow its pixels.
+        height, width = size or _read_each(files[:1], "", lambda _: _decoded_size(files[0]))[0]
+        shape = max(channels for channels, _, _ in shapes), height, width
+        if size is None and (sizes := len({image_shape[1:] for image_shape in shapes})) > 1:
+            notes.insert(
+                0,
+                f"the images have {sizes} different sizes and were resized to {width}×{height}, the size of the first "
+                "image",
+            )
+    if images.test_count:
+        train, test = np.split(np.arange(len(files)), [len(files) - images.test_count])
+    else:
+        train, test = hold_back(file.read_bytes() for file in track(files, "choosing test images"))
+    data = assemble(name, (train, images.targets[train]), (test, images.targets[test]), images.classes)
+    samples = _ImageFiles([files[index] for index in (*train, *test)], shape, draft)
+    needed_bytes = len(files) * math.prod(shape)
+    if needed_bytes > min(MAX_IMAGE_BYTES, machine_memory_bytes() // 2):
+        reason = f"the images need {needed_bytes / 1e9:.1f} GB at {shape[2]}×{shape[1]} pixels (see --image-size)"
+        notes.append(f"images are decoded again for every batch, which is slow, because {reason}")
+        lazy = replace(LazyExamples.wrap(samples), reason=reason, is_standard=True, shuffles_like_loader=False)
+        parts: list[Examples] = [lazy.subset(rows) for rows in torch.arange(len(files)).split([len(train), len(test)])]
+    else:
+        pixels = torch.from_numpy(samples.read_all(notes))
+        parts = [Examples(part, torch.empty(len(part), 0)) for part in pixels.split([len(train), len(test)])]
+    parts = [parts[0].with_targets(data.train.targets), parts[1].with_targets(data.test.targets)]
+    if images.rows is not None:
+        parts[0].rows, parts[1].rows = images.rows.subset(train), images.rows.subset(test)
+    return replace(
+        data,
+        train=parts[0],
+        test=parts[1],
+        input_shape=shape,
+        preparation={**image_preprocessing(shape), **({DRAFT: True} if draft else {})},
+        notes=tuple(notes),
+        measured=data.measured | measured,
+    )
+
+
+@dataclass(frozen=True)
+class _ImageFiles(Dataset[torch.Tensor]):
+    """Image files that are decoded to float32 model inputs when they are accessed."""
+
+    files: Sequence[Path]
+    shape: Shape
+    draft: bool
+
+    def __len__(self) -> int:
+        return len(self.files)
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        file = self.files[index]
+        (pixels,) = _read_each([file], "", lambda _: read_pixels(file, self.shape, self.draft))
+        return torch.from_numpy(pixels.astype(np.float32, order="C")).div_(255)
+
+    def read_all(self, notes: list[str]) -> Pixels:
+        """Decode all files into one array, and append one note for each kind of remark about them."""
+        pixels = np.empty((len(self), *self.shape), dtype=np.uint8)
+        remarks: dict[str, list[str]] = defaultdict(list)
+
+        def read(index: int) -> None:
+            file = self.files[index]
+            name = printable(f"{file.parent.name}/{file.name}")
+            pixels[index] = read_pixels(file, self.shape, self.draft, lambda text: remarks[text].append(name))
+
+        _read_each(self.files, "reading images", read)
+        notes += [f"{format_names(sorted(names), 2)}: {text}" for text, names in sorted(remarks.items())]
+        return pixels
+
+
+def check_default_model_size(name: str, files: Sequence[Path]) -> None:
+    """Raise `DataError` if the default model would exceed 100 MB for images at their own size. Reads only headers."""
+    shapes = _read_shapes(files[:1])
+    _, height, width = shapes[0]
+    if 3 * height * width * _MODEL_BYTES_PER_INPUT > _MAX_DEFAULT_MODEL_BYTES and shapes[0][0] == 1:
+        shapes = _read_shapes(files)
+    model_bytes = max(shapes)[0] * height * width * _MODEL_BYTES_PER_INPUT
+    if model_bytes > _MAX_DEFAULT_MODEL_BYTES:
+        raise DataError(
+            f"{name}: for images of {width}×{height} pixels, the default model would take {model_bytes / 1e6:,.0f} MB, "
+            "which peers exchange in every round. Add --image-size 64 (image_size= in Python) to reduce the images, or "
+            "name a model with --model."
+        )
+
+
+def majority_shape(files: Sequence[Path]) -> Shape:
+    """Return the shape of more than half of the images, or `DEFAULT_SHAPE` if there is no majority.
+
+    Raises:
+        DataError: If a file is not a readable image.
+    """
+    shapes = Counter(_read_shapes(files))
+    return next((shape for shape, count in shapes.items() if 2 * count > shapes.total()), DEFAULT_SHAPE)
+
+
+def iter_image_bytes(files: Sequence[Path]) -> Iterator[bytes]:
+    """Yield the size and full RGB pixels of each image, as the privacy ledger hashes them. Other files are skipped."""
+    for file in track(files, "hashing images for the privacy ledger"):
+        if file.is_file() and not file.name.startswith("."):
+            try:
+                with open_image(file) as opened:
+                    image = upright(opened).convert("RGB")
+            except DataError:
+                continue
+            yield f"{image.width}x{image.height} ".encode() + image.tobytes()
+
+
+def _read_shapes(files: Sequence[Path]) -> list[Shape]:
+    return _read_each(files, "checking images", lambda index: read_shape(files[index]))
+
+
+def _decoded_size(file: Path) -> tuple[int, int]:
+    with open_image(file) as image:
+        return upright(image).size[::-1]
+
+
+def _read_each(files: Sequence[Path], description: str, read: Callable[[int], _Result]) -> list[_Result]:
+    """Call `read` with the index of each file, showing the progress, and report all failures in one `DataError`."""
+    results, unreadable = [], []
+    for index in track(range(len(files)), description):
+        try:
+            results.append(read(index))
+        except DataError as error:
+            unreadable.append(f"{printable(str(files[index]))} ({error})")
+    if unreadable:
+        raise DataError(
+            f"these files cannot be read as images: {format_names(sorted(unreadable), MAX_FILES_LISTED)}. Convert or "
+            "remove them."
+        )
+    return results
