@@ -12,12 +12,14 @@ import typer
 from p2pfl.cli.app import app
 from p2pfl.cli.options.project_folder import ProjectSettings, is_project_path, read_project, table_setting_overrides
 from p2pfl.cli.options.suggested_commands import join_command, predict_command
-from p2pfl.errors import RecipeError
+from p2pfl.data.sources.load import load_data
+from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.peer import Peer
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from tests.support.commands import run_command
 from tests.support.messages import mentions, naming
 
@@ -63,7 +65,8 @@ def run(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], tmp_
 def project_settings(folder: Path, *arguments: str, **settings: Any) -> ProjectSettings:
     """Read a project's settings in the same way as `p2pfl start FOLDER ARGUMENTS`."""
     command = typer.main.get_command(app).commands["start"]
-    return read_project(folder, command.make_context("start", [str(folder), *arguments]), settings)
+    read_settings = {name: settings.pop(name) for name in READ_SETTINGS if name in settings}
+    return read_project(folder, command.make_context("start", [str(folder), *arguments]), settings, read_settings)
 
 
 @pytest.mark.sampled(4)
@@ -90,30 +93,29 @@ def test_default_settings_are_omitted_and_flags_override_project(
 
 def test_project_table_options_apply_only_to_tables(tmp_path: Path) -> None:
     folder = write_project(tmp_path / "study", 'target = "ill"\nmissing = "mean"\nignore = "id, name"')
-    project = project_settings(folder, "--data", "mine.csv", "--missing", "drop")
-    assert (project.data, project.target, project.missing, project.ignore) == (
-        "mine.csv",
-        "ill",
-        "drop",
-        ["id", "name"],
-    )
+    project = project_settings(folder, "--data", "mine.csv", missing="drop")
+    expected = {"target": "ill", "missing": "drop", "ignore": ("id", "name"), "if_present": True}
+    assert (project.data, read_options(project.read_settings)) == ("mine.csv", expected)
     project = project_settings(folder, "--data", "digits")
-    assert (project.data, project.target, project.missing, project.ignore) == ("digits", None, "refuse", [])
+    assert (project.data, read_options(project.read_settings)) == ("digits", {})
 
 
 def test_ignored_columns_missing_from_local_table_are_skipped(tmp_path: Path) -> None:
     folder = write_project(tmp_path / "study", 'target = "ill"\nignore = "id, name"')
     local_table = tmp_path / "mine.csv"
-    local_table.write_text("age,ID,ill\n30,1,no\n40,2,yes\n")
-    assert project_settings(folder, "--data", str(local_table)).ignore == ["ID"]
-    assert project_settings(folder, "--data", str(local_table), "--ignore", "name").ignore == ["name"]
+    local_table.write_text("age,ID,ill\n" + "".join(f"{row},{row},{row % 2}\n" for row in range(9)))
+    inherited = project_settings(folder, "--data", str(local_table))
+    assert load_data(local_table, **read_options(inherited.read_settings)).input_shape == (1,)
+    explicit = project_settings(folder, "--data", str(local_table), ignore="name")
+    with pytest.raises(DataError, match="no column 'name'"):
+        load_data(local_table, **read_options(explicit.read_settings))
 
 
 def test_table_setting_overrides_drop_options_that_do_not_apply(tmp_path: Path) -> None:
     folder = write_project(tmp_path / "study", 'target = "ill"\nmissing = "mean"\nignore = "id, name"')
     local_table = tmp_path / "mine.csv"
     local_table.write_text("age,id,ill\n30,1,no\n40,2,yes\n")
-    assert table_setting_overrides(folder, {"data": str(local_table)}) == {"ignore": "id"}
+    assert table_setting_overrides(folder, {"data": str(local_table)}) == {"if_present": True}
     assert table_setting_overrides(folder, {"data": str(local_table), "ignore": "age"}) == {}
     assert table_setting_overrides(folder, {"data": "digits"}) == {"target": "", "missing": "refuse", "ignore": ""}
     assert table_setting_overrides(folder, {"rounds": 3}) == {}

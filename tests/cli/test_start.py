@@ -9,8 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.cli.options.suggested_commands import join_command
+from p2pfl.cli.options.suggested_commands import join_command, shared_read_options
+from p2pfl.data.sources.load import load_data
 from p2pfl.network.addresses.interfaces import insecure_warning
+from p2pfl.recipe.read_options import read_arguments
 from p2pfl.storage.keys.network_keys import create_network, networks
 from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.trust.network_key import NetworkKey
@@ -118,12 +120,32 @@ def test_join_command_includes_all_required_options(
     data: str, target: str | None, part: tuple[int, int] | None, hosts: tuple[str, ...] | None, expected: str
 ) -> None:
     warning = insecure_warning(hosts) if hosts else ""
-    assert join_command("home", data, target, part, warning) == f"p2pfl start {expected}"
+    assert (
+        join_command("home", data, part, warning, None, read_arguments({"target": target})) == f"p2pfl start {expected}"
+    )
 
 
-def test_join_command_includes_preprocessing_file() -> None:
-    command = join_command("home", "rows.csv", None, None, "", Path("rows.toml"))
-    assert command == "p2pfl start --data ITS-OWN-DATA --preparation rows.toml"
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"target": "Krank"}, "--target Krank"),
+        ({"target": "ill", "rename": "Krank=ill", "factor": "age=12", "header_row": 1}, "--target ill"),
+        ({"target": "Krank", "ignore": ["id"]}, "--target Krank --ignore id --if-present"),
+        ({"preparation": "site.toml"}, "--target ill --missing mean --ignore id --if-present"),
+        ({"preparation": "declared.toml"}, "--target Krank --preparation declared.toml"),
+    ],
+)
+def test_join_command_omits_options_of_one_site(tmp_path, monkeypatch, options, expected):
+    monkeypatch.chdir(tmp_path)
+    Path("a.csv").write_text("id,age,Krank\n" + "".join(f"{row},{row % 7},{row % 2}\n" for row in range(20)))
+    Path("site.toml").write_text(
+        'missing = "mean"\n'
+        'columns = [{name = "id", role = "ignored"}, {name = "ill", source = "Krank", role = "target"}]'
+    )
+    Path("declared.toml").write_text(
+        'target = "Krank"\ntask = "regression"\ncolumns = [{kind = "number", name = "age", mean = 3, std = 2}]'
+    )
+    assert " ".join(read_arguments(shared_read_options(load_data("a.csv", **options), options))) == expected
 
 
 SINGLE_PEER = ("--min-peers", "1", "--steps", "1", "--device", "cpu", "--out", "run", "--part", "1/40")

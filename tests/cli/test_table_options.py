@@ -7,6 +7,8 @@ import pytest
 from p2pfl.cli.options.table_options import infer_table_options, suggest_table_options
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError
+from p2pfl.printable import shell_join
+from p2pfl.recipe.read_options import read_arguments
 from tests.support.messages import mentions
 
 ROWS = range(40)
@@ -42,8 +44,8 @@ def test_inferred_options_load_table(
 ) -> None:
     file = write_table(tmp_path, **columns)
     assert infer_table_options(file, {"target": "ill"}) == expected
-    assert flags is None or str(expected) == flags
-    load_data(file, target="ill", missing=expected.missing, ignore=expected.ignore)
+    assert flags is None or shell_join(read_arguments(expected)) == flags
+    load_data(file, target="ill", **expected)
 
 
 def test_rows_without_target_are_dropped(tmp_path: Path) -> None:
@@ -74,4 +76,4 @@ def test_error_has_no_suggestion_if_table_needs_no_options(tmp_path: Path) -> No
     file, options = str(write_table(tmp_path)), {"ignore": ("name",)}
     message = r"has no column 'name' to ignore\. Available columns: height, ill\.$"
     with pytest.raises(DataError, match=message), suggest_table_options(file, {"target": "ill", **options}):
-        load_data(file, target="ill", ignore=options.ignore)
+        load_data(file, target="ill", **options)

@@ -9,10 +9,13 @@ from p2pfl.printable import shell_join, without_period
 from p2pfl.recipe.read_options import ReadOptions, read_arguments
 
 
-def infer_table_options(path: Path, current: ReadOptions) -> ReadOptions:
+def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | None = None) -> ReadOptions:
     """Return the values of --missing and --ignore that make a table usable with the other options.
 
     The ignored columns are those that are empty or contain names, IDs, dates or free text.
+
+    Args:
+        notes: A list to append the reason to, if a column of numbers is ignored only because of some invalid cells.
 
     Raises:
         DataError: The table cannot be read.
@@ -34,6 +37,9 @@ def infer_table_options(path: Path, current: ReadOptions) -> ReadOptions:
             or person_names_warning(str(name), column)
         )
     ]
+    if notes is not None:
+        sources = (column.file_name for column in table.schema.columns if column.name in excluded)
+        notes += filter(None, map(table.file.column_errors.get, sources))
     incomplete = [column for name, column in inputs.items() if name not in excluded and column.hasnans]
     options = ReadOptions()
     if incomplete and table.schema.missing != "drop":
@@ -60,7 +66,7 @@ def suggest_table_options(data: str, current: ReadOptions) -> Iterator[None]:
         message = str(error)
         if suggested not in message:  # do not repeat a fix that the error already names
             message = f"{without_period(error)}. To load this table without editing it, use:  {suggested}"
-        raise DataError("\n".join([message, *(f"note: {note}" for note in notes)])) from error
+        raise DataError("\n".join([message, *(f"note: {note}" for note in notes if note not in message)])) from error
 
 
 def _find_working_options(data: str, current: ReadOptions) -> tuple[str, tuple[str, ...]]:
@@ -79,9 +85,10 @@ def _find_working_options(data: str, current: ReadOptions) -> tuple[str, tuple[s
         pass
     else:
         return "", ()
+    notes: list[str] = []
     try:
-        suggested = infer_table_options(Path(data).expanduser(), current)
-        notes = load_data(data, **(current | suggested), one_class=True).notes
+        suggested = infer_table_options(Path(data).expanduser(), current, notes)
+        notes += (note for note in load_data(data, **(current | suggested), one_class=True).notes if " --" in note)
     except DataError:
         return "", ()
-    return shell_join(read_arguments(suggested)), tuple(note for note in notes if " --" in note)
+    return shell_join(read_arguments(suggested)), tuple(notes)

@@ -18,6 +18,7 @@ TOPICS: Mapping[str, Mapping[str, str]] = {
         "page": "Show running peers and saved runs in the browser.",
         "peers": "List the peers on the local network.",
         "doctor": "Diagnose why peers cannot discover or reach each other.",
+        "describe": "Show how a table is read, and how several tables differ.",
         "evaluate": "Evaluate a saved model on test data.",
         "predict": "Make predictions on images, texts or the rows of a .csv file.",
         "relay": "Average encrypted models of peers that are not online together.",

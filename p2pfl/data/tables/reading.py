@@ -121,7 +121,7 @@ def read_with_schema(
         columns = _with_detected_group(frame, columns, encoding, notes)
     for column in columns:
         if column.role in ("input", "target"):
-            notes += file.column_notes.get(column.file_name, ())
+            notes += (*file.column_notes.get(column.file_name, ()), *_unused_recoding_notes(file, column))
             _convert_column(frame, column, notes, merges_spellings=encoding is None and not legacy)
     listed = {match_key(column.file_name) for column in schema.columns if column.role in ("input", "group", "time")}
     lacking = listed - {match_key(column.file_name) for column in columns} - {match_key(name) for _, name in absent}
@@ -241,6 +241,20 @@ def _with_detected_group(
         "To split single rows instead, add --group none."
     )
     return [replace(column, role="group") if column.name == name else column for column in columns]
+
+
+def _unused_recoding_notes(file: TableFile, column: Column) -> list[str]:
+    """Return a note if a recoding names values that the column does not contain, since they may be typos."""
+    present = {_value_key(cell) for cell in set(file.cells(column.file_name))} if column.recode else set()
+    unused = [repr(value) for value in column.recode if _value_key(value) not in present]
+    return [f"column {column.name!r} has no value {format_names(unused)} to recode"] if unused else []
+
+
+def _value_key(text: str) -> str | float:
+    try:
+        return float(text)
+    except ValueError:
+        return match_key(text)
 
 
 def _convert_column(frame: "pd.DataFrame", column: Column, notes: list[str], *, merges_spellings: bool) -> None:

@@ -1,13 +1,82 @@
 """Summarizes how the columns of a table were interpreted, and which flags change that."""
 
-from p2pfl.data.examples import Data
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from p2pfl.data.examples import Data, Task
+from p2pfl.data.tables.column_types import MAX_CATEGORIES, column_kind, is_date_column
 from p2pfl.data.tables.numbers import is_number
-from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, decode_table_preprocessing
-from p2pfl.printable import format_names
+from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, decode_table_preprocessing, is_categorical
+from p2pfl.data.tables.reading import Table
+from p2pfl.data.tables.schema_file import Column, Role, TableSchema
+from p2pfl.printable import format_names, pluralize
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 _MAX_COLUMNS_SHOWN = 12  # maximum number of columns listed per type
 _MAX_CLASSES_SHOWN = 6
-_MAX_NOTES_SHOWN = 5
+_MAX_NOTES_SHOWN = 12
+
+
+@dataclass(frozen=True)
+class ColumnSummary:
+    """What one column of a table contains.
+
+    Attributes:
+        source: The name in the file, if it differs from `name`.
+        kind: "number", "bool", "category", "date", "text" or "empty".
+        empty: The number of empty cells.
+        values: The range, categories or number of the values, for display.
+        categories: The values of a categorical column.
+    """
+
+    name: str
+    source: str
+    role: Role
+    kind: str
+    empty: int
+    values: str
+    categories: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        """The name for display, including the name in the file."""
+        return f"{self.source} → {self.name}" if self.source else self.name
+
+
+def summarize_columns(table: Table) -> list[ColumnSummary]:
+    """Return a summary of each column of a table."""
+    return [_summarize_column(column, table.frame[column.name]) for column in table.schema.columns]
+
+
+def described_schema(table: Table, task: Task | None) -> TableSchema:
+    """Return a table's schema with the types that were inferred, so that later exports are read in the same way."""
+    columns = (
+        replace(column, kind="category" if is_categorical(table.frame[column.name]) else "number")
+        if column.role == "input" and column.kind is None
+        else column
+        for column in table.schema.columns
+    )
+    return replace(table.schema, task=task or table.schema.task, other_columns="ignored", columns=tuple(columns))
+
+
+def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
+    known, categories = cells.dropna(), ()
+    kind = column_kind(known.infer_objects()) if len(known) else "empty"
+    if kind == "number":
+        values = f"{known.min():.6g} to {known.max():.6g}{f' {column.unit}' * bool(column.unit)}"
+    elif is_date_column(known):
+        kind, values = "date", pluralize(known.nunique(), "date")
+    elif known.nunique() <= MAX_CATEGORIES and column.role in ("input", "target"):
+        counts = known.astype(str).value_counts()
+        categories = tuple(counts.index)
+        values = format_names([f"{value} ({count})" for value, count in counts.items()], _MAX_CLASSES_SHOWN)
+    else:
+        values = pluralize(known.nunique(), "distinct value")
+    return ColumnSummary(column.name, column.source, column.role, kind, len(cells) - len(known), values, categories)
 
 
 def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
@@ -37,8 +106,14 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
         ("target", f"{table.target}: {target_description}"),
         ("numeric", format_names(numbers, _MAX_COLUMNS_SHOWN)),
         ("categorical", format_names(categories, _MAX_COLUMNS_SHOWN)),
+        *((role, "".join(rows.schema.names(role))) for role in ("group", "time") if (rows := data.train.rows)),
         *(("note", note) for note in data.notes[:_MAX_NOTES_SHOWN]),
-        ("", f"and {len(data.notes) - _MAX_NOTES_SHOWN} more notes" if len(data.notes) > _MAX_NOTES_SHOWN else ""),
+        (
+            "",
+            f"and {len(data.notes) - _MAX_NOTES_SHOWN} more notes (see p2pfl describe)"
+            if len(data.notes) > _MAX_NOTES_SHOWN
+            else "",
+        ),
         ("to change", f"--ignore COLUMN excludes a column{task_hint}"),
     ]
     return tuple((title, text) for title, text in lines if text)

@@ -1,8 +1,8 @@
-"""Tests for matching manually entered cells to the categories in a model file."""
+"""Tests matching names that differ only in letter case, spacing or Unicode form."""
 
 import pytest
 
-from p2pfl.data.tables.manual_row import _match_category
+from p2pfl.specs.matching import find_name
 
 
 @pytest.mark.parametrize(
@@ -11,9 +11,10 @@ from p2pfl.data.tables.manual_row import _match_category
         ("YES", ("no", "yes"), "yes"),
         ("Yes", ("Yes", "yes"), "Yes"),
         ("YES", ("Yes", "yes"), None),  # ambiguous
+        (" Ko\u0308ln", ("KÖLN", "Bonn"), "KÖLN"),
         ("maybe", ("no", "yes"), None),
         ("", ("no", "yes"), None),
     ],
 )
 def test_category_match_ignores_case_unless_ambiguous(text, categories, expected):
-    assert _match_category(text, categories) == expected
+    assert find_name(text, categories) == expected

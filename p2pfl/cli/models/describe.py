@@ -1,0 +1,186 @@
+"""Implements `p2pfl describe`, which shows how table files are read, compares them, and writes a schema file."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+from rich.console import Console
+
+from p2pfl.cli.options import common as options
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
+from p2pfl.cli.options.table_options import infer_table_options
+from p2pfl.cli.output import printing
+from p2pfl.cli.output.help import OUTPUT
+from p2pfl.cli.output.printing import print_line
+from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.errors import DataError, UsageError
+from p2pfl.printable import pluralize, printable, shell_join
+from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
+from p2pfl.specs.matching import match_key
+
+if TYPE_CHECKING:
+    from p2pfl.data.examples import Data
+    from p2pfl.data.tables.schema_file import TableSchema
+    from p2pfl.data.tables.summary import ColumnSummary
+
+EXAMPLES = """Examples:
+
+p2pfl describe patients.csv --target ill
+
+p2pfl describe export.xlsx --target ill --rename Alter=age --missing-code -999 --out site.toml
+
+p2pfl describe north.csv south.csv --target ill"""
+
+_MAX_COLUMNS_SHOWN = 200
+
+
+@dataclass(frozen=True)
+class _Description:
+    """What was found in one file. `data` is None if no target is named, or if `error` prevents training."""
+
+    path: Path
+    rows: int
+    schema: "TableSchema"
+    columns: "Sequence[ColumnSummary]"
+    options: ReadOptions
+    notes: Sequence[str]
+    error: str
+    data: "Data | None"
+
+
+@with_settings("describe")
+def command(
+    *,
+    files: Annotated[
+        list[Path], typer.Argument(metavar="FILE", help="Table files, such as .csv or .xlsx.", show_default=False)
+    ],
+    read_settings: Settings,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Write the description as a TOML file, which you can edit and pass to --preparation.",
+            show_default=False,
+            rich_help_panel=OUTPUT,
+        ),
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the --out file.", rich_help_panel=OUTPUT)] = False,
+    json: options.Json = False,
+) -> None:
+    """Show how the columns of a table are read, without training. With several files, show how they differ."""
+    if out is not None and len(files) > 1:
+        raise UsageError("--out writes the schema of one file. Describe each file with a command of its own.")
+    if out is not None and out.exists() and (not force or out.suffix.lower() != ".toml"):
+        raise UsageError(f"{out} already exists. Choose another name, or add --force to replace a .toml file.")
+    console, reading = printing.console(json), read_options({"if_present": len(files) > 1, **read_settings})
+    with console.status("reading the data …"):
+        descriptions = [_describe(path.expanduser(), reading) for path in dict.fromkeys(files)]
+        errors, warnings = _compare(descriptions)
+    if out is not None:
+        _write_schema(out, descriptions[0])
+    if json:
+        entries = [_to_json(description) for description in descriptions]
+        printing.print_json({"files": entries, "errors": errors, "warnings": warnings})
+        return
+    for description in descriptions:
+        _print_description(console, description, out)
+    if len(descriptions) > 1:
+        for line in (*(f"error: {text}" for text in errors), *(f"warning: {text}" for text in warnings)):
+            print_line(console, printable(line))
+        if not all(description.data for description in descriptions):
+            print_line(console, "Classes and units are compared once --target is named and every file can be loaded.")
+        elif not errors:
+            print_line(console, "Peers with these files can train together.")
+
+
+def _describe(path: Path, reading: ReadOptions) -> _Description:
+    from p2pfl.data.sources.load import load_data
+    from p2pfl.data.tables.reading import read_with_schema
+    from p2pfl.data.tables.summary import described_schema, summarize_columns
+
+    if path.is_dir():
+        raise UsageError(f"{path} is a folder, but describe reads tables. Pass a file such as patients.csv.")
+    notes: list[str] = []
+    reading = reading | infer_table_options(path, reading, notes)
+    table, data, error = read_with_schema(path, reading, detect_group=True), None, ""
+    if table.schema.target:
+        try:
+            data = load_data(path, **reading, one_class=True)
+        except DataError as problem:
+            error = str(problem)
+    notes += table.notes if data is None else data.notes
+    schema = described_schema(table, None if data is None else data.task)
+    return _Description(path, len(table.frame), schema, summarize_columns(table), reading, notes, error, data)
+
+
+def _compare(descriptions: Sequence[_Description]) -> tuple[Sequence[str], Sequence[str]]:
+    """Return the differences that would prevent the files from being trained on together, and the other ones."""
+    from p2pfl.data.schema.compare import compare_datasets
+
+    datasets = {str(each.path): each.data for each in descriptions if each.data is not None}
+    if len(datasets) == len(descriptions):
+        return compare_datasets(datasets) if len(datasets) > 1 else ((), ())
+    by_name: dict[str, dict[Path, ColumnSummary]] = {}
+    for description in descriptions:
+        for column in description.columns:
+            if column.role in ("input", "target"):
+                by_name.setdefault(match_key(column.name), {})[description.path] = column
+    differences = []
+    for columns in by_name.values():
+        contents = {path: (column.kind, *map(match_key, column.categories)) for path, column in columns.items()}
+        if len(columns) < len(descriptions) or len({*map(frozenset, contents.values())}) > 1:
+            sides = (
+                f"{each.path} {f'has {columns[each.path].values}' if each.path in columns else 'does not use it'}"
+                for each in descriptions
+            )
+            differences.append(f"column {next(iter(columns.values())).name!r}: {'; '.join(sides)}")
+    return (), differences
+
+
+def _write_schema(out: Path, description: _Description) -> None:
+    from p2pfl.data.tables.schema_file import schema_to_toml
+
+    comments = {column.name: column.values for column in description.columns if column.role in ("input", "target")}
+    try:
+        out.write_text(schema_to_toml(description.schema, comments), encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"cannot write {out}: {error.strerror}") from error
+
+
+def _to_json(description: _Description) -> Mapping[str, object]:
+    return {
+        "file": str(description.path),
+        "rows": description.rows,
+        "columns": msgspec.to_builtins(description.columns),
+        "schema": msgspec.to_builtins(description.schema),
+        "notes": description.notes,
+        "error": description.error or None,
+    }
+
+
+def _print_description(console: Console, description: _Description, out: Path | None) -> None:
+    columns = description.columns
+    size = f"{pluralize(description.rows, 'row')}, {pluralize(len(columns), 'column')}"
+    print_line(console, printable(f"{description.path}: {size}"), style="bold")
+    headers = (*map(text_column, ("column", "role", "type")), number_column("empty"), text_column("values"))
+    rows = [
+        [printable(text) for text in (each.label, each.role, each.kind, str(each.empty or ""), each.values)]
+        for each in columns[:_MAX_COLUMNS_SHOWN]
+    ]
+    print_table(console, headers, rows)
+    if len(columns) > _MAX_COLUMNS_SHOWN:
+        print_line(console, f"{len(columns) - _MAX_COLUMNS_SHOWN} more columns are not shown. Add --json for all.")
+    for note in description.notes:
+        print_line(console, printable(f"note: {note}"))
+    if description.error:
+        print_line(console, printable(f"error: {description.error}"), style="red")
+    flags = {"preparation": out} if out else {**description.options, "if_present": False}
+    target = [] if description.schema.target else ["--target", "COLUMN"]
+    start = shell_join(["p2pfl", "start", "--data", str(description.path), *target, *read_arguments(flags)])
+    if out is not None:
+        print_line(console, f"Wrote {out}. Edit it if needed, and reuse it for later exports.")
+    print_line(console, printable(f"to train:  {start}"))
+    console.print()

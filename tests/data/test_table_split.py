@@ -1,0 +1,150 @@
+"""Tests the split of a table's rows by content, by group and by time."""
+
+import datetime
+import random
+
+import pytest
+
+from p2pfl.data.examples import hold_back
+from p2pfl.data.folds import Fold
+from p2pfl.data.sources.load import load_data
+from p2pfl.data.validation import split_train_validation
+from p2pfl.errors import DataError
+from tests.support.messages import mentions, naming
+
+DAYS = [datetime.date(2024, 1, 1) + datetime.timedelta(days=7 * week) for week in range(50)]
+
+
+@pytest.fixture
+def table(tmp_path):
+    """Return a function that writes columns to a file, together with an input x that numbers the rows."""
+
+    def write(**columns):
+        count = len(next(iter(columns.values())))
+        columns = {"x": [row + 0.5 for row in range(count)], "y": [row % 2 for row in range(count)], **columns}
+        lines = [columns, *zip(*columns.values(), strict=True)]
+        (tmp_path / "rows.csv").write_text("".join(",".join(f'"{cell}"' for cell in line) + "\n" for line in lines))
+        return tmp_path / "rows.csv"
+
+    return write
+
+
+def cells(examples, name="x"):
+    return set(examples.rows.table[name].iloc[examples.rows.positions])
+
+
+def visits(patients=40, each=5):
+    return [f"P{patient}" for _ in range(each) for patient in range(patients)]
+
+
+def test_table_without_ignored_columns_is_split_by_its_entire_rows(table):
+    data = load_data(table(z=[row % 3 for row in range(50)]), target="y")
+    _, test = hold_back(f"{row + 0.5}\x1f{row % 2}\x1f{row % 3}".encode() for row in range(50))
+    assert data.test.rows.positions.tolist() == test.tolist()
+
+
+def test_ignored_and_undeclared_columns_do_not_move_rows(table):
+    january = load_data(table(day=["2026-01-31"] * 100), target="y", ignore=["day"])
+    february = table(day=["2026-02-28"] * 100)
+    assert cells(load_data(february, target="y", ignore=["day"]).test) == cells(january.test)
+    assert cells(load_data(february, preparation=january.preparation).test) == cells(january.test)
+    assert cells(load_data(february, target="y", ignore=["day"], legacy=True).test) != cells(january.test)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"group": "WHO"}, {"group": "who", "ignore": ["who"]}, {"fold": Fold(1, 4, "who", whole=True)}],
+)
+def test_group_stays_on_one_side_of_test_and_validation_splits(table, options):
+    data = load_data(table(who=visits()), target="y", **options)
+    sides = [cells(part, "who") for part in (*split_train_validation(data.train, 0.25, 0), data.test)]
+    assert all(sides)
+    assert sum(map(len, sides)) == 40
+    assert data.input_shape == (1,)
+
+
+def test_group_keeps_its_side_in_a_later_export(table):
+    before = load_data(table(who=[patient % 40 for patient in range(120)]), target="y", group="who")
+    after = load_data(table(who=[f"{patient % 60:03}" for patient in range(299)] + ["new"]), target="y", group="who")
+    assert {int(name) for name in cells(after.test, "who") - {"new"} if int(name) < 40} == cells(before.test, "who")
+
+
+def test_rows_without_group_are_split_singly(table):
+    data = load_data(table(who=[*visits(10, 2), *[""] * 100]), target="y", group="who")
+    assert 5 < sum(x > 20 for x in cells(data.test)) < 40
+
+
+@pytest.mark.parametrize("name", ["patient_id", "PatientID", "patientid", "subject", "MRN", "id", "Patient Nr"])
+def test_repeated_id_becomes_the_group(table, name):
+    file = table(**{name: visits()})
+    data = load_data(file, target="y")
+    assert not cells(data.train, name) & cells(data.test, name)
+    assert mentions(" ".join(data.notes), name, "--group none")
+    single_rows = load_data(file, target="y", group="none")
+    assert cells(single_rows.train, name) & cells(single_rows.test, name)
+
+
+@pytest.mark.parametrize(("name", "count"), [("ward_id", 6), ("patient_age", 40), ("patient_id", 200), ("code", 40)])
+def test_other_columns_are_not_groups(table, name, count):
+    assert load_data(table(**{name: [row % count for row in range(200)]}), target="y").train.rows.groups is None
+
+
+def test_private_split_is_never_inferred_from_rows(table):
+    file = table(patient=visits(10, 5), day=DAYS)
+    declared = load_data(file, target="y", ignore=["day"]).preparation
+    data = load_data(file, preparation=declared, private=True)
+    assert data.train.rows.groups is None
+    assert mentions(" ".join(data.notes), "--group patient")
+    with pytest.raises(DataError, match=naming("day:from=")):
+        load_data(file, preparation=declared, private=True, time="day")
+    assert len(load_data(file, preparation=declared, private=True, time="day:from=2024-12-01").test) == 2
+
+
+@pytest.mark.parametrize(
+    "spelling", ["%Y-%m-%d", "%d.%m.%Y", "%m/%d/%y", "%d/%m/%Y %H:%M", "%d %b %Y", "%B %d, %Y", "%Y%m%d"]
+)
+def test_latest_rows_are_held_out(table, spelling):
+    weeks = random.Random(0).sample(range(50), 50)
+    data = load_data(table(day=[DAYS[week].strftime(spelling) for week in weeks], x=weeks), target="y", time="day")
+    assert cells(data.test) == set(range(40, 50))
+    assert cells(split_train_validation(data.train, 0.1, 0)[1]) == set(range(36, 40))
+
+
+def test_equal_times_stay_together_and_unknown_times_are_trained_on(table):
+    data = load_data(table(year=[2020] * 6 + [2021] * 3 + [""]), target="y", time="year")
+    assert cells(data.test) == {6.5, 7.5, 8.5}
+
+
+def test_ambiguous_dates_need_an_order(table):
+    file = table(day=["01/05/2024", "02/04/2024", "03/03/2024", "04/02/2024", "05/01/2024"])
+    with pytest.raises(DataError, match=naming("day:order=dmy")):
+        load_data(file, target="y", time="day")
+    assert cells(load_data(file, target="y", time="day:order=dmy").test) == {0.5}
+    assert cells(load_data(file, target="y", time="day:order=mdy").test) == {4.5}
+
+
+def test_groups_that_begin_last_are_held_out(table):
+    data = load_data(table(who=visits(10, 5), day=DAYS), target="y", group="who", time="day")
+    assert cells(data.test, "who") == {"P8", "P9"}
+
+
+@pytest.mark.parametrize(("days", "warns"), [(DAYS, True), (DAYS[::-1], True), (DAYS[1::2] + DAYS[::2], False)])
+def test_sorted_dates_prompt_a_warning(table, days, warns):
+    assert ("--time day" in " ".join(load_data(table(day=days), target="y", ignore=["day"]).notes)) == warns
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"group": "whom"}, "whom"),
+        ({"group": "site"}, "2 groups"),
+        ({"group": "y"}, "target"),
+        ({"time": "who"}, "P0"),
+        ({"time": "day:from=2030-01-01"}, "2030-01-01"),
+        ({"time": "day", "fold": Fold(1, 2)}, "--fold"),
+        ({"group": "who", "fold": Fold(1, 2, "site", whole=True)}, "by=site"),
+    ],
+)
+def test_impossible_split_names_its_cause(table, options, named):
+    with pytest.raises(DataError, match=naming(named)):
+        load_data(table(who=visits(10, 5), day=DAYS, site=["a", "b"] * 25), target="y", **options)
