@@ -62,6 +62,7 @@ nav:
           - guides/custom_model.md
           - guides/initial_weights.md
           - guides/data_files.md
+          - guides/test_scores.md
           - guides/text.md
           - guides/gpu.md
           - guides/tracking.md

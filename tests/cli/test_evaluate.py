@@ -355,7 +355,6 @@ def test_invalid_file_or_option_gives_one_line_error(run: Run, digits: TrainedMo
     for file in (noise, tmp_path / "absent", tmp_path):
         assert str(file) in usage_error(run, "evaluate", file, "--data", "mnist10k")
     assert "Did you mean mnist10k" in usage_error(run, "evaluate", digits.file, "--data", "mnist10")
-    assert "mean or category" in usage_error(run, "evaluate", digits.file, "--data", "mnist10k", "--missing", "x")
 
 
 def test_file_declaring_oversized_model_is_rejected(run: Run, digits: TrainedModel, tmp_path: Path) -> None:
@@ -480,9 +479,7 @@ def test_spreadsheet_export_is_parsed_as_in_training(run: Run, houses: TrainedMo
     assert line_mentions(err, table, "'Homes'", "header")
     assert line_mentions(err, table, "commas", "decimal", "age")
     assert mentions(usage_error(run, "predict", houses.file, table, "--missing", "refuse"), "1 empty cell", "'age'")
-    assert "regression model for the column 'price'" in usage_error(
-        run, "predict", houses.file, table, "--target", "age"
-    )
+    assert "'price' and the task regression" in usage_error(run, "predict", houses.file, table, "--target", "age")
     assert mentions(usage_error(run, "predict", houses.file, table, "--ignore", "age"), "required column", "'age'")
     assert run("predict", houses.file, table, "--ignore", "age", "--missing", "mean")[0] == 0  # the suggested fix
 

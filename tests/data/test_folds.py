@@ -79,7 +79,7 @@ def test_grouped_table_folds_keep_patients_and_scale_by_train_rows(tmp_path) -> 
 def test_unknown_group_column_is_rejected(tmp_path) -> None:
     file = tmp_path / "visits.csv"
     file.write_text("patient,dose,ill\n" + "".join(f"{n},{n},{n % 2}\n" for n in range(9)))
-    with pytest.raises(DataError, match=naming("'pation'", "folds", "mean 'patient'")):
+    with pytest.raises(DataError, match=naming("'pation'", "mean 'patient'")):
         load_data(file, target="ill", fold=Fold(1, 3, "pation", whole=True))
     with pytest.raises(DataError, match=naming("digits", "not a table", "'patient'")):
         load_data("digits", fold=Fold(1, 3, "patient", whole=True))

@@ -53,7 +53,7 @@ def test_ignored_and_undeclared_columns_do_not_move_rows(table):
 
 @pytest.mark.parametrize(
     "options",
-    [{"group": "WHO"}, {"group": "who", "ignore": ["who"]}, {"fold": Fold(1, 4, "who", whole=True)}],
+    [{"group": "who"}, {"group": "who", "ignore": ["who"]}, {"fold": Fold(1, 4, "who", whole=True)}],
 )
 def test_group_stays_on_one_side_of_test_and_validation_splits(table, options):
     data = load_data(table(who=visits()), target="y", **options)

@@ -208,8 +208,8 @@ def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema
     changes["recode"] = {**old.recode, **changes.get("recode", {})}
     changes["missing_codes"] = (*old.missing_codes, *changes.get("missing_codes", ()))
     new, role = replace(old, **changes), changes.get("role")
-    if role and old.role == "target" != role:
-        raise DataError(f"{option.flag} names the target column {old.name!r}. Choose another column.")
+    if role != old.role and "target" in (role, old.role) and {role, old.role} & {"group", "time"}:
+        raise DataError(f"the target column {old.name!r} cannot also be the group or time. Choose another column.")
     columns = [
         new if column is old else replace(column, role="ignored") if column.role == role else column
         for column in schema.columns
