@@ -1,5 +1,6 @@
 """Parses declared column ranges, categories and image shapes, so that they need not be inferred from data."""
 
+import math
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -40,7 +41,7 @@ def parse_column_declarations(declarations: Iterable[str]) -> dict[str, tuple[fl
                 f"--column {text!r} is malformed. Use NAME=LOW:HIGH for a range (such as age=0:120), or NAME=A,B,… "
                 "for categories (such as sex=f,m)."
             )
-        if colon and not float(low) < float(high):
+        if colon and not -math.inf < float(low) < float(high) < math.inf:
             raise UsageError(f"--column {text!r} has an invalid range. The first number must be lower than the second.")
     return columns
 

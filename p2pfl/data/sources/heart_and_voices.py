@@ -8,7 +8,8 @@ import numpy as np
 import torch
 
 from p2pfl.data.examples import Data, Examples, assemble, hold_back
-from p2pfl.data.tables.declared_preprocessing import ColumnDeclaration, preprocessing_from_declarations
+from p2pfl.data.tables.column import ColumnDeclaration
+from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
 from p2pfl.data.tables.files import read_table
 from p2pfl.data.tables.preprocessing import MISSING, decode_table_preprocessing, encode_inputs, encode_targets
 from p2pfl.errors import DataError

@@ -2,24 +2,15 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TypeAlias
 
 import msgspec
 
 from p2pfl.data.examples import JSON
-from p2pfl.data.scales import scale_from_range
-from p2pfl.data.tables.preprocessing import (
-    CategoricalColumn,
-    NumericColumn,
-    TablePreprocessing,
-    decode_table_preprocessing,
-)
-from p2pfl.data.tables.schema_file import decode_table_schema
+from p2pfl.data.tables.column import Column, ColumnDeclaration
+from p2pfl.data.tables.schema_file import TableSchema, decode_table_schema
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
-
-ColumnDeclaration: TypeAlias = "tuple[float, float] | tuple[str, ...]"  # a numeric range, or a list of categories
 
 
 def preprocessing_from_declarations(
@@ -37,38 +28,21 @@ def preprocessing_from_declarations(
     """
     if target is None:
         raise DataError("columns were declared without a target. Specify the column to predict with --target COLUMN.")
-    inputs: list[NumericColumn | CategoricalColumn] = []
-    labels, scale = tuple(classes), None
-    for name, declared in columns.items():
-        first, second = declared[0], declared[1]
-        if isinstance(first, str) or isinstance(second, str):
-            values = tuple(map(str, declared))
-            if name == target:
-                labels = values
-            else:
-                inputs.append(CategoricalColumn(name, values))
-        elif name == target:
-            scale = scale_from_range(first, second)
-        else:
-            inputs.append(NumericColumn(name, *scale_from_range(first, second)))
-    if not inputs:
+    if not columns.keys() - {target}:
         raise DataError(
             f"no input columns are declared for predicting {target!r}. Declare them, for example with --column "
             "age=0:120 --column sex=f,m."
         )
-    if scale is not None:
-        return _to_validated_json(TablePreprocessing(tuple(inputs), target, "regression", (), *scale))
-    if len(labels) < 2:
+    if target not in columns and len(classes) < 2:
         raise DataError(
             f"the target {target!r} has no declared classes or range. Declare at least two classes (for example, "
             f"--classes no,yes) or a range (for example, --column {shell_quote(target)}=0:300)."
         )
-    return _to_validated_json(TablePreprocessing(tuple(inputs), target, "classification", labels))
-
-
-def _to_validated_json(table: TablePreprocessing) -> Mapping[str, JSON]:
-    preprocessing: Mapping[str, JSON] = msgspec.to_builtins(table)
-    decode_table_preprocessing(preprocessing)
+    declared = (
+        Column(name=name, role="target" if name == target else "input").declare(columns[name]) for name in columns
+    )
+    schema = TableSchema(target=target, labels=tuple(classes), columns=tuple(declared))
+    preprocessing: Mapping[str, JSON] = msgspec.to_builtins(schema.encoding())
     return preprocessing
 
 

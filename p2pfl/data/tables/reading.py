@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column, merge_spellings
 from p2pfl.data.tables.declared_preprocessing import resolve_preparation
 from p2pfl.data.tables.decoding import is_table
@@ -17,7 +18,6 @@ from p2pfl.data.tables.numbers import is_number
 from p2pfl.data.tables.personal import find_group_column
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.data.tables.schema_file import (
-    Column,
     ColumnOption,
     TableSchema,
     cell_replacements,
@@ -61,7 +61,9 @@ class Table:
     def check_numbers(self, names: Sequence[str], *, required: bool = False) -> None:
         """Raise `DataError` if a named column has invalid or ambiguous numbers. See `TableFile.check_columns`."""
         wanted = set(names)
-        sources = (column.file_name for column in self.schema.columns if column.name in wanted)
+        sources = (
+            column.file_name for column in self.schema.columns if column.name in wanted and not column.categories
+        )
         self.file.check_columns(sources, required=required)
 
 
@@ -179,7 +181,9 @@ def _match_columns(file: TableFile, schema: TableSchema, encoding: TablePreproce
         for header in headers
     ]
     if encoding is not None:
-        names = [column.name for column in columns]
+        used = {match_key(column.name) for column in columns if column.role != "ignored"}
+        # An excluded column never takes the place of a used one whose name differs only in case.
+        names = [column.name for column in columns if column.role != "ignored" or match_key(column.name) not in used]
         encoded = _match_names(names, [*(column.name for column in encoding.columns), encoding.target])
         columns = [_as_encoded(column, encoded.get(column.name), column.file_name in listed) for column in columns]
     for name, count in Counter(column.name for column in columns).items():
@@ -263,7 +267,7 @@ def _convert_column(frame: "pd.DataFrame", column: Column, notes: list[str], *, 
     if column_kind(cells) in ("number", "bool") or is_boolean_column(cells):
         if column.factor != 1:
             frame[column.name] = cells * column.factor
-    elif column.kind == "number" or column.factor != 1:
+    elif column.kind in ("number", "bool") or column.factor != 1:
         text = next((cell for cell in cells.dropna().unique() if not is_number(str(cell))), cells.dropna().iloc[0])
         raise DataError(
             f"column {column.file_name!r} must be numeric, but it contains text such as {text!r}. If that means "

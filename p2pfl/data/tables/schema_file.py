@@ -3,14 +3,14 @@
 Users write it as the TOML file of `--preparation`, or with flags. docs/reference/preprocessing_file.md has the format.
 """
 
-import math
 import re
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from p2pfl.data.tables.column import Cell, Column, Role
 from p2pfl.data.tables.preprocessing import TablePreprocessing, decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
@@ -19,58 +19,10 @@ from p2pfl.specs import did_you_mean_suffix, split_names
 from p2pfl.specs.matching import find_name, match_key
 from p2pfl.types import Missing
 
-Role: TypeAlias = Literal["input", "target", "ignored", "group", "time"]
-Cell: TypeAlias = str | int | float
-
 NO_GROUP = "none"  # the value of --group that turns off the detection of a group column
 
 _TIME_OPTION = re.compile(r"[:,](from|order)=([^,]*)")
 _FORMS = {"rename": "OLD=NEW", "recode": "COLUMN:OLD=NEW", "factor": "COLUMN=NUMBER, such as weight=0.4536"}
-
-
-class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The description of one table column.
-
-    Attributes:
-        name: The name in the network and in the model.
-        source: The name in this site's file, if it differs.
-        kind: The type of the values, or None to infer it.
-        unit: The unit after multiplying by `factor`. Peers compare their units.
-        factor: The number that every value is multiplied by, such as 0.4536 from lb to kg.
-        missing_codes: The values that stand for an empty cell.
-        recode: The replacement for each value that this site spells differently.
-        match_case: Whether values that differ only in letter case are different categories.
-        mean: The declared mean of a numeric column.
-        std: The declared standard deviation of a numeric column.
-        categories: The declared values of a categorical column.
-    """
-
-    name: str
-    source: str = ""
-    role: Role = "input"
-    kind: Literal["number", "category"] | None = None
-    unit: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    factor: float = 1.0
-    missing_codes: tuple[Cell, ...] = ()
-    recode: dict[str, Cell] = {}
-    match_case: bool = False
-    mean: float | None = None
-    std: float | None = None
-    categories: tuple[str, ...] | None = None
-
-    def __post_init__(self) -> None:
-        if not self.factor or not math.isfinite(self.factor):
-            raise ValueError(f"the factor of column {self.name!r} must be a finite number other than 0")
-
-    @property
-    def file_name(self) -> str:
-        """The name in this site's file."""
-        return self.source or self.name
-
-    @property
-    def is_declared(self) -> bool:
-        """Whether the encoding of the column is given, so that it need not be fitted to the rows."""
-        return (self.mean, self.std, self.categories) != (None, None, None)
 
 
 class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="kind", tag="table"):
@@ -104,6 +56,14 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         """Return the names of the columns that have a role."""
         return tuple(column.name for column in self.columns if column.role == role)
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the encoding of every input column is declared."""
+        inputs = [column for column in self.columns if column.role == "input"]
+        return any(column.is_declared for column in inputs) and all(
+            column.is_declared or column.range for column in inputs
+        )
+
     def encoding(self) -> TablePreprocessing | None:
         """Return the declared scales, categories and classes, or None if they are to be fitted to the rows.
 
@@ -111,16 +71,23 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
             DataError: If only some of them are declared.
         """
         inputs = [column for column in self.columns if column.role == "input"]
-        if not (self.labels or any(column.is_declared for column in inputs)):
+        target = next((column for column in self.columns if column.role == "target"), Column(name=self.target))
+        if not (self.labels or any(column.is_declared for column in (*inputs, target))):
             return None
-        undeclared = [column.name for column in inputs if not column.is_declared]
+        undeclared = [column.name for column in inputs if not (column.is_declared or column.range)]
         if undeclared or not inputs:
             problem = f"column {undeclared[0]!r} has no mean and std or categories" if inputs else "no input is listed"
             raise DataError(
-                f"invalid table preprocessing settings: {problem}. Declare the labels and the mean and std or the "
-                "categories of every input column, or none of them."
+                f"invalid table preprocessing settings: {problem}. Declare the labels and the range (low and high), "
+                "the mean and std, or the categories of every input column, or none of them."
             )
-        return decode_table_preprocessing(msgspec.to_builtins(replace(self, columns=tuple(inputs))))
+        labels, target = target.categories or self.labels, target.scaled()
+        settings = msgspec.to_builtins(replace(self, columns=tuple(column.scaled() for column in inputs)))
+        if target.mean is not None and self.task != "classification":
+            settings |= {"task": "regression", "labels": (), "target_mean": target.mean, "target_std": target.std}
+        elif labels:
+            settings |= {"task": self.task or "classification", "labels": labels}
+        return decode_table_preprocessing(settings)
 
 
 class ColumnOption(NamedTuple):
@@ -144,7 +111,7 @@ def decode_table_schema(settings: Mapping[str, Any]) -> TableSchema:
     target = schema.target or next(iter(schema.names("target")), "")
     columns = (replace(column, role="target") if column.name == target else column for column in schema.columns)
     schema = replace(schema, target=target, columns=tuple(columns))
-    is_declared = schema.encoding() is not None
+    is_declared = schema.is_complete and schema.encoding() is not None
     for entry, kind in ((settings, TableSchema), *((column, Column) for column in settings.get("columns", ()))):
         for key in entry.keys() - {"kind", *kind.__struct_fields__}:
             suggestion = did_you_mean_suffix(key, kind.__struct_fields__)

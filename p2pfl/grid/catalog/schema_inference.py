@@ -17,25 +17,25 @@ import torch
 
 from p2pfl.data.examples import Data, Task, hold_back
 from p2pfl.data.images.loading import majority_shape
-from p2pfl.data.scales import scale_from_range
 from p2pfl.data.sources.load import image_source
+from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import read_table
 from p2pfl.data.tables.missing_values import check_no_empty_columns, handle_missing_values
 from p2pfl.data.tables.preprocessing import (
     MISSING,
-    CategoricalColumn,
     NumericColumn,
     TablePreprocessing,
     fit_preprocessing,
     is_continuous,
 )
+from p2pfl.data.tables.schema_file import TableSchema
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
-from p2pfl.grid.catalog.source import DatasetSource, Range
+from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.specs import did_you_mean_suffix, is_function_reference
 
@@ -133,14 +133,15 @@ def build_preprocessing(schema: Schema, moments: Mapping[str, Moments]) -> Table
             f"cannot scale column {missing[0]!r}: it has no declared range, and its mean and standard deviation were "
             "not provided"
         )
-    columns: list[NumericColumn | CategoricalColumn] = []
-    for column in schema.columns:
-        if column.kind == "category":
-            columns.append(CategoricalColumn(column.name, column.values))
-        elif column.kind != "text":
-            columns.append(NumericColumn(column.name, *_column_scale(column.range, moments.get(column.name))))
-    target = (0.0, 1.0) if schema.labels else _column_scale(schema.target_range, moments.get(schema.target))
-    return TablePreprocessing(tuple(columns), schema.target, schema.task, schema.labels, *target)
+    target = Column(name=schema.target, role="target")
+    columns = (
+        *map(ColumnSchema.to_column, schema.columns),
+        target.declare(schema.target_range) if schema.target_range else target,
+    )
+    scaled = tuple(column.scaled(moments.get(column.name)) for column in columns)
+    encoding = TableSchema(target=schema.target, task=schema.task, labels=schema.labels, columns=scaled).encoding()
+    assert encoding is not None  # every column has categories or a scale
+    return encoding
 
 
 def _infer_table_schema(source: DatasetSource) -> tuple[Schema, TablePreprocessing]:
@@ -273,13 +274,6 @@ def _check_declaration(name: str, matching_fraction: float, declaration: str) ->
             f"only {matching_fraction:.0%} of the cells in column {name!r} are {declaration}. Correct the declaration "
             f"with --column {shell_quote(name)}=…"
         )
-
-
-def _column_scale(declared: Range | None, measured: Moments | None) -> Moments:
-    if declared is not None:
-        return scale_from_range(*declared)
-    assert measured is not None  # `build_preprocessing` checked that all of `Schema.columns_without_range` have moments
-    return measured
 
 
 def _declared_classes(source: DatasetSource) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from p2pfl.data.tables.column import Column
 from p2pfl.printable import format_names, pluralize
 
 MAX_COLUMNS = 512
@@ -25,7 +26,7 @@ ColumnKind: TypeAlias = Literal["number", "bool", "category", "text"]
 
 
 class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The public description of one table column.
+    """The public description of one table column, which is the grid's wire format for a `Column`.
 
     Columns of kind "text" are not used for training, because their values are not published.
 
@@ -44,12 +45,20 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     values: Annotated[tuple[Word, ...], Meta(max_length=MAX_VALUES)] = ()
 
     def __post_init__(self) -> None:
-        if (self.low is None) != (self.high is None):
-            raise ValueError(f"column {self.name!r} must have both a lower and an upper bound, or neither")
-        if self.low is not None and self.high is not None and not -math.inf < self.low < self.high < math.inf:
-            raise ValueError(f"column {self.name!r} has an invalid range from {self.low} to {self.high}")
+        self.to_column()  # validates the range
         if (self.kind == "category") != bool(self.values) or len(set(self.values)) != len(self.values):
             raise ValueError(f"column {self.name!r} of kind {self.kind!r} cannot have the categories {self.values}")
+
+    @classmethod
+    def from_column(cls, column: Column) -> "ColumnSchema":
+        """Return the public part of a column's description. A column that is not an input has the kind "text"."""
+        kind: ColumnKind = (column.kind or "number") if column.role == "input" else "text"
+        return cls(name=column.name, kind=kind, low=column.low, high=column.high, values=column.categories or ())
+
+    def to_column(self) -> Column:
+        if self.kind == "text":
+            return Column(name=self.name, role="ignored", low=self.low, high=self.high)
+        return Column(name=self.name, kind=self.kind, low=self.low, high=self.high, categories=self.values or None)
 
     @property
     def width(self) -> int:
@@ -59,9 +68,7 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @property
     def range(self) -> tuple[float, float] | None:
         """The (low, high) range of the column's values, or None if the owner declared no range."""
-        if self.kind == "bool":
-            return 0.0, 1.0
-        return None if self.low is None or self.high is None else (self.low, self.high)
+        return self.to_column().range
 
     def __str__(self) -> str:
         if self.kind == "category":
