@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import nn
 
+from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
@@ -131,6 +132,7 @@ def simulate(
         test=test,
         loss=None if isinstance(loss, str) else loss,
         topology=None if isinstance(topology, str) else topology,
+        legacy=resume and folder is not None and is_legacy_run(folder),
     )
     metric_functions = (
         *load_custom_metrics(full_recipe.metrics),

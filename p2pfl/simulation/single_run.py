@@ -11,6 +11,10 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pfl.data.partition import union_of_partitions
+from p2pfl.data.seen_rows import record_split
+from p2pfl.data.sources.load import is_builtin
+from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.printable import pluralize
@@ -75,7 +79,10 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
     begin, steps, previous_summary = _load_starting_state(problem, options, layout)
     if begin.round:
         problem = _with_frozen_parameters(problem, layout)
+    problem, record_warnings = _with_training_record(problem, options)
     record = _create_recorder(problem, options, layout)
+    for warning in record_warnings:
+        record.warn(warning)
     if begin.round and options.folder is not None:
         previous_recipe = build_recorded_recipe(
             read_checkpoint_metadata(checkpoints.checkpoint_path(options.folder)).settings
@@ -190,6 +197,18 @@ def load_run_missing_baselines(
             f"run: {' and '.join(missing)}"
         )
     return SimulatedRun(problem, summary, begin.vectors, layout, options.folder, record)
+
+
+def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple[Problem, list[str]]:
+    """Record the training rows of a run that saves models, and return the problem with that record and any warning."""
+    warnings: list[str] = []
+    record, data = TrainingRecord(warnings.append), problem.data
+    if options.folder is not None and not is_builtin(data):
+        validation = None
+        if problem.validation is not None:
+            validation = data.train.subset(torch.from_numpy(union_of_partitions(problem.parts))), problem.validation
+        record_split(record, data.train, data.test, validation)
+    return replace(problem, record_ids=record.ids), [] if options.baseline else warnings
 
 
 def _load_starting_state(

@@ -201,11 +201,11 @@ def _hash_cells(frame: "pd.DataFrame", hashes: CellHasher) -> dict[int, Words]:
     cell_hashes = {}
     for index, name in enumerate(frame.columns):
         column = hashes.column_id(str(name))
-        cell_hashes[column] = _hash_column(frame.iloc[:, index], column, hashes)
+        cell_hashes[column] = hash_column(frame.iloc[:, index], column, hashes)
     return cell_hashes
 
 
-def _hash_column(cells: "pd.Series[Any]", column: int, hashes: CellHasher) -> Words:
+def hash_column(cells: "pd.Series[Any]", column: int, hashes: CellHasher) -> Words:
     """Hash each cell of a column, by value if it is numeric and as a string otherwise. Empty cells hash to 0."""
     import pandas as pd
 

@@ -69,7 +69,7 @@ def _iter_hashed_columns(frame: "pd.DataFrame", hashes: CellHasher) -> Iterator[
         numbers = pd.to_numeric(cells, errors="coerce").to_numpy(dtype=np.float64, na_value=np.nan)
         numbers = np.where(np.isfinite(numbers), numbers, np.nan)
         if 2 * np.isfinite(numbers).sum() > cells.count():
-            values = _round_at_precisions(numbers) | _numbers_as_dates(numbers)
+            values = round_at_precisions(numbers) | _numbers_as_dates(numbers)
         elif _DAY in (values := _strings_as_dates(cells)):
             numbers = _dates_to_seconds(cells)
         levels = {level: hashes.hash_numbers(-level & 0xFFFF, level_values) for level, level_values in values.items()}
@@ -90,7 +90,7 @@ def _is_counter(numbers: _Numbers, rows: npt.NDArray[np.int64]) -> bool:
     return bool(median_step != 0 and np.isclose(steps, median_step, atol=0).mean() > 0.75)
 
 
-def _round_at_precisions(numbers: _Numbers) -> dict[int, _Numbers]:
+def round_at_precisions(numbers: _Numbers) -> dict[int, _Numbers]:
     """Round the values at several precisions, and return the results keyed by the number of decimal places.
 
     The precisions range from the coarsest that distinguishes the values to the precision at which they were saved.
@@ -101,15 +101,18 @@ def _round_at_precisions(numbers: _Numbers) -> dict[int, _Numbers]:
     coarsest = math.ceil(math.log10(0.5 / max(spread, 1e-100))) if spread else 0
     nonzero, rounded = np.abs(distinct[distinct != 0]), {}
     for decimals in range(coarsest, coarsest + _MAX_ROUNDINGS):
-        rounded[decimals] = np.sign(numbers) * np.floor(
-            np.abs(numbers) * 10.0**decimals + 0.501
-        )  # round half up, like Excel
+        rounded[decimals] = round_half_up(numbers, decimals)
         scaled = nonzero * 10.0**decimals
         is_exact = np.abs(scaled - np.rint(scaled)) <= np.minimum(0.01, 3e-7 * scaled)  # the precision of float32
         # With a fixed number of significant digits, the largest values have fewer decimal places than the others.
         if is_exact.all() or (len(scaled) >= 20 and is_exact.mean() > 0.3):
             break
     return rounded
+
+
+def round_half_up(numbers: _Numbers, decimals: int) -> _Numbers:
+    """Return the numbers in units of the given decimal place, rounded as Excel rounds them."""
+    return np.asarray(np.sign(numbers) * np.floor(np.abs(numbers) * 10.0**decimals + 0.501))
 
 
 def _numbers_as_dates(numbers: _Numbers) -> dict[int, _Numbers]:

@@ -63,4 +63,5 @@ class PeerConfig:
     def model_metadata(self, round: int) -> ModelMetadata:
         """Return the metadata to store in the model file after `round` completed rounds."""
         facts = self.output.facts()
-        return msgspec.structs.replace(facts, network=self.connection.network, peer=self.name, round=round)
+        split = "legacy" if getattr(self.training.model, "legacy", False) else "current"
+        return msgspec.structs.replace(facts, network=self.connection.network, peer=self.name, round=round, split=split)

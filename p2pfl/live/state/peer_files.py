@@ -10,6 +10,8 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl.storage.models.replaced_models import keep_replaced_model
+from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.errors import FolderInUse, ModelError, RecipeError, UsageError
 from p2pfl.events import Listening, Started, Warn, from_json
 from p2pfl.printable import pluralize, shell_quote
@@ -62,6 +64,7 @@ class PeerFiles:
         self._warn = warn
         self.model_path = self._run_folder.model_file(file_stem(name))
         self.generations = CheckpointFiles(self._run_folder.checkpoint_file(file_stem(name)), warn)
+        self.record = TrainingRecord(warn)  # the rows that the saved models were trained on
         self._versions = self._read_versions()
 
     @contextmanager
@@ -103,20 +106,24 @@ class PeerFiles:
     def save_final_model(self, vector: Vector, layout: ModelLayout, facts: ModelMetadata) -> ModelSaveResult:
         """Save the final model, falling back to `P2PFL_HOME`/rescued if the output folder is not writable."""
         try:
-            save_model(self.model_path, vector, layout, facts)
+            self._save(self.model_path, vector, layout, facts)
             return ModelSaveResult(self.model_path)
         except OSError as error:
             problem = f"cannot save the model in {self.model_path.parent}: {error.strerror or error}"
         fallback_path = home() / "rescued" / f"{self.model_path.stem}-{secrets.token_hex(4)}.safetensors"
         try:
             make_private_folder(fallback_path.parent)
-            save_model(fallback_path, vector, layout, facts)
+            self._save(fallback_path, vector, layout, facts)
         except (OSError, UsageError):
             return ModelSaveResult(None, f"{problem}. {self._recovery_hint(facts.round)}")
         return ModelSaveResult(
             fallback_path,
             f"{problem}. The model was saved as {fallback_path} instead. Move it once there is enough disk space.",
         )
+
+    def _save(self, path: Path, vector: Vector, layout: ModelLayout, facts: ModelMetadata) -> None:
+        save_model(path, vector, layout, facts)
+        self.record.save_as(path)
 
     def has_model(self, round: int) -> bool:
         """Return whether a readable model file exists for `round` or a later round."""
@@ -144,7 +151,7 @@ class PeerFiles:
     def save_round_model(self, name: str, vector: Vector, layout: ModelLayout, facts: ModelMetadata) -> None:
         """Save the model of an intermediate round, for example as models/round-10/NAME.safetensors."""
         try:
-            save_model(self._run_folder.model_file(self.model_path.stem, name), vector, layout, facts)
+            self._save(self._run_folder.model_file(self.model_path.stem, name), vector, layout, facts)
         except OSError as error:
             self._warn(f"cannot save the model of round {facts.round}: {error.strerror or error}. Training continues.")
 
@@ -204,7 +211,10 @@ class PeerFiles:
         if file is None or build_network_recipe(checkpoint.settings).tune:
             return None
         layout = read_layout(file)
-        save_model(self.model_path, read_vector(file, layout), layout, read_model_metadata(file))
+        facts = read_model_metadata(file)
+        self.record.include_model(file, facts)
+        keep_replaced_model(self.model_path, self._warn)
+        self._save(self.model_path, read_vector(file, layout), layout, facts)
         self._versions = self._read_versions()
         return self.model_path
 

@@ -63,6 +63,8 @@ def _catch_up_messages(components: PeerComponents, handshake: HelloAccepted) -> 
     # Without noise, the schema is measured on the data. This peer is about to adopt noise and rebuild, so withhold it.
     remote_settings = handshake.hello.asked if handshake.hello.running is None else handshake.hello.running.settings
     is_measured = prepared is not None and has_noise(remote_settings) and not has_noise(prepared.settings)
+    if prepared is not None and prepared.initial is not None and remote_settings.get("secure"):
+        is_measured |= not prepared.settings.get("secure")  # the schema has the scales of the initial model
     if prepared is not None and is_compatible and not is_measured and components.lifecycle.state == "lobby":
         messages.append(components.lobby.ready_message(prepared))
     return [*messages, *components.key_changes_for(handshake.link)]

@@ -49,11 +49,8 @@ class ModelSnapshotWriter:
         return ""
 
     def _write(self, folder_name: str, round: int, present: Sequence[int], models: torch.Tensor) -> None:
-        recipe, data = self._problem.recipe, self._problem.data
-        metadata = data.model_metadata("" if recipe.model == "own" else recipe.model, round)
         mean = models[list(present)].mean(0, dtype=torch.float64).to(self._layout.torch_dtype)
-        save_model(self._folder.model_file(MEAN_MODEL, folder_name), mean, self._layout, metadata)
+        self._problem.save_model(self._folder.model_file(MEAN_MODEL, folder_name), mean, self._layout, round)
         for peer in present if self._saves_peer_models else ():
             name = self._problem.names[peer]
-            file = self._folder.model_file(name, folder_name)
-            save_model(file, models[peer], self._layout, msgspec.structs.replace(metadata, peer=name))
+            self._problem.save_model(self._folder.model_file(name, folder_name), models[peer], self._layout, round, name)

@@ -10,6 +10,7 @@ import msgspec
 import torch
 from torch import nn
 
+from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.errors import UsageError
 from p2pfl.recipe.recipe import Recipe
@@ -204,10 +205,11 @@ def write_models(run: SimulatedRun, each: bool | None) -> None:
     if run.folder is None:
         return
     folder = RunFolder(run.folder)
+    for file in folder.model_files() if run.record.first_round and run.record.rounds else ():
+        keep_replaced_model(file, run.record.warn)
     try:
-        save_model(
-            folder.model_file(MEAN_MODEL), run.mean_vector, _with_buffers(run.layout, run, 0), _model_metadata(run)
-        )
+        layout = _with_buffers(run.layout, run, 0)
+        run.problem.save_model(folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"])
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")
@@ -220,14 +222,11 @@ def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Pa
     names = run.problem.names
     if not each_is_written(run.problem, each):
         return
-    metadata = _model_metadata(run)
     vectors, layout = run.trained
     vectors = vectors if run.own is None else run.own.trained
     try:
         for index, (peer, vector) in enumerate(zip(names, vectors, strict=True)):
-            save_model(
-                file_of(peer), vector, _with_buffers(layout, run, index), msgspec.structs.replace(metadata, peer=peer)
-            )
+            run.problem.save_model(file_of(peer), vector, _with_buffers(layout, run, index), run.summary["rounds"], peer)
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")
@@ -243,7 +242,3 @@ def _with_buffers(layout: ModelLayout, run: SimulatedRun, peer: int) -> ModelLay
     buffers = {name: values for name, values in integer_buffers(run.memory, peer).items() if name in layout.rest}
     whole = None if layout.whole is None else _with_buffers(layout.whole, run, peer)
     return replace(layout, rest={**layout.rest, **buffers}, whole=whole) if buffers else layout
-
-
-def _model_metadata(run: SimulatedRun) -> ModelMetadata:
-    return run.problem.data.model_metadata("" if run.recipe.model == OWN else run.recipe.model, run.summary["rounds"])

@@ -9,6 +9,11 @@ import torch
 from scipy.sparse import csr_array
 from torch import nn
 
+import msgspec
+from pathlib import Path
+from p2pfl.storage.models.model_files import save_model
+from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.vectors.layout import ModelLayout
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.partition import Indices
 from p2pfl.data.sources.quadratic_objective import Objective
@@ -51,6 +56,8 @@ class Problem:
         metrics: The user-defined metrics.
         validation: The training samples that are held out to select the best round and settings.
         scheduler: A function that creates a learning rate scheduler from the custom optimizer, or None.
+        legacy: Whether the data was loaded as an earlier release did, because that release started the run.
+        record_ids: The IDs of the run's `TrainingRecord`.
     """
 
     recipe: Recipe
@@ -67,6 +74,15 @@ class Problem:
     metrics: tuple[CustomMetric, ...] = ()
     validation: Examples | None = None
     scheduler: ScheduleFactory | None = None
+    legacy: bool = False
+    record_ids: frozenset[str] = frozenset()
+
+    def save_model(self, path: Path, vector: torch.Tensor, layout: ModelLayout, round: int, peer: str = "") -> None:
+        """Save a model of the run, and link the file to the training record. May raise `OSError`."""
+        metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
+        split = "legacy" if self.legacy else "current"
+        save_model(path, vector, layout, msgspec.structs.replace(metadata, peer=peer, split=split))
+        TrainingRecord(lambda text: None, self.record_ids).save_as(path)  # storing the rows has reported any problem
 
     def weights(self, topology: Topology) -> csr_array:
         """Return the mixing matrix [peers, peers] for a round with the given topology, as live peers compute it.

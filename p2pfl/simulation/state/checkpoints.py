@@ -170,7 +170,7 @@ def write_digests(folder: Path, digests: Mapping[str, str]) -> None:
 
 def input_digests(problem: Problem) -> dict[str, str]:
     """Return digests of the inputs that a recipe only refers to by name: the training set and any custom topology."""
-    digests = {"training examples": problem.data.train.fingerprint()}
+    digests = {"training examples": problem.data.train.fingerprint()} | ({} if problem.legacy else {"split": "current"})
     if parse_name(problem.recipe.topology) not in named.NAMES:
         digest = hashlib.blake2b(digest_size=16)
         make_weights = push_sum_csr if problem.recipe.method.algorithm.exchange == "push" else mixing_csr
@@ -185,17 +185,24 @@ def input_digests(problem: Problem) -> dict[str, str]:
 
 def check_digests(folder: Path, digests: Mapping[str, str]) -> None:
     """Raise `RecipeError` if the training data or topology of a resumed run differs from the saved digests."""
-    path = _digests_path(folder)
-    try:
-        saved = msgspec.json.decode(path.read_bytes(), type=dict[str, str])
-    except (OSError, msgspec.DecodeError, RecursionError):
-        return  # the run was killed before this file was completely written
-    for name, digest in saved.items():
+    for name, digest in _read_digests(folder).items():
         if digests.get(name, digest) != digest:
             raise RecipeError(
                 f"the {name} of the run in {folder} have changed since it started. Restore the originals, or start a "
                 "new run."
             )
+
+
+def is_legacy_run(folder: Path) -> bool:
+    """Return whether an earlier release started the run in a folder, whose data must then be loaded as it was."""
+    return checkpoint_path(folder).exists() and "split" not in _read_digests(folder)
+
+
+def _read_digests(folder: Path) -> dict[str, str]:
+    try:
+        return msgspec.json.decode(_digests_path(folder).read_bytes(), type=dict[str, str])
+    except (OSError, msgspec.DecodeError, RecursionError):
+        return {}  # the run was killed before this file was completely written
 
 
 def read_totals(folder: Path, round: int, names: Sequence[str]) -> tuple[npt.NDArray[np.int64], dict[str, Any]]:

@@ -145,8 +145,8 @@ def register_rows(
         return
     make_private_folder(folder / "rows")
     with lock_folder(folder, _LOCK):
-        key = _load_or_create_key(folder)
-    rows = read_rows(CellHasher(_derive_key(key, b"hashes")))
+        key = load_or_create_key(folder)
+    rows = read_rows(CellHasher(derive_key(key, b"hashes")))
     if rows is None:
         return
     with file.locked() as stored:
@@ -300,7 +300,7 @@ def _overlaps_file(folder: Path | None = None) -> JsonFile[dict[str, DatasetOver
     )
 
 
-def _load_or_create_key(folder: Path) -> bytes:
+def load_or_create_key(folder: Path) -> bytes:
     """Read this machine's secret key for hashing dataset rows, creating the key on first use."""
     path = folder / "rows.key"
     text = read_text(path)
@@ -319,7 +319,7 @@ def _load_or_create_key(folder: Path) -> bytes:
     return key
 
 
-def _derive_key(key: bytes, purpose: bytes) -> bytes:
+def derive_key(key: bytes, purpose: bytes) -> bytes:
     return hashlib.blake2b(purpose, digest_size=_KEY_BYTES, key=key).digest()
 
 
@@ -339,12 +339,12 @@ def _store_sketches(folder: Path, key: bytes, data: str, sketches: Sequence[Tabl
         )
         for sketch in sketches
     ]
-    _write_encrypted(_sketch_path(folder, key, data), key, stored)
+    write_encrypted(_sketch_path(folder, key, data), key, stored)
 
 
 def _load_sketches(folder: Path, key: bytes, data: str) -> list[TableSketch]:
     return [
-        _decode_sketch(stored) for stored in _read_encrypted(_sketch_path(folder, key, data), key, list[_StoredSketch])
+        _decode_sketch(stored) for stored in read_encrypted(_sketch_path(folder, key, data), key, list[_StoredSketch])
     ]
 
 
@@ -358,9 +358,9 @@ def _add_sample(folder: Path, key: bytes, data: str, sample: RowSample) -> None:
         for column in sample.columns
     ]
     path, new = _sketch_path(folder, key, data).with_suffix(".samples"), _StoredSample(columns, sample.coverage)
-    stored = _read_encrypted(path, key, list[_StoredSample])
+    stored = read_encrypted(path, key, list[_StoredSample])
     if new not in stored:
-        _write_encrypted(path, key, [*stored[:1], *stored[1:][2 - _MAX_SAMPLES :], new])
+        write_encrypted(path, key, [*stored[:1], *stored[1:][2 - _MAX_SAMPLES :], new])
 
 
 def _load_samples(folder: Path, key: bytes, data: str) -> list[RowSample]:
@@ -369,18 +369,18 @@ def _load_samples(folder: Path, key: bytes, data: str) -> list[RowSample]:
             name, {level: np.frombuffer(cells, dtype="<u4") for level, cells in levels.items()}, is_counter
         )
 
-    stored = _read_encrypted(_sketch_path(folder, key, data).with_suffix(".samples"), key, list[_StoredSample])
+    stored = read_encrypted(_sketch_path(folder, key, data).with_suffix(".samples"), key, list[_StoredSample])
     return [RowSample([column(*fields) for fields in sample.columns], sample.coverage) for sample in stored]
 
 
-def _write_encrypted(path: Path, key: bytes, stored: object) -> None:
+def write_encrypted(path: Path, key: bytes, stored: object) -> None:
     nonce = secrets.token_bytes(_NONCE_BYTES)
     # Encrypt the hashes: equal cells have equal hashes, so their frequencies could reveal a column's contents.
-    sealed = ChaCha20Poly1305(_derive_key(key, b"files")).encrypt(nonce, msgspec.msgpack.encode(stored), None)
+    sealed = ChaCha20Poly1305(derive_key(key, b"files")).encrypt(nonce, msgspec.msgpack.encode(stored), None)
     atomic_files.write(path, nonce, sealed, mode=PRIVATE_FILE_MODE)
 
 
-def _read_encrypted(path: Path, key: bytes, kind: type[list[_T]]) -> list[_T]:
+def read_encrypted(path: Path, key: bytes, kind: type[list[_T]]) -> list[_T]:
     try:
         sealed = path.read_bytes()
     except FileNotFoundError:
@@ -388,7 +388,7 @@ def _read_encrypted(path: Path, key: bytes, kind: type[list[_T]]) -> list[_T]:
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from error
     try:
-        text = ChaCha20Poly1305(_derive_key(key, b"files")).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], None)
+        text = ChaCha20Poly1305(derive_key(key, b"files")).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], None)
         return msgspec.msgpack.decode(text, type=kind)
     except (InvalidTag, ValueError) as error:  # msgspec errors are subclasses of ValueError
         raise _damaged_file_error(path, "is damaged") from error

@@ -29,6 +29,8 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         peer: The name of the peer that trained the model, if any.
         round: The round at which the model was saved.
         fold: The cross-validation fold of `data` that was held out. Unset for the default test split.
+        split: How the run read and split its data: "current", or "legacy" if it continues the work of an earlier
+            release. Unset in the files of those releases, whose runs have no training record.
     """
 
     model: str = ""
@@ -42,6 +44,12 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     peer: str = ""
     round: int = 0
     fold: str | msgspec.UnsetType = msgspec.UNSET
+    split: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the model's data must be loaded with `load_data(legacy=True)`."""
+        return self.split in (msgspec.UNSET, "legacy")
 
 
 class _Header(msgspec.Struct):

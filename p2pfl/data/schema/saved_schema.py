@@ -1,0 +1,75 @@
+"""Derives the schema of a saved model, and names the differences between that schema and a dataset."""
+
+import msgspec
+
+from p2pfl.data.examples import Data
+from p2pfl.data.schema.schema import TensorSchema, TextSchema, column_scales, disclosable_classes, encode_schema
+from p2pfl.data.tables.preprocessing import CategoricalColumn, TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.text.encoding import decode_text_preprocessing
+from p2pfl.printable import format_names, printable
+from p2pfl.specs.matching import find_name, match_key
+from p2pfl.storage.models.model_metadata import ModelMetadata
+
+_MAX_NAMES = 20
+
+
+def saved_schema(model: ModelMetadata) -> bytes:
+    """Return the encoded schema that a model was trained for, or raise `DataError` if its description is invalid."""
+    kind = model.preparation["kind"]
+    if kind == "table":
+        return encode_schema(decode_table_preprocessing(model.preparation))
+    if kind == "text":
+        form = msgspec.structs.replace(decode_text_preprocessing(model.preparation), words="")
+        return encode_schema(TextSchema(model.labels, form))
+    shape = model.input_shape if kind == "image" else ()
+    return encode_schema(TensorSchema("regression" if model.task == "regression" else "classification", model.labels, shape))
+
+
+def is_other_task(model: ModelMetadata, data: Data) -> bool:
+    """Return whether a model for images, arrays or texts is to learn as many new classes as it has, by position."""
+    is_disjoint = not any(find_name(label, model.labels) for label in data.labels)
+    return model.preparation["kind"] != "table" and is_disjoint and len(model.labels) == len(data.labels) > 0
+
+
+def schema_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list[str]:
+    """Return a phrase for each difference other than in scales. Unless `exact`, omit those that a conversion removes."""
+    kinds = [str(source.preparation.get("kind")).replace("image", "array") for source in (model, data)]
+    differences = _differ("the type of data", *kinds) + _differ("the task", model.task, data.task)
+    if any(not find_name(label, model.labels) for label in disclosable_classes(data)) or exact:
+        differences += _differ("the classes", *(format_names(side.labels, _MAX_NAMES) for side in (model, data)))
+    if kinds != ["table", "table"]:
+        return differences + (_differ("the input shape", model.input_shape, data.input_shape) if exact else [])
+    saved, local = (decode_table_preprocessing(source.preparation) for source in (model, data))
+    differences += _differ("the target", match_key(saved.target), match_key(local.target))
+    old, new = ({match_key(column.name): column for column in table.columns} for table in (saved, local))
+    lacking, extra = ([one[key].name for key in one if key not in other] for one, other in ((old, new), (new, old)))
+    if (lacking and extra) or exact:
+        differences += [f"the data lacks the columns {format_names(lacking, _MAX_NAMES)}"] * bool(lacking)
+        differences += [f"the model lacks the columns {format_names(extra, _MAX_NAMES)}"] * bool(extra)
+    for key in (key for key in old if key in new):
+        contents = [
+            (format_names(column.categories, _MAX_NAMES) if exact else "text")
+            if isinstance(column, CategoricalColumn)
+            else "numbers"
+            for column in (old[key], new[key])
+        ]
+        differences += _differ(f"column {old[key].name!r}", *contents)
+    return differences
+
+
+def encoding_differences(model: ModelMetadata, data: Data) -> tuple[list[str], list[str]]:
+    """Return a phrase if two tables have their columns in another order, and one for each column with another scale."""
+    if not model.preparation["kind"] == data.preparation.get("kind") == "table":
+        return [], []
+    tables: list[TablePreprocessing] = [decode_table_preprocessing(source.preparation) for source in (model, data)]
+    names = [[match_key(column.name) for column in table.columns] for table in tables]
+    old, new = (
+        {match_key(name): f"mean {mean:.6g}, std {std:.6g}" for name, (mean, std) in column_scales(table).items()}
+        for table in tables
+    )
+    order = ["the columns are in another order"] * (names[0] != names[1] and sorted(names[0]) == sorted(names[1]))
+    return order, [text for name in old if name in new for text in _differ(f"column {name!r}", old[name], new[name])]
+
+
+def _differ(subject: str, in_model: object, in_data: object) -> list[str]:
+    return [printable(f"{subject}: {in_model} in the model, {in_data} here")] * (in_model != in_data)

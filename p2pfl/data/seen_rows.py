@@ -1,0 +1,234 @@
+"""Records the rows that a run trains on, and recognizes them in a later export of the same data.
+
+Table cells are hashed one by one, so that rows can be compared on the columns and decimal places that two exports have
+in common. Any other sample counts as a row with one cell.
+"""
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from p2pfl.data.examples import Data, Examples, is_sequences
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.sources.row_hashes import hash_column
+from p2pfl.data.sources.row_values import round_at_precisions, round_half_up
+from p2pfl.printable import pluralize
+from p2pfl.privacy.row_sketch import CellHasher, Words
+from p2pfl.specs.matching import match_key
+from p2pfl.storage.training_records import HashedSplit, TrainingRecord
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+Mask: TypeAlias = npt.NDArray[np.bool_]
+
+_EXACT = -1000  # the precision level of cells that are not numbers
+_MAX_ROUNDED_CELLS = 1 << 18  # a larger table is recorded at its finest precision only
+_MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the columns with the most distinct values
+# Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
+_MAX_TWINS, _MAX_NEAR_TWINS = 0.2, 1e-4
+
+
+@dataclass(frozen=True)
+class RowMatches:
+    """Masks of shape [n] that state which samples occur in a training record.
+
+    Attributes:
+        trained: The rows that were trained on.
+        held_out: The rows that were held out.
+        same_group: The rows of a group that was trained on.
+        ambiguous: The rows that equal a trained row, in data with so few distinct rows that new rows would, too.
+    """
+
+    trained: Mask
+    held_out: Mask
+    same_group: Mask
+    ambiguous: Mask
+
+
+def record_split(
+    record: TrainingRecord, train: Examples, test: Examples | None, validation: tuple[Examples, Examples] | None = None
+) -> None:
+    """Add a run's rows to a record. `validation` holds the two parts into which `train` is divided, if it is."""
+    splits = [(("test",), train, test), (("validation",), *validation)] if validation else []
+    for stages, trained, held_out in splits or [(("test", "validation"), train, test)]:
+        if not isinstance(trained, LazyExamples) and not isinstance(held_out, LazyExamples):
+            with record.guarded():
+                record.add(_hash_split(stages, [trained, *([held_out] if held_out else [])], record.hasher))
+
+
+def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", per_row: bool = False) -> RowMatches:
+    """Find the samples of a record in `examples`. Of equal samples, the first count as trained, the last as held out.
+
+    Args:
+        per_row: Whether a sample's result must not depend on other samples, as differential privacy requires.
+    """
+    masks = np.zeros((4, len(examples)), dtype=np.bool_)
+    with record.guarded():
+        for own in (True, False):
+            # Another peer's rows and group IDs may equal this peer's held-out ones by chance.
+            is_open = np.True_ if own else ~masks[1]
+            for split in (split for split in record.splits(own=own) if stage in split.stages):
+                masks |= _match_split(split, examples, record.hasher, per_row) & is_open
+    trained, held_out, same_group, ambiguous = masks
+    if (groups := examples.rows and examples.rows.groups) is not None and not per_row:
+        same_group |= np.isin(groups, groups[trained & ~ambiguous])
+        held_out = np.isin(groups, groups[held_out])
+    return RowMatches(trained, held_out & ~trained & ~same_group, same_group & ~trained, ambiguous)
+
+
+def keep_sides(
+    record: TrainingRecord, train: Examples, held_out: Examples, stage: str, per_row: bool
+) -> tuple[Examples, Examples, tuple[str, ...]]:
+    """Put the samples of a record back on their earlier side of a split, and return both sides and a note."""
+    if not record.ids or isinstance(train, LazyExamples) or isinstance(held_out, LazyExamples):
+        return train, held_out, ()
+    examples = train.followed_by(held_out)
+    matches = match_rows(record, examples, stage, per_row)
+    before = np.arange(len(examples)) >= len(train)
+    after = before & ~matches.trained & ~matches.same_group
+    is_by_time = examples.rows is not None and bool(examples.rows.schema.names("time"))
+    if not is_by_time and not (after | matches.held_out).all():  # with --time, the held-out period moves on
+        after |= matches.held_out
+    if (before == after).all():
+        return train, held_out, ()
+    to_train, back = (pluralize(int(moved.sum()), "row") for moved in (before & ~after, after & ~before))
+    note = (
+        f"to keep trained rows and their groups out of the {stage} set, {to_train} moved to the training set, and "
+        f"{back} held out earlier moved back. The {stage} set now has {pluralize(int(after.sum()), 'row')}."
+    )
+    return select(examples, ~after), select(examples, after), (note,)
+
+
+def select(examples: Examples, mask: Mask) -> Examples:
+    """Return the samples for which `mask` is true."""
+    return examples.subset(torch.from_numpy(np.flatnonzero(mask)))
+
+
+def _hash_split(stages: tuple[str, ...], parts: list[Examples], hasher: CellHasher) -> HashedSplit:
+    rows = parts[0].rows if len(parts) == 1 else parts[0].rows and parts[0].rows.followed_by(parts[1].rows)
+    if rows is None:
+        samples = np.concatenate([_hash_samples(part, hasher) for part in parts])
+        return HashedSplit(stages, len(parts[0]), {0: {_EXACT: samples.tobytes()}}, b"", b"")
+    frame = rows.frame
+    inputs, limit = frame.iloc[:, :-1], max(_MIN_COLUMNS, _MAX_CELLS // len(frame))
+    if inputs.shape[1] > limit:
+        inputs = inputs[inputs.nunique().nlargest(limit).index]
+    columns = {}
+    for column, cells in _columns_by_id(inputs, hasher).items():
+        levels = _precision_levels(cells)[0 if frame.size <= _MAX_ROUNDED_CELLS else -1 :]
+        columns[column] = {level: _hash_cells(cells, column, level, hasher).tobytes() for level in levels}
+    targets = hash_column(frame.iloc[:, -1], 0, hasher).tobytes()
+    return HashedSplit(stages, len(parts[0]), columns, targets, _hash_groups(rows.groups, hasher).tobytes())
+
+
+def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool) -> Mask:
+    """Return the four masks of `RowMatches` for one recorded split, shape [4, n]."""
+    masks, n = np.zeros((4, len(examples)), dtype=np.bool_), split.trained
+    pairs = _comparable_columns(split, examples, hasher, per_row)
+    groups = _hash_groups(examples.rows and examples.rows.groups, hasher)
+    if len(groups):
+        masks[2] = np.isin(groups, _words(split.groups)[:n])
+    if not pairs:
+        return masks
+    old_inputs, new_inputs = (np.sum(side, axis=0, dtype=np.uint64) for side in zip(*pairs, strict=True))
+    old, new = old_inputs, new_inputs
+    if examples.rows is not None:
+        old, new = old + _words(split.targets), new + hash_column(examples.rows.frame.iloc[:, -1], 0, hasher)
+    in_trained, in_held_out = _count(new, old[:n]), _count(new, old[n:])
+    if per_row:  # a row that was on both sides stays where the split puts it
+        trained, held_out = (in_trained > 0) & (in_held_out == 0), (in_held_out > 0) & (in_trained == 0)
+    else:
+        trained = _occurrence(new) < in_trained
+        held_out = ~trained & (_occurrence(new[::-1])[::-1] < in_held_out)
+    # A changed row is recognized if chance would rarely give another row the same cells, taken as independent.
+    counts = np.array([_count(cells[:n], cells[:n]) for cells, _ in pairs])
+    is_distinctive = n * np.prod((counts - 1) / n, axis=0) < _MAX_TWINS
+    similar = np.isin(new_inputs, old_inputs[:n][is_distinctive])
+    log_fractions = np.log(counts / n)
+    log_twins = np.log(n) + log_fractions.sum(axis=0)
+    for (old_cells, new_cells), log_fraction in zip(pairs, log_fractions, strict=True):
+        is_rare = log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)
+        similar |= np.isin(new_inputs - new_cells, (old_inputs - old_cells)[:n][is_rare])
+    similar &= (in_held_out == 0) if per_row else ~held_out
+    has_most_rows = trained.sum() >= 0.9 * n
+    masks[0], masks[1] = trained | similar, held_out
+    masks[3] = trained & ~similar & (is_distinctive.mean() < 0.5 and not has_most_rows)
+    return masks
+
+
+def _comparable_columns(
+    split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool
+) -> list[tuple[Words, Words]]:
+    """Return the recorded and the new cell hashes of each common input column, at their common precision."""
+    if examples.rows is None:
+        return [(_words(split.columns[0][_EXACT]), _hash_samples(examples, hasher))] if 0 in split.columns else []
+    pairs = []
+    for column, cells in _columns_by_id(examples.rows.frame.iloc[:, :-1], hasher).items():
+        if (stored := split.columns.get(column)) and (per_row or cells.notna().any()):
+            level = max(stored)
+            if not per_row:  # the new export may have fewer decimal places
+                numbers = _numbers(cells)
+                exact = (places for places in sorted(stored) if places != _EXACT and _has_places(numbers, places))
+                level = next(exact, level)
+            pairs.append((_words(stored[level]), _hash_cells(cells, column, level, hasher)))
+    return pairs
+
+
+def _has_places(numbers: npt.NDArray[np.float64], places: int) -> bool:
+    return bool(np.allclose(numbers * 10.0**places, round_half_up(numbers, places), 3e-7, 0, equal_nan=True))
+
+
+def _columns_by_id(frame: "pd.DataFrame", hasher: CellHasher) -> "dict[int, pd.Series[Any]]":
+    return dict(sorted({hasher.column_id(match_key(str(name))): cells for name, cells in frame.items()}.items()))
+
+
+def _numbers(cells: "pd.Series[Any]") -> npt.NDArray[np.float64]:
+    import pandas as pd
+
+    return pd.to_numeric(cells, errors="coerce").to_numpy(dtype=np.float64, na_value=np.nan)
+
+
+def _precision_levels(cells: "pd.Series[Any]") -> list[int]:
+    """Return the numbers of decimal places at which a column is recorded, in ascending order."""
+    is_numeric = cells.dtype.kind in "iuf" and cells.nunique() > 2
+    return list(round_at_precisions(_numbers(cells))) if is_numeric else [_EXACT]
+
+
+def _hash_cells(cells: "pd.Series[Any]", column: int, level: int, hasher: CellHasher) -> Words:
+    if level == _EXACT:
+        return hash_column(cells, column, hasher)
+    return hasher.hash_numbers(column, round_half_up(_numbers(cells), level))
+
+
+def _hash_samples(examples: Examples, hasher: CellHasher) -> Words:
+    """Hash each input without the zeros that pad a text. The last word of a sentence is only in its targets."""
+    inputs = examples.inputs.detach().cpu()
+    rows = (inputs.float() if inputs.is_floating_point() else inputs).numpy()
+    hashes = hasher.hash_bytes(0, (row.tobytes().rstrip(b"\0") for row in rows))
+    if is_sequences(examples.targets):
+        hashes += hasher.hash_bytes(1, (row[row >= 0].tobytes() for row in examples.targets.numpy()))
+    return hashes
+
+
+def _hash_groups(groups: npt.NDArray[np.int64] | None, hasher: CellHasher) -> Words:
+    return hasher.hash_bytes(0, (b"%d" % key for key in ([] if groups is None else groups.tolist())))
+
+
+def _words(stored: bytes) -> Words:
+    return np.frombuffer(stored, dtype=np.uint64)
+
+
+def _count(values: Words, among: Words) -> npt.NDArray[np.int64]:
+    """Return how often each value occurs in `among`."""
+    among = np.sort(among)
+    return np.searchsorted(among, values, "right") - np.searchsorted(among, values, "left")
+
+
+def _occurrence(values: Words) -> npt.NDArray[np.int64]:
+    """Return the number of earlier values that equal each value."""
+    order = np.argsort(values, kind="stable")
+    return (np.arange(len(values)) - np.searchsorted(values[order], values[order]))[np.argsort(order)]
