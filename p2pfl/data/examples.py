@@ -280,7 +280,9 @@ def fixed_fifth(n: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     return order[: n - n // 5], order[n - n // 5 :]
 
 
-def hold_back(samples: Iterable[bytes], fold: int = 0) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+def hold_back(
+    samples: Iterable[bytes], fold: int = 0, *, whole: bool = False
+) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     """Return shuffled training and test indices, holding out about 20% of the samples by content hash.
 
     Both sets contain at least one sample. Duplicate samples are distinguished by their occurrence number. Adding or
@@ -290,10 +292,13 @@ def hold_back(samples: Iterable[bytes], fold: int = 0) -> tuple[npt.NDArray[np.i
     Args:
         samples: The content of each sample.
         fold: A seed for the hash. Each value holds out different samples.
+        whole: Whether to hold out all samples, however few. The first one also stands in as the training set.
 
     Raises:
         DataError: If there are fewer than 5 samples.
     """
+    if whole and (count := sum(1 for _ in samples)):
+        return np.arange(1), np.arange(count)
     digests = bytearray()
     for sample in samples:
         digests += hashlib.blake2b(sample, digest_size=16).digest()

@@ -4,14 +4,14 @@ Table cells are hashed one by one, so that rows can be compared on the columns a
 in common. Any other sample counts as a row with one cell.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pfl.data.examples import Data, Examples, is_sequences
+from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.sources.row_hashes import hash_column
 from p2pfl.data.sources.row_values import round_at_precisions, round_half_up
@@ -110,9 +110,10 @@ def select(examples: Examples, mask: Mask) -> Examples:
 
 def _hash_split(stages: tuple[str, ...], parts: list[Examples], hasher: CellHasher) -> HashedSplit:
     rows = parts[0].rows if len(parts) == 1 else parts[0].rows and parts[0].rows.followed_by(parts[1].rows)
+    targets = b"".join(_hash_targets(part, hasher).tobytes() for part in parts)
     if rows is None:
         samples = np.concatenate([_hash_samples(part, hasher) for part in parts])
-        return HashedSplit(stages, len(parts[0]), {0: {_EXACT: samples.tobytes()}}, b"", b"")
+        return HashedSplit(stages, len(parts[0]), {0: {_EXACT: samples.tobytes()}}, targets, b"")
     frame = rows.frame
     inputs, limit = frame.iloc[:, :-1], max(_MIN_COLUMNS, _MAX_CELLS // len(frame))
     if inputs.shape[1] > limit:
@@ -121,7 +122,6 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], hasher: CellHash
     for column, cells in _columns_by_id(inputs, hasher).items():
         levels = _precision_levels(cells)[0 if frame.size <= _MAX_ROUNDED_CELLS else -1 :]
         columns[column] = {level: _hash_cells(cells, column, level, hasher).tobytes() for level in levels}
-    targets = hash_column(frame.iloc[:, -1], 0, hasher).tobytes()
     return HashedSplit(stages, len(parts[0]), columns, targets, _hash_groups(rows.groups, hasher).tobytes())
 
 
@@ -135,9 +135,9 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     if not pairs:
         return masks
     old_inputs, new_inputs = (np.sum(side, axis=0, dtype=np.uint64) for side in zip(*pairs, strict=True))
-    old, new = old_inputs, new_inputs
-    if examples.rows is not None:
-        old, new = old + _words(split.targets), new + hash_column(examples.rows.frame.iloc[:, -1], 0, hasher)
+    old, new = old_inputs + _words(split.targets), new_inputs + _hash_targets(examples, hasher)
+    if is_grouped := bool(len(groups) and split.groups):
+        old, new = old + _words(split.groups), new + groups
     in_trained, in_held_out = _count(new, old[:n]), _count(new, old[n:])
     if per_row:  # a row that was on both sides stays where the split puts it
         trained, held_out = (in_trained > 0) & (in_held_out == 0), (in_held_out > 0) & (in_trained == 0)
@@ -156,7 +156,7 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     similar &= (in_held_out == 0) if per_row else ~held_out
     has_most_rows = trained.sum() >= 0.9 * n
     masks[0], masks[1] = trained | similar, held_out
-    masks[3] = trained & ~similar & (is_distinctive.mean() < 0.5 and not has_most_rows)
+    masks[3] = trained & ~similar & (is_distinctive.mean() < 0.5 and not has_most_rows and not is_grouped)
     return masks
 
 
@@ -214,8 +214,15 @@ def _hash_samples(examples: Examples, hasher: CellHasher) -> Words:
     return hashes
 
 
+def _hash_targets(examples: Examples, hasher: CellHasher) -> Words:
+    if examples.rows is not None:
+        return hash_column(examples.rows.frame.iloc[:, -1], 2, hasher)
+    first_values = examples.targets.detach().cpu().float().reshape(len(examples), -1)[:, 0]
+    return hasher.hash_numbers(2, first_values.double().numpy())
+
+
 def _hash_groups(groups: npt.NDArray[np.int64] | None, hasher: CellHasher) -> Words:
-    return hasher.hash_bytes(0, (b"%d" % key for key in ([] if groups is None else groups.tolist())))
+    return hasher.hash_bytes(3, (b"%d" % key for key in ([] if groups is None else groups.tolist())))
 
 
 def _words(stored: bytes) -> Words:

@@ -34,6 +34,7 @@ from p2pfl.learning.training.custom_metrics import (
     MetricFunctions,
     load_custom_metrics,
 )
+from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import NetworkAccess, as_key_ring
@@ -293,6 +294,10 @@ class Peer:
         self.id: PeerId = checkpoint.peer if checkpoint else ""
         self.seat = checkpoint.seat if checkpoint else (seat if seat is not None else name)
         counted = (counted and connection.uses_http) or gate is not None
+        resumed_file = files.generations.latest_valid_path if checkpoint and files else None
+        earlier = EarlierModel.read(resumed_file, None if init is None else Path(init), share_init)
+        if isinstance(model, LearnerBuilder):
+            model.continue_from(earlier)
         setup = LearnerSetup(
             model=model,
             datasets=(train, test),
@@ -327,6 +332,7 @@ class Peer:
             release=ReleaseConfig(uses_gate=counted, run_name=run_name, dataset=dataset, gate=gate),
             attack=self.attacks,
             share_cores=share_cores,
+            earlier=earlier,
         )
 
     def run_sync(self, rounds: int | None = None) -> Result:

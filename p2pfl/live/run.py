@@ -38,6 +38,7 @@ from p2pfl.live.result import Result
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import ModelSaveResult, other_member_addresses
 from p2pfl.live.state.releases import open_release_gate
+from p2pfl.live.state.run_record import RunRecorder
 from p2pfl.network.transport import Transport
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.masks import KEY_BYTES, KeyExchange
@@ -72,6 +73,7 @@ from p2pfl.storage import column_scales
 from p2pfl.storage.budget.ledger import remember_shown
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.storage.models.model_files import CheckpointMetadata
+from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import Setting
@@ -132,6 +134,7 @@ class LivePeerRun:
         self._pending_writes: deque[Callable[[], None]] = deque()  # pending writes of per-round models
         self._available_threads = torch.get_num_threads() if config.share_cores else 0
         self._threads = 0  # compute threads, 0 for PyTorch's default
+        self._recorder: RunRecorder | None = None
         self._earlier_addresses = self._load_known_addresses()
         self._message_logger = DataMessageLogger(
             lambda: self._gate, lambda error: self.driver.fail(error), resumed=config.checkpoint is not None
@@ -321,7 +324,9 @@ class LivePeerRun:
         peer, model, settings = self._config, self._config.training.model, effect.settings
         if isinstance(model, HasSchema) and self._is_persistent:
             model.kept = column_scales.load_scales(peer.connection.network)
+        recorder = self._recorder = self._recorder or RunRecorder(peer, self._access.peer, self._warn)
         prepared, learner = peer.training.build(settings, effect.schema, include_frozen=effect.include_frozen)
+        recorder.add_own_rows(learner)
         self._schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._is_persistent:
             column_scales.store_scales(peer.connection.network, model.scales(effect.summed_columns))
@@ -389,6 +394,11 @@ class LivePeerRun:
         self._counters.observe(event)
         if isinstance(event, PeerJoined | Started | ViewTaken):
             self._other_members = tuple(member for member in self._members if member.peer != self._access.peer)
+        if isinstance(event, Started | ViewTaken) and self._recorder is not None and self.recipe is not None:
+            self._recorder.save(member for member in self._members if member.since is not None)
+        if isinstance(event, Started) and self.recipe is not None:
+            if warning := self._config.training.check_initial_model(self.recipe)[1]:
+                self._warn(warning)
         if isinstance(event, RoundFinished):
             self._history.append(event)
             metrics = {"round": event.round, "test_accuracy": event.test_accuracy, "test_loss": event.test_loss}
@@ -492,6 +502,8 @@ class LivePeerRun:
         if learner is not None and vector is not None:
             learner.load(vector)
             if files is not None and saved_model.file is None:
+                if peer.checkpoint is not None:
+                    keep_replaced_model(files.model_path, self._warn)
                 saved_model = files.save_final_model(vector, learner.layout, peer.model_metadata(outcome.round))
                 self._record_model_source(saved_model.file)
         if isinstance(learner, TorchLearner):

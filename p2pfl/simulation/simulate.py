@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import nn
 
-from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
@@ -32,6 +31,7 @@ from p2pfl.simulation.setup.engine_interface import Engine
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import OWN, resolve
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
+from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress

@@ -11,11 +11,10 @@ import numpy as np
 import torch
 from torch import nn
 
+from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.seen_rows import record_split
 from p2pfl.data.sources.load import is_builtin
-from p2pfl.storage.training_records import TrainingRecord
-from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import build_recorded_recipe
@@ -35,6 +34,7 @@ from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
 from p2pfl.storage.models.model_files import read_checkpoint_metadata
 from p2pfl.storage.run_layout import EVENTS_FILE
+from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import SimulationSummary
 from p2pfl.telemetry.trackers.tracker import Tracker

@@ -46,11 +46,12 @@ class TrainingRecord:
 
     Attributes:
         ids: The IDs of the stored splits. Those of other peers of the run on this machine start with "+".
+        has_failed: Whether reading or writing has failed.
     """
 
     def __init__(self, warn: Callable[[str], None], ids: Iterable[str] = ()) -> None:
         self.ids = frozenset(ids)
-        self._warn, self._folder, self._has_failed = warn, home() / "training", False
+        self._warn, self._folder, self.has_failed = warn, home() / "training", False
 
     @cached_property
     def _key(self) -> bytes:
@@ -69,12 +70,12 @@ class TrainingRecord:
             yield
         except (OSError, UsageError) as error:
             cause = error if isinstance(error, OSError) else error.__cause__
-            if not self._has_failed:
+            if not self.has_failed:
                 self._warn(
                     f"cannot use the training record in {self._folder} ({getattr(cause, 'strerror', 'it is damaged')}"
                     "), so trained rows cannot be told from new rows. Repair or delete that folder, or set P2PFL_HOME."
                 )
-            self._has_failed = True
+            self.has_failed = True
 
     def add(self, split: HashedSplit) -> None:
         """Store a split and add it to the record. Use it inside `guarded`."""
@@ -87,8 +88,11 @@ class TrainingRecord:
 
     def splits(self, *, own: bool) -> list[HashedSplit]:
         """Read the splits of the model's own peer, or those of the other peers. Use it inside `guarded`."""
-        paths = (self._folder / "rows" / f"{name.lstrip('+')}.sealed" for name in self.ids if own != name.startswith("+"))
-        return [split for path in paths for split in read_encrypted(path, self._key, list[HashedSplit])]
+        splits = []
+        for name in (name for name in self.ids if own != name.startswith("+")):
+            path = (self._folder / "rows" / f"{name.lstrip('+')}.sealed").resolve(strict=True)
+            splits += read_encrypted(path, self._key, list[HashedSplit])
+        return splits
 
     def save_as(self, name: str | Path) -> None:
         """Make the record available under a name, or for a model file and its copies."""

@@ -17,7 +17,8 @@ import torch
 from PIL import Image
 from torch import nn
 
-from p2pfl.cli.models.evaluate import confusion_matrix, match_labels, top_misclassifications
+from p2pfl.cli.models.evaluate import confusion_matrix, match_labels
+from p2pfl.cli.models.evaluate_report import top_misclassifications
 from p2pfl.data.examples import hold_back
 from p2pfl.data.sources.load import Data, load_data
 from p2pfl.data.tables.files import read_table

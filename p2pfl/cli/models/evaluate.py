@@ -1,4 +1,4 @@
-"""Implements `p2pfl evaluate`, which evaluates a saved model on the test split of a dataset."""
+"""Implements `p2pfl evaluate`, which evaluates a saved model on data that it was not trained on."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -6,17 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from rich.cells import cell_len
-from rich.console import Console
-from rich.measure import Measurement
-from rich.table import Table
-from rich.text import Text
 
+from p2pfl.cli.models.evaluate_report import MAX_LABEL_LENGTH, print_report, truncate
 from p2pfl.cli.models.evaluate_text import evaluate_next_word_model, load_text_dataset
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.printable import pluralize, printable
 from p2pfl.recipe.read_options import ReadOptions, read_options
@@ -41,12 +36,7 @@ p2pfl evaluate alice.safetensors --data digits.npz --model my_models:net"""
 
 MODEL_MISSING_DEFAULT = "mean, for empty cells only; passing mean also allows entire columns to be missing"
 
-_MAX_MATRIX_CLASSES = 20  # a confusion matrix with more classes is unreadable
-_MAX_MISCLASSIFICATIONS = 10
-_MAX_HEADER_LENGTH = 4  # maximum length of a class name used as a column header
-_MAX_LABEL_LENGTH = 24
 _MAX_LISTED_CLASSES = 5  # maximum number of class names listed in a message
-_HIGHLIGHT_FRACTION = 0.1  # a confusion matrix cell is red if it holds at least this fraction of the true class
 
 ModelFile = Annotated[
     Path,
@@ -83,35 +73,38 @@ def command(
             show_default="inferred from the class names",
         ),
     ] = None,
+    use_all: Annotated[bool, typer.Option("--all", help="Use all rows, even those that were trained on.")] = False,
     json: options.Json = False,
 ) -> None:
-    """Evaluate a saved model on the test split of a dataset."""
+    """Evaluate a saved model on the rows that it was not trained on."""
+    from p2pfl.cli.models.evaluate_rows import select_evaluation_rows
+    from p2pfl.data.tables.decoding import is_table
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata
 
     metadata = read_model_metadata(file)
     reading = read_options({"missing": _default_missing_policy(metadata, data), **read_settings})
-    dataset = _load_evaluation_data(data, file, metadata, reading, all_columns="missing" not in read_settings)
+    whole = use_all or isinstance(metadata.split, str)  # a model of an earlier release keeps its test set
+    dataset = _load_evaluation_data(
+        data, file, metadata, reading, all_columns="missing" not in read_settings, whole=whole
+    )
+    is_whole = whole and (len(dataset.train) == 1 or (dataset.test.rows is not None and is_table(data)))
+    select_rows = partial(select_evaluation_rows, file, metadata, data, dataset, is_whole=is_whole, use_all=use_all)
     is_chat_data = dataset.preparation.get("kind") == "next word"
     if is_chat_data:
         _check_compatibility(file, metadata, dataset)
     if is_chat_data or dataset.preparation.get("predicts") == "next word":
         _positive_class_index(case, ())
         evaluate_next_word_model(
-            file, metadata, partial(load_for_inference, file, metadata, model), data, dataset, json
+            file, metadata, partial(load_for_inference, file, metadata, model), data, *select_rows(), json
         )
         return
     positions, labels, note = _check_compatibility(file, metadata, dataset)
     positive_index = _positive_class_index(case, labels if dataset.task == "classification" else ())
     if note:
         typer.echo(f"p2pfl: {note}", err=True)
-    if metadata.fold:
-        typer.echo(
-            f"p2pfl: {file} was trained on all of its dataset except fold {metadata.fold}. If that dataset is {data}, "
-            "the model has already seen most of these test samples and will perform worse on new data.",
-            err=True,
-        )
+    dataset, selection = select_rows()
     module = load_for_inference(file, metadata, model, dataset.input_shape, dataset.outputs)
     outputs = compute_outputs(str(file), module, dataset.test)
     report: dict[str, Any] = {
@@ -119,6 +112,7 @@ def command(
         "data": data,
         "task": dataset.task,
         "examples": len(dataset.test),
+        **selection,
         "loss": None,
         "accuracy": None,
         "confusion": None,
@@ -138,7 +132,7 @@ def command(
     if json:
         printing.print_json(report)
     else:
-        _print_report(report, printing.console(False))
+        print_report(report, printing.console(False))
 
 
 def match_labels(model: Sequence[str], data: Sequence[str]) -> list[int] | None:
@@ -163,17 +157,6 @@ def confusion_matrix(predicted: "torch.Tensor", true: "torch.Tensor", classes: i
     return counts
 
 
-def top_misclassifications(confusion: Sequence[Sequence[int]], limit: int) -> list[tuple[int, int, int]]:
-    """Return the most frequent misclassifications as (true class, predicted class, count) tuples."""
-    mistakes = [
-        (true, predicted, count)
-        for true, row in enumerate(confusion)
-        for predicted, count in enumerate(row)
-        if count and true != predicted
-    ]
-    return sorted(mistakes, key=lambda mistake: -mistake[2])[:limit]
-
-
 def _default_missing_policy(metadata: "ModelMetadata", name: str) -> Missing:
     """Return the default policy for empty cells, which for a table follows the model's training preprocessing."""
     from p2pfl.data.tables.decoding import is_table
@@ -196,6 +179,7 @@ def _load_evaluation_data(
     reading: ReadOptions,
     *,
     all_columns: bool,
+    whole: bool,
 ) -> "Data":
     import torch
 
@@ -208,7 +192,7 @@ def _load_evaluation_data(
 
     kind, target = metadata.preparation.get("kind"), reading.get("target")
     if kind == "text":
-        return load_text_dataset(file, metadata, name, target)
+        return load_text_dataset(file, metadata, name, target, whole)
     is_images = kind == "image" and image_source(name, reading) is not None
     is_tabular = is_table(name, target or kind == "table") and not is_images
     if is_tabular and kind not in (None, "table"):
@@ -232,6 +216,8 @@ def _load_evaluation_data(
         **reading,
         encoding=table_preprocessing or image_preprocessing,
         all_columns=all_columns,
+        legacy=metadata.is_legacy,
+        whole=whole,
     )
     if (
         not is_tabular
@@ -249,7 +235,7 @@ def _load_evaluation_data(
         )
     notes = data.notes
     if table_preprocessing is not None:
-        rows = torch.cat([data.train.inputs, data.test.inputs])
+        rows = data.test.inputs if whole else torch.cat([data.train.inputs, data.test.inputs])
         notes += drift_warnings(rows.numpy(), decode_table_preprocessing(table_preprocessing))
     for note in notes:
         typer.echo(f"p2pfl: {name}: {printable(note)}", err=True)
@@ -301,7 +287,7 @@ def _check_compatibility(file: Path, metadata: "ModelMetadata", data: "Data") ->
     return (
         positions,
         display_names,
-        (f"the classes of {data.name} are matched to the model's classes by position: {_truncate(mapping, 60)}"),
+        (f"the classes of {data.name} are matched to the model's classes by position: {truncate(mapping, 60)}"),
     )
 
 
@@ -401,104 +387,6 @@ def _regression_metrics(
     }
 
 
-def _print_report(report: Mapping[str, Any], console: Console) -> None:
-    if report["accuracy"] is None:
-        unit = f" {printable(report['target'])}" if report["target"] else ""
-        headline = f"MAE {report['mae']:.4g}{unit}   MSE {report['mse']:.4g}{unit and f'{unit}²'}"
-    else:
-        headline = f"accuracy {printing.format_percent(report['accuracy'])}   test loss {report['loss']:.4f}"
-    line = Text(headline, style="bold")
-    line.append(f"   {pluralize(report['examples'], 'test sample')} from {printable(report['data'])}", style="not bold")
-    console.print(line)
-    if report["confusion"] is None:
-        if report["r2"] is not None:
-            console.print(
-                Text(
-                    f"R² {report['r2']:.3f} (1 is perfect, and 0 is no better than predicting the mean of the test "
-                    "targets)"
-                )
-            )
-        return
-    if report["two_classes"] is not None:
-        console.print(Text(_format_binary_metrics(report["two_classes"])))
-    confusion, labels = report["confusion"], report["labels"]
-    table = _confusion_table(confusion, labels)
-    is_too_wide = Measurement.get(console, console.options.update(width=10_000), table).maximum > console.width
-    console.print()
-    if len(labels) > _MAX_MATRIX_CLASSES or is_too_wide:
-        console.print(Text("most frequent misclassifications", style="dim"))
-        _print_misclassifications(console, confusion, labels)
-    else:
-        console.print(Text("confusion matrix (rows: true class, columns: predicted class)", style="dim"))
-        console.print(table)
-
-
-def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
-    auc = "–" if metrics["auc"] is None else f"{metrics['auc']:.3f}"
-    sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
-    return (
-        f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
-        f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}"
-    )
-
-
-def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:
-    """Format the 95 % confidence intervals of sensitivity and specificity.
-
-    Return an empty string if the test data lacks one of the two classes.
-    """
-    names = ("sensitivity", "specificity")
-    if any(metrics[f"{name}_range"] is None for name in names):
-        return ""
-    intervals = (
-        f"{name} {100 * low:.0f} to {100 * high:.0f} %" for name in names for low, high in [metrics[f"{name}_range"]]
-    )
-    return f"\n95 % confidence intervals: {', '.join(intervals)}"
-
-
-def _confusion_table(confusion: Sequence[Sequence[int]], labels: Sequence[str]) -> Table:
-    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
-    short = all(cell_len(label) <= _MAX_HEADER_LENGTH for label in labels)
-    table.add_column("", no_wrap=True)
-    for index, label in enumerate(labels):
-        table.add_column(Text(label if short else str(index)), justify="right", no_wrap=True)
-    table.add_column("accuracy", justify="right", no_wrap=True)
-    for true, row in enumerate(confusion):
-        total = sum(row)
-        name = labels[true] if short else f"{true} {_truncate(labels[true], _MAX_LABEL_LENGTH)}"
-        cells = [
-            Text(str(count) if count else "·", style=_cell_style(count, total, true == predicted))
-            for predicted, count in enumerate(row)
-        ]
-        table.add_row(Text(name, style="bold"), *cells, printing.format_percent(row[true] / total if total else None))
-    return table
-
-
-def _cell_style(count: int, total: int, is_correct: bool) -> str:
-    if is_correct:
-        return "green"
-    if not count:
-        return "dim"
-    return "red" if count >= _HIGHLIGHT_FRACTION * total else ""
-
-
-def _print_misclassifications(console: Console, confusion: Sequence[Sequence[int]], labels: Sequence[str]) -> None:
-    rows = [
-        (labels[true], labels[predicted], str(count), printing.format_percent(count / sum(confusion[true])))
-        for true, predicted, count in top_misclassifications(confusion, _MAX_MISCLASSIFICATIONS)
-    ]
-    print_table(
-        console,
-        (
-            text_column("true"),
-            text_column("predicted"),
-            number_column("count"),
-            number_column("fraction of the true class"),
-        ),
-        rows,
-    )
-
-
 def _describe_inputs(metadata: "ModelMetadata") -> str:
     kind = "images" if metadata.preparation.get("kind") == "image" else "arrays"
     return f"{kind} of shape {_format_shape(metadata.input_shape)}"
@@ -519,8 +407,4 @@ def _are_numbered(labels: Sequence[str]) -> bool:
 
 def _format_labels(labels: Sequence[str]) -> str:
     suffix = f" … ({len(labels)})" if len(labels) > _MAX_LISTED_CLASSES else ""
-    return ", ".join(_truncate(printable(label), _MAX_LABEL_LENGTH) for label in labels[:_MAX_LISTED_CLASSES]) + suffix
-
-
-def _truncate(text: str, width: int) -> str:
-    return text if len(text) <= width else text[: width - 1] + "…"
+    return ", ".join(truncate(printable(label), MAX_LABEL_LENGTH) for label in labels[:_MAX_LISTED_CLASSES]) + suffix

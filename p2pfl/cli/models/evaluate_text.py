@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from p2pfl.storage.models.model_files import ModelMetadata
 
 
-def load_text_dataset(file: Path, metadata: "ModelMetadata", name: str, target: str | None) -> "Data":
+def load_text_dataset(file: Path, metadata: "ModelMetadata", name: str, target: str | None, whole: bool) -> "Data":
     """Load a text dataset with the preprocessing that is stored in a model file.
 
     Raises:
@@ -31,14 +31,20 @@ def load_text_dataset(file: Path, metadata: "ModelMetadata", name: str, target: 
             f"{file} expects text, but {name} is not a text dataset. Pass a .txt file, a folder of .txt files, or a "
             f"table column such as --data {TEXT_COLUMN_EXAMPLE}."
         )
-    data = load_data(name, target=target, preparation=metadata.preparation)
+    data = load_data(name, target=target, preparation=metadata.preparation, whole=whole)
     for note in data.notes:
         typer.echo(f"p2pfl: {name}: {printable(note)}", err=True)
     return data
 
 
 def evaluate_next_word_model(
-    file: Path, metadata: "ModelMetadata", build: Callable[..., Any], name: str, data: "Data", json: bool
+    file: Path,
+    metadata: "ModelMetadata",
+    build: Callable[..., Any],
+    name: str,
+    data: "Data",
+    selection: dict[str, Any],
+    json: bool,
 ) -> None:
     """Evaluate a next-word model on the test split, and print its accuracy and perplexity."""
     import msgspec
@@ -49,7 +55,7 @@ def evaluate_next_word_model(
     metrics = evaluate_next_word_model(SavedModel(str(file), metadata, build), data.test)
     if json:
         report = {"model": str(file), "data": name, "task": "next word", "examples": len(data.test)}
-        printing.print_json(report | msgspec.to_builtins(metrics))
+        printing.print_json(report | selection | msgspec.to_builtins(metrics))
         return
     line = Text(
         f"top-1 accuracy {printing.format_percent(metrics.accuracy)}   top-3 accuracy "

@@ -265,10 +265,13 @@ def command(
             from p2pfl.data.sources.load import check_default_model
             from p2pfl.learning.devices import choose_device
             from p2pfl.learning.training.custom_metrics import SINGLE_PEER_HINT, SINGLE_PEER_KINDS, load_custom_metrics
+            from p2pfl.learning.training.earlier_model import EarlierModel
             from p2pfl.learning.training.learner_builder import LearnerBuilder
             from p2pfl.live.peer import Peer
+            from p2pfl.live.state.peer_files import file_stem
             from p2pfl.recipe.from_settings import build_network_recipe
             from p2pfl.storage.budget.ledger import name_of
+            from p2pfl.telemetry.run_folder.folder import RunFolder
             from p2pfl.telemetry.run_folder.writer import RunFolderSink
 
         if threads is not None:
@@ -292,6 +295,8 @@ def command(
         recipe = build_network_recipe(settings)
         if not (has_checkpoint or init or recipe.privacy):  # with differential privacy, images have a fixed shape
             check_default_model({**settings, **builder.options, "data": data})
+        checkpoint = RunFolder(out or Path("runs", run_name)).checkpoint_file(file_stem(peer_name))
+        builder.continue_from(EarlierModel.read(checkpoint if has_checkpoint else None, init, share_init))
         with suggest_table_options(data, builder.options):
             with console.status(f"reading {builder.data} …"):
                 builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)

@@ -22,7 +22,9 @@ def saved_schema(model: ModelMetadata) -> bytes:
         form = msgspec.structs.replace(decode_text_preprocessing(model.preparation), words="")
         return encode_schema(TextSchema(model.labels, form))
     shape = model.input_shape if kind == "image" else ()
-    return encode_schema(TensorSchema("regression" if model.task == "regression" else "classification", model.labels, shape))
+    return encode_schema(
+        TensorSchema("regression" if model.task == "regression" else "classification", model.labels, shape)
+    )
 
 
 def is_other_task(model: ModelMetadata, data: Data) -> bool:

@@ -48,6 +48,7 @@ __all__ = ["Data", "Examples", "data_of", "load_data", "parts_of", "to_data"]
 _MNIST10K = "mnist10k"
 _DIGITS = "digits"
 _NATURALLY_PARTITIONED = (HEART, SPOKEN_DIGITS, CHATS)
+BUNDLED = (_MNIST10K, _DIGITS, *_NATURALLY_PARTITIONED)  # these need no download
 NAMES = (
     _MNIST10K,
     *SOURCES,
@@ -85,6 +86,7 @@ def load_data(
     fold: Fold | None = None,
     private: bool = False,
     legacy: bool = False,
+    whole: bool = False,
 ) -> Data:
     """Load a dataset, optionally keeping only one peer's partition of the training samples.
 
@@ -137,6 +139,7 @@ def load_data(
         private: Whether the data is loaded for training with differential privacy. If so, a folder of images without
             `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class.
         legacy: Whether to read and split a table as release 0.2.0 does, for the runs and models that it stored.
+        whole: Whether to return all samples as the test set, unless the source has its own test set.
 
     Raises:
         DataError: If the dataset does not exist, or the data, partition or options are invalid.
@@ -189,17 +192,17 @@ def load_data(
         path = _resolve_existing_path(name)
         table = None if encoding is None else decode_table_preprocessing(encoding)
         flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
-        data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, **flags))
+        data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, whole=whole, **flags))
     elif text_source is not None:
-        data = _with_origin(text_source.path, load_texts(text_source, form))
+        data = _with_origin(text_source.path, load_texts(text_source, form, whole))
     elif images is not None:
         path = Path(name).expanduser()
         shape = shape or ((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])) if private else None)
-        data = _with_origin(path, load_images(path.name, images, shape, size))
+        data = _with_origin(path, load_images(path.name, images, shape, size, whole))
         data = replace(data, public_classes=classes) if classes else data
     else:
         root = Path("data") if root is None else root.expanduser()
-        data = _load_by_name_or_path(name, root)
+        data = _load_by_name_or_path(name, root, whole)
         if shape is not None and data.input_shape != shape:
             raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-shape.")
         data = replace(data, public_classes=classes) if classes else data
@@ -234,6 +237,11 @@ def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None)
         is_declared = (resolve_preparation(options.get("preparation")) or {}).get("kind") == "image"
         if not is_declared and (images := image_source(name, options)):
             check_default_model_size(str(name), images.files)
+
+
+def is_builtin_data(data: Data) -> bool:
+    """Return whether a dataset is built in. Its test set then never changes."""
+    return not data.train.origin and data.name.partition(":")[0] in NAMES
 
 
 def part_of(data: Data, part: tuple[int, int], alpha: float | None, seed: int) -> Data:
@@ -306,7 +314,7 @@ def mixed_writers(data: Data, parts: int, alpha: float | None) -> str:
     )
 
 
-def _load_by_name_or_path(name: str | Path, root: Path) -> Data:
+def _load_by_name_or_path(name: str | Path, root: Path, whole: bool) -> Data:
     if isinstance(name, str):
         if (data := _load_builtin(name, root)) is not None:
             return replace(data, measured=frozenset())  # the schema of a built-in dataset is public
@@ -314,7 +322,7 @@ def _load_by_name_or_path(name: str | Path, root: Path) -> Data:
             return _load_from_function(name)
     path = _resolve_existing_path(name)
     if path.suffix.lower() == ".npz":
-        return _with_origin(path, _load_npz(path))
+        return _with_origin(path, _load_npz(path, whole))
     check_format(path)
     raise DataError(
         f"{path} has an unsupported file type. Use a folder of images or text files, a .csv file or an .npz file."
@@ -408,7 +416,7 @@ def _parse_dataset_spec(text: str) -> ParsedSpec:
         raise DataError(str(error)) from error
 
 
-def _load_npz(path: Path) -> Data:
+def _load_npz(path: Path, whole: bool) -> Data:
     try:
         with np.load(path, allow_pickle=False) as file:
             arrays = {key: file[key] for key in file.files}
@@ -428,7 +436,7 @@ def _load_npz(path: Path) -> Data:
                 "sample in x."
             )
         # NumPy pads strings to the longest string in the array, so remove the padding.
-        train, test = hold_back(x[i].tobytes() + y[i].tobytes().rstrip(b"\0") for i in range(len(x)))
+        train, test = hold_back((x[i].tobytes() + y[i].tobytes().rstrip(b"\0") for i in range(len(x))), whole=whole)
         return assemble(path.stem, (x[train], y[train]), (x[test], y[test]))
     raise DataError(
         f"{path.name} contains the arrays {', '.join(arrays)}. Name them either x and y, or {', '.join(names)}."

@@ -46,6 +46,7 @@ def load_table(
     fold: Fold | None = None,
     private: bool = False,
     legacy: bool = False,
+    whole: bool = False,
 ) -> Data:
     """Load a table file as a dataset, holding out about 20% of the rows for testing. See `load_data` for the arguments.
 
@@ -58,7 +59,7 @@ def load_table(
         options = {**options, "group": fold.column}
     table = read_with_schema(path, options, encoding, detect_group=not (private or legacy), legacy=legacy)
     frame, notes = select_rows(table, one_class=one_class, skip_other_classes=private)
-    train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy)
+    train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy, whole=whole)
     encoding = table.encoding
     if encoding is None:
         encoding = fit_preprocessing(
@@ -131,6 +132,7 @@ def split_rows(
     fold: Fold | None = None,
     private: bool = False,
     legacy: bool = False,
+    whole: bool = False,
 ) -> tuple[SourceRows, SourceRows]:
     """Return the training rows and the test rows of `frame`, a subset of the table's rows, and append to `notes`.
 
@@ -142,10 +144,12 @@ def split_rows(
     cells, index = table.frame.loc[frame.index], frame.index.tolist()
     group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
     used = [position for position, name in enumerate(cells.columns) if legacy or name not in table.ignored]
-    train, test = hold_back(split.row_contents(table.file, index, used))
+    train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
     order = np.concatenate([test, train])
     groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
     rows = SourceRows(cells, table.schema, order, groups)
+    if whole:
+        return replace(rows, positions=test), replace(rows, positions=test)
     if time and fold is not None:
         raise DataError("--time and --fold both choose the test rows. Remove one of them.")
     if time:

@@ -25,7 +25,7 @@ _SENTENCE_BOUNDARY = re.compile(r"(?<=[.!?…])[\"'”’»)\]]*\s+|\n\s*\n")
 _MIN_COVERAGE, _TYPICAL_COVERAGE = 0.3, 0.75  # vocabulary coverage below which an error or a note is issued
 
 
-def load_texts(source: TextSource, form: TextPreprocessing | None = None) -> Data:
+def load_texts(source: TextSource, form: TextPreprocessing | None = None, whole: bool = False) -> Data:
     """Load texts as a dataset for next-word prediction or classification.
 
     About 20% of the samples are held out, unless the source has a test set. For next-word prediction, each sentence
@@ -35,6 +35,7 @@ def load_texts(source: TextSource, form: TextPreprocessing | None = None) -> Dat
     Args:
         source: The location of the texts and the loading options.
         form: The text preprocessing of an existing model. It overrides the options in `source`.
+        whole: See `load_data`.
 
     Raises:
         DataError: If the texts or the vocabulary cannot be used for training.
@@ -47,9 +48,9 @@ def load_texts(source: TextSource, form: TextPreprocessing | None = None) -> Dat
     else:
         vocabulary = Vocabulary.read(source.vocabulary) if source.vocabulary else Vocabulary.builtin()
     if texts.classes:
-        data = _build_classification_dataset(source, texts, vocabulary)
+        data = _build_classification_dataset(source, texts, vocabulary, whole)
         return replace(data, measured=frozenset(["classes"]), public_classes=texts.class_folders)
-    data = _build_next_word_dataset(source, texts, vocabulary)
+    data = _build_next_word_dataset(source, texts, vocabulary, whole)
     return replace(data, measured=frozenset(["task"])) if texts.is_task_guessed else data
 
 
@@ -77,7 +78,7 @@ def next_word_samples(ids: Sequence[int], length: int) -> Iterator[tuple[list[in
         yield pad_or_truncate(inputs[start:], length), pad_or_truncate(targets[start:], length, NO_CLASS)
 
 
-def _build_next_word_dataset(source: TextSource, texts: TextCorpus, vocabulary: Vocabulary) -> Data:
+def _build_next_word_dataset(source: TextSource, texts: TextCorpus, vocabulary: Vocabulary, whole: bool) -> Data:
     length = source.length or DEFAULT_NEXT_WORD_LENGTH
     inputs, targets = array("i"), array("i")  # flat arrays, because nested lists would take gigabytes
     samples: list[bytes] = []
@@ -98,11 +99,19 @@ def _build_next_word_dataset(source: TextSource, texts: TextCorpus, vocabulary: 
         np.frombuffer(numbers, dtype=np.int32).reshape(-1, length) for numbers in (inputs, targets)
     )
     return _build_data(
-        source, form, input_rows, target_rows, writers, hold_back(samples), len(vocabulary.words), (), notes
+        source,
+        form,
+        input_rows,
+        target_rows,
+        writers,
+        hold_back(samples, whole=whole),
+        len(vocabulary.words),
+        (),
+        notes,
     )
 
 
-def _build_classification_dataset(source: TextSource, texts: TextCorpus, vocabulary: Vocabulary) -> Data:
+def _build_classification_dataset(source: TextSource, texts: TextCorpus, vocabulary: Vocabulary, whole: bool) -> Data:
     length = source.length or DEFAULT_CLASSIFICATION_LENGTH
     labels = tuple(sorted(set(texts.classes)))
     if len(labels) > MAX_CLASSES:
@@ -121,7 +130,7 @@ def _build_classification_dataset(source: TextSource, texts: TextCorpus, vocabul
         split_indices = order[: -texts.test_count], order[-texts.test_count :]
     else:
         split_indices = hold_back(
-            f"{class_name} {text}".encode() for class_name, text in zip(texts.classes, texts.texts, strict=True)
+            (f"{label} {text}".encode() for label, text in zip(texts.classes, texts.texts, strict=True)), whole=whole
         )
     form = TextPreprocessing.from_vocabulary(CLASS, length, vocabulary)
     inputs = np.array([pad_or_truncate(row, length) for row in rows], dtype=np.int32)

@@ -222,7 +222,9 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
     if refusal := model_refusal_reason(source, Ledger()):  # the release gate would refuse every download
         raise UsageError(refusal)
     if trained_on is not None:
-        facts = msgspec.structs.replace(load_data(trained_on).model_metadata(facts.model, facts.round), data=trained_on)
+        facts = msgspec.structs.replace(
+            load_data(trained_on).model_metadata(facts.model, facts.round), data=trained_on, split=facts.split
+        )
     if not facts.input_shape or not facts.task:
         raise ModelError(f"{path} does not describe the model's inputs. Pass the training dataset with --data.")
     custom_model = build_model(spec, facts.input_shape, facts.outputs) if spec is not None else None

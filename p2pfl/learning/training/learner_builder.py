@@ -1,7 +1,7 @@
 """Builds a learner from a dataset name and a model name once the network's recipe is known."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -13,12 +13,12 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.averaging.optimizers.losses import NamedLoss
-from p2pfl.data.examples import JSON
+from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images.loading import image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
-from p2pfl.data.schema.convert import ConvertedData, convert_to_schema
+from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
 from p2pfl.data.schema.schema import (
@@ -32,7 +32,8 @@ from p2pfl.data.schema.schema import (
     numeric_column_values,
     without_scales,
 )
-from p2pfl.data.sources.load import Data, image_source, load_data, part_of
+from p2pfl.data.seen_rows import keep_sides, record_split
+from p2pfl.data.sources.load import is_builtin, Data, image_source, load_data, part_of
 from p2pfl.data.sources.quadratic import loss_for_dataset
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.preprocessing import TablePreprocessing
@@ -45,6 +46,7 @@ from p2pfl.learning.models.named import adapt_model_spec, build_model
 from p2pfl.learning.models.next_word import top3_accuracy
 from p2pfl.learning.step.model_data import with_input_form
 from p2pfl.learning.training.custom_metrics import CustomMetric
+from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import shell_quote
@@ -54,6 +56,7 @@ from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
+from p2pfl.storage.training_records import TrainingRecord
 
 _MAX_COUNTED_CLASSES = 1000  # more classes than this, such as words, would reveal too much about the data owner
 
@@ -79,7 +82,11 @@ class LearnerBuilder:
     notes: tuple[str, ...] = field(default=(), init=False)  # notes about the last conversion of the data
     recipe: NetworkRecipe | None = field(default=None, init=False)
     plan: PrivacyPlan | None = field(default=None, init=False)  # differential privacy plan, if any
+    earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
+    record: TrainingRecord | None = field(default=None, init=False)  # the rows that this model was trained on
+    record_rows: Callable[..., None] = field(default=lambda _: None, init=False)  # adds the loaded rows
     _full_dataset: Data | None = field(default=None, init=False)
+    _encoding: Mapping[str, JSON] | None = field(default=None, init=False)  # the initial model's preprocessing
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
     _is_resumed: bool = field(default=False, init=False)  # a checkpoint has fixed the schema
 
@@ -92,12 +99,34 @@ class LearnerBuilder:
         """Whether the user has declared the encoding of the data, and not only described a table's file."""
         return "preparation" in self.options and "columns" not in self.read().measured
 
+    @property
+    def legacy(self) -> bool:
+        """Whether the run continues the work of an earlier release, and therefore loads its data as that did."""
+        return self.earlier is not None and self.earlier.metadata.is_legacy
+
+    def continue_from(self, earlier: EarlierModel | None) -> None:
+        """Set the checkpoint or initial model that determines how the data is loaded."""
+        if earlier != self.earlier:
+            self.earlier, self._full_dataset = earlier, None
+
+    def initial_schema(self, recipe: NetworkRecipe) -> bytes:
+        """Return the schema to adopt from the initial model, if any. See `EarlierModel.adopted_schema`."""
+        if self.earlier is None or not self.earlier.is_init:
+            return b""
+        self._is_resumed = False
+        self._set_privacy(recipe.privacy)
+        data = self.read()
+        if recipe.class_names and data.labels:
+            data = renumber_classes(data, recipe.class_names)[0]
+        is_declared = self._is_declared or "image_size" in self.options
+        return self.earlier.adopted_schema(data, is_declared=is_declared, may_send=self.earlier.may_send(recipe))
+
     def read(self) -> Data:
         """Load and cache the full dataset, or raise `DataError` if it cannot be read."""
         if isinstance(self.data, Data):
             return self.data
         if self._full_dataset is None:
-            self._full_dataset = self._load_dataset(self.data)
+            self._full_dataset = self._load_dataset(self.data, self._encoding)
         return self._full_dataset
 
     def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
@@ -108,6 +137,7 @@ class LearnerBuilder:
             one_class=not self.is_demo_data and reads_as_table(name, self.options),
             root=self.root,
             private=self._is_private,
+            legacy=self.legacy,
         )
 
     def load(self, recipe: NetworkRecipe) -> Data:
@@ -121,11 +151,22 @@ class LearnerBuilder:
         shape = common.shape if isinstance(common, TensorSchema) else ()
         if self._has_fixed_shape and shape not in ((), full_dataset.input_shape):
             full_dataset = self._load_dataset(self.name, image_preprocessing(shape))  # resizing twice would lose detail
+        self.notes = ()
+        if not is_builtin(full_dataset):
+            train, test = self._keep_sides(full_dataset.train, full_dataset.test, "test")
+            full_dataset = replace(full_dataset, train=train, test=test)
+            self.record_rows = partial(record_split, train=train, test=test)
         samples_per_round = recipe.steps * recipe.batch_size * (1 if self.part is None else self.part[1])
         full_dataset = replace(full_dataset, train=with_stream_length(full_dataset.train, samples_per_round))
         if self.part is None:
             return full_dataset
         return part_of(full_dataset, self.part, recipe.alpha if recipe.alpha > 0 else None, recipe.seed_for("data"))
+
+    def _keep_sides(self, train: Examples, held_out: Examples, stage: str) -> tuple[Examples, Examples]:
+        if self.record is not None:
+            train, held_out, notes = keep_sides(self.record, train, held_out, stage, per_row=self._is_private)
+            self.notes += notes
+        return train, held_out
 
     @property
     def _has_fixed_shape(self) -> bool:
@@ -168,8 +209,18 @@ class LearnerBuilder:
         if is_private and not may_infer_schema and is_undeclared and not image_source(self.name, self.options, True):
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
-        if is_private != self._is_private:
-            self._is_private, self._full_dataset = is_private, None
+        if (is_private, encoding) != (self._is_private, self._encoding):
+            self._is_private, self._encoding, self._full_dataset = is_private, encoding, None
+
+    def _initial_encoding(self, has_noise: bool) -> Mapping[str, JSON] | None:
+        """Return the earlier model's preprocessing if it stands in for a declaration that the user has not made."""
+        earlier = self.earlier
+        if earlier is None or self.options.keys() & {"preparation", "image_size"} or not isinstance(self.data, str):
+            return None
+        kind, is_public = earlier.metadata.preparation.get("kind"), earlier.may_share or not has_noise
+        is_folder = kind == "image" and self.data not in NAMES and Path(self.data).is_dir()
+        applies = is_folder or (kind == "table" and has_noise and is_table(self.data))
+        return earlier.metadata.preparation if applies and is_public and earlier.is_init else None
 
     def _with_public_schema(self, data: Data, classes: Sequence[str], common: bytes = b"") -> ConvertedData:
         """Return the dataset converted to a schema that may be disclosed to other peers."""
@@ -273,7 +324,7 @@ class LearnerBuilder:
         public = self._with_public_schema(
             self.load(recipe), recipe.class_names, self.local_schema.common if self.local_schema else b""
         )
-        data, self.notes = public.data, public.notes
+        data, self.notes = public.data, self.notes + public.notes
         if self.local_schema is not None:
             converted = convert_to_schema(data, decode_agreed_schema(self.local_schema.common))
             data, self.notes = converted.data, self.notes + converted.notes
@@ -296,6 +347,9 @@ class LearnerBuilder:
             )
         if self.validation:
             train, validation_set = split_train_validation(data.train, self.validation, recipe.seed_for("data"))
+            if not is_builtin(data):
+                train, validation_set = self._keep_sides(train, validation_set, "validation")
+                self.record_rows = partial(self.record_rows, validation=(train, validation_set))
             data = replace(data, train=train)
         self.loaded, self.recipe = data, recipe
         learner = TorchLearner(
@@ -310,7 +364,7 @@ class LearnerBuilder:
             mixed_precision=self.mixed_precision,
         )
         self.loaded, self.plan = with_input_form(data, learner.training_examples), learner.plan
-        attach_metrics(learner, self.metrics, validation_set)
+        attach_metrics(learner, self.metrics, validation_set or None)
         return learner
 
     def _resolve_model_name(self, recipe: NetworkRecipe) -> str:

@@ -34,6 +34,7 @@ from p2pfl.learning.learner import (
 )
 from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.custom_metrics import CustomMetric
+from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -296,7 +297,7 @@ class LearnerSetup:
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
         initial = None
-        if self.init is not None and self.resumed is None:
+        if self.init is not None and self.resumed is None and self.check_initial_model(recipe)[0]:
             may_send = self.share_init or not (recipe.secure or recipe.privacy)
             initial = read_initial_weights(self.init, learner, averaging, self.warn, may_send=may_send)
         return Prepared(
@@ -324,6 +325,17 @@ class LearnerSetup:
             code=self._code_digests(recipe),
             initial=initial,
         ), learner
+
+    def check_initial_model(self, recipe: NetworkRecipe) -> tuple[bool, str]:
+        """Return whether the weights of `init` suit the schema of the last build, and a warning about differences."""
+        model = self.model
+        if not (isinstance(model, LearnerBuilder) and model.earlier and model.earlier.is_init and model.loaded):
+            return True, ""
+        return model.earlier.check_fit(model.loaded, may_send=model.earlier.may_send(recipe))
+
+    def module_examples(self) -> Examples | None:
+        """Return the training and validation samples of a module, if they are split from the same data."""
+        return to_learner_datasets(*self.datasets).train if self.validation and self.datasets[0] is not None else None
 
     def _code_digests(self, recipe: NetworkRecipe) -> dict[str, str]:
         """Return a source code digest for each custom function in the recipe, keyed by setting name.
@@ -356,7 +368,8 @@ class LearnerSetup:
     def _select_schema(self, model: "HasSchema", agreed_schema: bytes, recipe: NetworkRecipe) -> None:
         """Set the schema for building the model: the network's schema if there is one, or else the checkpoint's."""
         if self.resumed is None:
-            model.apply_schema(agreed_schema, recipe.class_names, privacy=recipe.privacy)
+            saved = model.initial_schema(recipe) if isinstance(model, LearnerBuilder) else b""
+            model.apply_schema(agreed_schema or saved, recipe.class_names, decided=bool(saved), privacy=recipe.privacy)
         elif self.resumed[0].meaning:
             saved = self.resumed[0].meaning.encode()
             if agreed_schema and without_scales(decode_agreed_schema(agreed_schema)) != without_scales(

@@ -237,6 +237,7 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     from p2pfl.recipe.from_settings import build_network_recipe
     from p2pfl.recipe.user_code.loading import register_custom_functions
     from p2pfl.storage.models.model_files import save_model
+    from p2pfl.storage.training_records import TrainingRecord
     from p2pfl.telemetry.run_folder.folder import RunFolder
 
     register_custom_functions(job.spec.settings)
@@ -251,11 +252,15 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     if spec.out is not None and not job.pooled:
         vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
         learner.parameters(vector)
-        facts = msgspec.structs.replace(builder.facts(), peer=spec.name, round=recipe.rounds)
+        facts = msgspec.structs.replace(builder.facts(), peer=spec.name, round=recipe.rounds, split="current")
+        file, record = (
+            RunFolder(Path(spec.out)).local_baseline_file(file_stem(spec.name)),
+            TrainingRecord(lambda _: None),
+        )
+        builder.record_rows(record)
         with suppress(OSError):  # the comparison works without this file, and the run itself reports a full disk
-            save_model(
-                RunFolder(Path(spec.out)).local_baseline_file(file_stem(spec.name)), vector, learner.layout, facts
-            )
+            save_model(file, vector, learner.layout, facts)
+            record.save_as(file)
     return ChildResult(result.accuracy, result.loss)
 
 

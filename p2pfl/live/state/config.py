@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl.events import Sink
+from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.state.peer_files import PeerFiles
@@ -50,6 +51,7 @@ class PeerConfig:
     release: ReleaseConfig
     attack: str  # the attack to perform in an experiment, empty for an honest peer
     share_cores: bool
+    earlier: EarlierModel | None = None  # the checkpoint or initial model that the run continues from
 
     @property
     def checkpoint(self) -> CheckpointMetadata | None:
@@ -63,5 +65,5 @@ class PeerConfig:
     def model_metadata(self, round: int) -> ModelMetadata:
         """Return the metadata to store in the model file after `round` completed rounds."""
         facts = self.output.facts()
-        split = "legacy" if getattr(self.training.model, "legacy", False) else "current"
+        split = "legacy" if self.earlier is not None and self.earlier.metadata.is_legacy else "current"
         return msgspec.structs.replace(facts, network=self.connection.network, peer=self.name, round=round, split=split)

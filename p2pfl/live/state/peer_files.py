@@ -10,8 +10,6 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.storage.models.replaced_models import keep_replaced_model
-from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.errors import FolderInUse, ModelError, RecipeError, UsageError
 from p2pfl.events import Listening, Started, Warn, from_json
 from p2pfl.printable import pluralize, shell_quote
@@ -30,7 +28,9 @@ from p2pfl.storage.models.model_files import (
     read_vector,
     save_model,
 )
+from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.storage.run_layout import METRICS_FILE, MODEL_SUFFIX
+from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import PeerId, Setting

@@ -3,12 +3,10 @@
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-import msgspec
 import torch
 
 from p2pfl.recipe.saved_rounds import SavedRounds
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.storage.models.model_files import save_model
 from p2pfl.storage.run_layout import MEAN_MODEL
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.vectors.layout import ModelLayout
@@ -53,4 +51,6 @@ class ModelSnapshotWriter:
         self._problem.save_model(self._folder.model_file(MEAN_MODEL, folder_name), mean, self._layout, round)
         for peer in present if self._saves_peer_models else ():
             name = self._problem.names[peer]
-            self._problem.save_model(self._folder.model_file(name, folder_name), models[peer], self._layout, round, name)
+            self._problem.save_model(
+                self._folder.model_file(name, folder_name), models[peer], self._layout, round, name
+            )

@@ -6,11 +6,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 import torch
 from torch import nn
 
-from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.errors import UsageError
 from p2pfl.recipe.recipe import Recipe
@@ -20,9 +18,8 @@ from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.data_split import partition_class_counts
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.resolve import OWN
 from p2pfl.simulation.state.learner_state import integer_buffers
-from p2pfl.storage.models.model_files import ModelMetadata, save_model
+from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.storage.run_layout import EDGES_FILE, MEAN_MODEL, METRICS_FILE, ROUNDS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import TOGETHER, comparison_rows, describe_run, results_html
@@ -226,7 +223,9 @@ def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Pa
     vectors = vectors if run.own is None else run.own.trained
     try:
         for index, (peer, vector) in enumerate(zip(names, vectors, strict=True)):
-            run.problem.save_model(file_of(peer), vector, _with_buffers(layout, run, index), run.summary["rounds"], peer)
+            run.problem.save_model(
+                file_of(peer), vector, _with_buffers(layout, run, index), run.summary["rounds"], peer
+            )
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")

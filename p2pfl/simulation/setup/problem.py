@@ -2,18 +2,15 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 import torch
 from scipy.sparse import csr_array
 from torch import nn
 
-import msgspec
-from pathlib import Path
-from p2pfl.storage.models.model_files import save_model
-from p2pfl.storage.training_records import TrainingRecord
-from p2pfl.vectors.layout import ModelLayout
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.partition import Indices
 from p2pfl.data.sources.quadratic_objective import Objective
@@ -30,6 +27,9 @@ from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.storage.models.model_files import save_model
+from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.vectors.layout import ModelLayout
 
 
 @dataclass(frozen=True)

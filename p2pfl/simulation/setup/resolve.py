@@ -66,6 +66,7 @@ def resolve(
     test: DatasetLike | None = None,
     loss: Loss | None = None,
     topology: TopologyLike | None = None,
+    legacy: bool = False,
 ) -> Problem:
     """Load and partition the recipe's dataset, and build the `Problem` that a simulation engine runs.
 
@@ -79,6 +80,7 @@ def resolve(
         test: The test samples that go with `train`. Without them, models are not evaluated.
         loss: A function that maps (outputs, targets) to a mean loss. It replaces the default loss for the targets.
         topology: A custom topology that replaces the recipe's topology.
+        legacy: Whether an earlier release started the run. See `load_data`.
 
     Raises:
         RecipeError: Settings conflict, or the algorithm does not support the topology.
@@ -98,7 +100,7 @@ def resolve(
     )
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
-    recipe, data = _resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module))
+    recipe, data = _resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy)
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
     if loader_note := batch_size_note(data.train, recipe.batch_size):
         data = replace(data, notes=(*data.notes, loader_note))
@@ -156,6 +158,7 @@ def resolve(
         of_object,
         objective if model is None else None,
         validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
+        legacy=legacy,
     )
 
 
@@ -224,7 +227,7 @@ def _build_with_conversion(build: Callable[[], nn.Module], conversion: InputConv
 
 
 def _resolve_data(
-    recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None, *, has_module: bool
+    recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None, *, has_module: bool, legacy: bool
 ) -> tuple[Recipe, Data]:
     if train is not None:
         needs_classes = not has_module or bool(recipe.alpha or recipe.attack) or recipe.split not in ("auto", "iid")
@@ -262,13 +265,13 @@ def _resolve_data(
             f"the target setting selects a column of a .csv file, but the dataset is {recipe.data!r}. Remove the "
             "target setting."
         )
-    return recipe, data_in(recipe)
+    return recipe, data_in(recipe, legacy=legacy)
 
 
-def data_in(recipe: Recipe) -> Data:
+def data_in(recipe: Recipe, *, legacy: bool = False) -> Data:
     """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded."""
     options = read_options(msgspec.structs.asdict(recipe))
-    data = load_data(recipe.data, **options, fold=fold_of(recipe))
+    data = load_data(recipe.data, **options, fold=fold_of(recipe), legacy=legacy)
     groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
     if find_name(parse(recipe.split).options.get("name", ""), groups) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.

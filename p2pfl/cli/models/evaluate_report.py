@@ -1,0 +1,133 @@
+"""Prints the results of `p2pfl evaluate`."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rich.cells import cell_len
+from rich.console import Console
+from rich.measure import Measurement
+from rich.table import Table
+from rich.text import Text
+
+from p2pfl.cli.output import printing
+from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.printable import pluralize, printable
+
+_MAX_MATRIX_CLASSES = 20  # a confusion matrix with more classes is unreadable
+_MAX_MISCLASSIFICATIONS = 10
+_MAX_HEADER_LENGTH = 4  # maximum length of a class name used as a column header
+MAX_LABEL_LENGTH = 24
+_HIGHLIGHT_FRACTION = 0.1  # a confusion matrix cell is red if it holds at least this fraction of the true class
+
+
+def print_report(report: Mapping[str, Any], console: Console) -> None:
+    if report["accuracy"] is None:
+        unit = f" {printable(report['target'])}" if report["target"] else ""
+        headline = f"MAE {report['mae']:.4g}{unit}   MSE {report['mse']:.4g}{unit and f'{unit}²'}"
+    else:
+        headline = f"accuracy {printing.format_percent(report['accuracy'])}   test loss {report['loss']:.4f}"
+    line = Text(headline, style="bold")
+    line.append(f"   {pluralize(report['examples'], 'test sample')} from {printable(report['data'])}", style="not bold")
+    console.print(line)
+    if report["confusion"] is None:
+        if report["r2"] is not None:
+            console.print(
+                Text(
+                    f"R² {report['r2']:.3f} (1 is perfect, and 0 is no better than predicting the mean of the test "
+                    "targets)"
+                )
+            )
+        return
+    if report["two_classes"] is not None:
+        console.print(Text(_format_binary_metrics(report["two_classes"])))
+    confusion, labels = report["confusion"], report["labels"]
+    table = _confusion_table(confusion, labels)
+    is_too_wide = Measurement.get(console, console.options.update(width=10_000), table).maximum > console.width
+    console.print()
+    if len(labels) > _MAX_MATRIX_CLASSES or is_too_wide:
+        console.print(Text("most frequent misclassifications", style="dim"))
+        _print_misclassifications(console, confusion, labels)
+    else:
+        console.print(Text("confusion matrix (rows: true class, columns: predicted class)", style="dim"))
+        console.print(table)
+
+
+def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
+    auc = "–" if metrics["auc"] is None else f"{metrics['auc']:.3f}"
+    sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
+    return (
+        f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
+        f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}"
+    )
+
+
+def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:
+    """Format the 95 % confidence intervals of sensitivity and specificity.
+
+    Return an empty string if the test data lacks one of the two classes.
+    """
+    names = ("sensitivity", "specificity")
+    if any(metrics[f"{name}_range"] is None for name in names):
+        return ""
+    intervals = (
+        f"{name} {100 * low:.0f} to {100 * high:.0f} %" for name in names for low, high in [metrics[f"{name}_range"]]
+    )
+    return f"\n95 % confidence intervals: {', '.join(intervals)}"
+
+
+def _confusion_table(confusion: Sequence[Sequence[int]], labels: Sequence[str]) -> Table:
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
+    short = all(cell_len(label) <= _MAX_HEADER_LENGTH for label in labels)
+    table.add_column("", no_wrap=True)
+    for index, label in enumerate(labels):
+        table.add_column(Text(label if short else str(index)), justify="right", no_wrap=True)
+    table.add_column("accuracy", justify="right", no_wrap=True)
+    for true, row in enumerate(confusion):
+        total = sum(row)
+        name = labels[true] if short else f"{true} {truncate(labels[true], MAX_LABEL_LENGTH)}"
+        cells = [
+            Text(str(count) if count else "·", style=_cell_style(count, total, true == predicted))
+            for predicted, count in enumerate(row)
+        ]
+        table.add_row(Text(name, style="bold"), *cells, printing.format_percent(row[true] / total if total else None))
+    return table
+
+
+def _cell_style(count: int, total: int, is_correct: bool) -> str:
+    if is_correct:
+        return "green"
+    if not count:
+        return "dim"
+    return "red" if count >= _HIGHLIGHT_FRACTION * total else ""
+
+
+def _print_misclassifications(console: Console, confusion: Sequence[Sequence[int]], labels: Sequence[str]) -> None:
+    rows = [
+        (labels[true], labels[predicted], str(count), printing.format_percent(count / sum(confusion[true])))
+        for true, predicted, count in top_misclassifications(confusion, _MAX_MISCLASSIFICATIONS)
+    ]
+    print_table(
+        console,
+        (
+            text_column("true"),
+            text_column("predicted"),
+            number_column("count"),
+            number_column("fraction of the true class"),
+        ),
+        rows,
+    )
+
+
+def top_misclassifications(confusion: Sequence[Sequence[int]], limit: int) -> list[tuple[int, int, int]]:
+    """Return the most frequent misclassifications as (true class, predicted class, count) tuples."""
+    mistakes = [
+        (true, predicted, count)
+        for true, row in enumerate(confusion)
+        for predicted, count in enumerate(row)
+        if count and true != predicted
+    ]
+    return sorted(mistakes, key=lambda mistake: -mistake[2])[:limit]
+
+
+def truncate(text: str, width: int) -> str:
+    return text if len(text) <= width else text[: width - 1] + "…"

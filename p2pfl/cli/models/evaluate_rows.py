@@ -1,0 +1,71 @@
+"""Selects the rows that `p2pfl evaluate` uses: by default, those that the model was not trained on."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from p2pfl.data.examples import Data
+from p2pfl.data.seen_rows import match_rows, record_split, select
+from p2pfl.data.sources.load import BUNDLED, load_data
+from p2pfl.errors import DataError
+from p2pfl.printable import pluralize, printable
+from p2pfl.storage.models.model_metadata import ModelMetadata
+from p2pfl.storage.training_records import TrainingRecord
+
+
+def select_evaluation_rows(
+    file: Path, metadata: ModelMetadata, name: str, data: Data, *, is_whole: bool, use_all: bool
+) -> tuple[Data, dict[str, Any]]:
+    """Return the dataset with the rows to evaluate as its test set, and the report entries that describe them.
+
+    Args:
+        is_whole: Whether the test set of `data` holds all rows. Otherwise it is used as it is.
+
+    Raises:
+        DataError: The model was trained on every row.
+    """
+    entries: dict[str, Any] = {"selection": "all" if use_all else "test set", "left_out": 0, "left_out_by_group": 0}
+    if use_all and not is_whole:
+        return replace(data, test=data.train.followed_by(data.test)), entries
+    if not use_all and not is_whole and metadata.fold:
+        _warn(
+            f"{file} was trained on all of its dataset except fold {metadata.fold}. If that dataset is {name}, the "
+            "model has already seen most of these test samples and will perform worse on new data."
+        )
+    if use_all or not is_whole:
+        return data, entries
+    record = TrainingRecord(_warn)
+    has_record = record.include_model(file, metadata)
+    if not record.ids and metadata.data in BUNDLED and not metadata.fold:  # these are not recorded during the run
+        source, has_record = load_data(metadata.data), True
+        record_split(record, source.train, source.test)
+    matches = match_rows(record, data.test)
+    is_seen = (matches.trained & ~matches.ambiguous) | matches.same_group
+    if not has_record or record.has_failed:
+        _warn(
+            f"this machine has no record of the rows that {file} was trained on, so the model may have seen the rows "
+            "that are evaluated, and the scores may be too high. Use only rows that were not in its training data."
+        )
+    if count := int((matches.ambiguous & ~is_seen).sum()):
+        _warn(
+            f"{count} of {len(data.test)} rows equal a training row. They are used, because the data has so few "
+            "distinct rows that this is expected of new rows. If they were trained on, the scores may be too high."
+        )
+    by_group = int(matches.same_group.sum())
+    detail = f", {by_group} of them through other rows of their group (see --group)" * bool(by_group)
+    if is_seen.all():
+        raise DataError(
+            f"no row of {name} is left to evaluate, because {file} was trained on all "
+            f"{pluralize(len(is_seen), 'row')}{detail}. Use new data, or add --all to evaluate on these rows anyway."
+        )
+    entries = {"selection": "unseen" if record.ids else "all", "left_out": int(is_seen.sum())}
+    if is_seen.any():
+        _warn(f"left out {entries['left_out']} of {len(is_seen)} rows that the model was trained on{detail}")
+        data = replace(data, test=select(data.test, ~is_seen))
+    return data, {**entries, "left_out_by_group": by_group}
+
+
+def _warn(text: str) -> None:
+    typer.echo(f"p2pfl: {printable(text)}", err=True)
