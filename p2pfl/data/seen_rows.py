@@ -55,9 +55,10 @@ def record_split(
     """Add a run's rows to a record. `validation` holds the two parts into which `train` is divided, if it is."""
     splits = [(("test",), train, test), (("validation",), *validation)] if validation else []
     for stages, trained, held_out in splits or [(("test", "validation"), train, test)]:
-        if not isinstance(trained, LazyExamples) and not isinstance(held_out, LazyExamples):
+        parts = [part for part in (trained, held_out) if part and not isinstance(part, LazyExamples)]
+        if parts and parts[0] is trained:
             with record.guarded():
-                record.add(_hash_split(stages, [trained, *([held_out] if held_out else [])], record.hasher))
+                record.add(_hash_split(stages, parts, record.hasher))
 
 
 def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", per_row: bool = False) -> RowMatches:

@@ -396,9 +396,9 @@ class LivePeerRun:
             self._other_members = tuple(member for member in self._members if member.peer != self._access.peer)
         if isinstance(event, Started | ViewTaken) and self._recorder is not None and self.recipe is not None:
             self._recorder.save(member for member in self._members if member.since is not None)
-        if isinstance(event, Started) and self.recipe is not None:
-            if warning := self._config.training.check_initial_model(self.recipe)[1]:
-                self._warn(warning)
+        recipe = self.recipe if isinstance(event, Started) else None
+        if recipe is not None and (warning := self._config.training.check_initial_model(recipe)[1]):
+            self._warn(warning)
         if isinstance(event, RoundFinished):
             self._history.append(event)
             metrics = {"round": event.round, "test_accuracy": event.test_accuracy, "test_loss": event.test_loss}

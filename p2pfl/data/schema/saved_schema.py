@@ -34,7 +34,7 @@ def is_other_task(model: ModelMetadata, data: Data) -> bool:
 
 
 def schema_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list[str]:
-    """Return a phrase for each difference other than in scales. Unless `exact`, omit those that a conversion removes."""
+    """Return a phrase for each difference except in scales. Unless `exact`, omit those that conversion removes."""
     kinds = [str(source.preparation.get("kind")).replace("image", "array") for source in (model, data)]
     differences = _differ("the type of data", *kinds) + _differ("the task", model.task, data.task)
     if any(not find_name(label, model.labels) for label in disclosable_classes(data)) or exact:

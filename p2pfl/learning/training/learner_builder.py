@@ -205,7 +205,8 @@ class LearnerBuilder:
         is_private = privacy is not None and not self.is_demo_data
         # A resumed run keeps its scales. With peer-level privacy, the noise also covers how they encode the rows.
         may_infer_schema = self._is_resumed and privacy is not None and privacy.unit == "peer"
-        is_undeclared = "preparation" not in self.options and reads_as_table(self.name, self.options)
+        encoding = self._initial_encoding(privacy is not None)
+        is_undeclared = not encoding and "preparation" not in self.options and reads_as_table(self.name, self.options)
         if is_private and not may_infer_schema and is_undeclared and not image_source(self.name, self.options, True):
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
@@ -219,7 +220,7 @@ class LearnerBuilder:
             return None
         kind, is_public = earlier.metadata.preparation.get("kind"), earlier.may_share or not has_noise
         is_folder = kind == "image" and self.data not in NAMES and Path(self.data).is_dir()
-        applies = is_folder or (kind == "table" and has_noise and is_table(self.data))
+        applies = is_folder or (kind == "table" and has_noise and reads_as_table(self.data, self.options))
         return earlier.metadata.preparation if applies and is_public and earlier.is_init else None
 
     def _with_public_schema(self, data: Data, classes: Sequence[str], common: bytes = b"") -> ConvertedData:

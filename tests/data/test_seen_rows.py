@@ -1,0 +1,77 @@
+"""Tests for recognizing the rows of a training record in later exports."""
+
+import stat
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl.data.seen_rows import keep_sides, match_rows, record_split
+from p2pfl.data.sources.load import load_data
+from p2pfl.storage.training_records import TrainingRecord
+from tests.support.patients import patients, write
+
+
+def recorded(tmp_path, frame, **options):
+    record, data = TrainingRecord(pytest.fail), load_data(write(tmp_path / "old.csv", frame), target="ill", **options)
+    record_split(record, data.train, data.test)
+    return record, data
+
+
+EXPORTS = {
+    "order": lambda frame: frame.iloc[::-1, ::-1],
+    "header": lambda frame: frame.rename(columns=str.upper),
+    "format": lambda frame: frame.assign(age=frame.age.map("{:.5f}".format)),
+    "added": lambda frame: frame.assign(height=np.arange(len(frame)) % 17),
+    "dropped": lambda frame: frame.drop(columns="bp"),
+    "target": lambda frame: frame.assign(ill=np.roll(frame.ill, 1)),
+    "rounded": lambda frame: frame.round(1),
+    "unit": lambda frame: frame.assign(weight=frame.weight * 2.2),
+}
+
+
+@pytest.mark.parametrize("export", EXPORTS)
+def test_trained_rows_are_recognized_and_new_rows_are_not(tmp_path, export):
+    record, old = recorded(tmp_path, patients(200))
+    file = write(tmp_path / "new.csv", EXPORTS[export](pd.concat([patients(200), patients(100, seed=1)])))
+    trained = match_rows(record, load_data(file, target="ill", whole=True).test).trained
+    found = np.flatnonzero(trained[::-1] if export == "order" else trained)
+    assert found.tolist() == sorted(old.train.rows.positions)
+
+
+@pytest.mark.parametrize("per_row", [False, True])
+def test_rows_return_to_their_side_and_an_unchanged_file_is_left_alone(tmp_path, per_row):
+    record, old = recorded(tmp_path, patients(200))
+    assert keep_sides(record, old.train, old.test, "test", per_row) == (old.train, old.test, ())
+    new = load_data(write(tmp_path / "new.csv", patients(200).iloc[:, ::-1]), target="ill")
+    _, test, notes = keep_sides(record, new.train, new.test, "test", per_row)
+    assert sorted(test.rows.positions) == sorted(old.test.rows.positions) != sorted(new.test.rows.positions)
+    assert len(notes) == 1
+
+
+def test_repeated_rows_are_counted_and_new_ones_are_ambiguous(tmp_path):
+    def coarse(count, seed):
+        frame = patients(count, seed)
+        return pd.DataFrame({"old": frame.age > 60, "heavy": frame.weight > 80, "ill": frame.ill})
+
+    record, old = recorded(tmp_path, coarse(200, 0))
+    same = match_rows(record, load_data(tmp_path / "old.csv", target="ill", whole=True).test)
+    assert (same.trained.sum(), same.ambiguous.sum()) == (len(old.train), 0)
+    assert keep_sides(record, old.train, old.test, "test", True)[2] == ()
+    new = match_rows(record, load_data(write(tmp_path / "new.csv", coarse(50, 1)), target="ill", whole=True).test)
+    assert new.ambiguous.sum() == new.trained.sum() > 40
+
+
+def test_new_visits_of_a_trained_patient_are_found(tmp_path):
+    ids = np.arange(200) // 4
+    record, old = recorded(tmp_path, patients(200).assign(person=ids), group="person")
+    file = write(tmp_path / "new.csv", patients(200, seed=1).assign(person=ids))
+    matches = match_rows(record, load_data(file, target="ill", group="person", whole=True).test)
+    assert np.flatnonzero(matches.same_group).tolist() == sorted(old.train.rows.positions)
+
+
+def test_record_is_private_and_stored_once(tmp_path, home):
+    for _ in range(2):
+        recorded(tmp_path, patients(20))[0].save_as("run")
+    assert len(list(home.glob("training/rows/*"))) == 1
+    assert not any(stat.S_IMODE(path.stat().st_mode) & 0o077 for path in home.rglob("[!.]*"))
