@@ -52,10 +52,12 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
     Attributes:
         given: The same samples as the user provided them, if they were converted. See `learning.step.model_data`.
         rows: The table rows that the samples were encoded from, if there are any.
+        checksums: A checksum of each sample's image file (int64, [n]), or None if the samples are not files.
     """
 
     given: "Examples | None" = None
     rows: SourceRows | None = None
+    checksums: torch.Tensor | None = None
 
     def __init__(
         self, inputs: torch.Tensor, targets: torch.Tensor, origin: str = "", held_by: torch.Tensor | None = None
@@ -118,12 +120,13 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         part = Examples(self.inputs[indices], self.targets[indices], self.origin, held_by)
         part.given = None if self.given is None else self.given.subset(indices)
         part.rows = None if self.rows is None else self.rows.subset(indices.numpy())
+        part.checksums = None if self.checksums is None else self.checksums[indices]
         return part
 
     def with_tensors(self, inputs: torch.Tensor, targets: torch.Tensor) -> "Examples":
         """Return the same samples in another encoding."""
         encoded = Examples(inputs, targets, self.origin, self.held_by)
-        encoded.rows = self.rows
+        encoded.rows, encoded.checksums = self.rows, self.checksums
         return encoded
 
     def with_targets(self, targets: torch.Tensor) -> "Examples":
@@ -138,7 +141,13 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         inputs, targets = torch.cat([self.inputs, other.inputs]), torch.cat([self.targets, other.targets])
         pooled = Examples(inputs, targets, self.origin, held_by)
         pooled.rows = None if self.rows is None else self.rows.followed_by(other.rows)
+        pooled.checksums = self._pooled_checksums(other)
         return pooled
+
+    def _pooled_checksums(self, other: "Examples") -> torch.Tensor | None:
+        return (
+            None if self.checksums is None or other.checksums is None else torch.cat([self.checksums, other.checksums])
+        )
 
     def shuffle(self, generator: torch.Generator) -> torch.Tensor:
         """Return the indices of all samples in the random order of one epoch."""

@@ -83,6 +83,7 @@ class LazyExamples(Examples):
     given: "LazyExamples | None" = None
     origin: str = ""
     held_by: torch.Tensor | None = None
+    checksums: torch.Tensor | None = None
     rows: SourceRows | None = None
 
     @classmethod
@@ -114,7 +115,15 @@ class LazyExamples(Examples):
     def subset(self, indices: torch.Tensor) -> "LazyExamples":
         given = None if self.given is None else self.given.subset(indices)
         rows = None if self.rows is None else self.rows.subset(indices.numpy())
-        return replace(self, indices=self.indices[indices], targets=self.targets[indices], given=given, rows=rows)
+        checksums = None if self.checksums is None else self.checksums[indices]
+        return replace(
+            self,
+            checksums=checksums,
+            indices=self.indices[indices],
+            targets=self.targets[indices],
+            given=given,
+            rows=rows,
+        )
 
     def with_targets(self, targets: torch.Tensor) -> "LazyExamples":
         given = None if self.given is None else self.given.with_targets(targets)
@@ -128,6 +137,7 @@ class LazyExamples(Examples):
             samples=ConcatDataset([self.samples, other.samples]),
             indices=torch.cat([self.indices, len(self.samples) + other.indices]),
             targets=torch.cat([self.targets, other.targets]),
+            checksums=self._pooled_checksums(other),
             given=None if self.given is None or other.given is None else self.given.followed_by(other.given),
             rows=None if self.rows is None else self.rows.followed_by(other.rows),
         )

@@ -1,7 +1,8 @@
 """Records the rows that a run trains on, and recognizes them in a later export of the same data.
 
 Table cells are hashed one by one, so that rows can be compared on the columns and decimal places that two exports have
-in common. Any other sample counts as a row with one cell.
+in common. Any other sample counts as a row with one cell. An image is recorded twice: by its pixels, which are the same
+in another file format, and by its file, which is the same at another input size.
 """
 
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 Mask: TypeAlias = npt.NDArray[np.bool_]
 
 _EXACT = -1000  # the precision level of cells that are not numbers
+_CELLS, _INPUTS, _FILE = -1, 0, 1  # what identifies a sample; the last two serve as column IDs
 _MAX_ROUNDED_CELLS = 1 << 18  # a larger table is recorded at its finest precision only
 _MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the columns with the most distinct values
 # Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
@@ -55,10 +57,11 @@ def record_split(
     """Add a run's rows to a record. `validation` holds the two parts into which `train` is divided, if it is."""
     splits = [(("test",), train, test), (("validation",), *validation)] if validation else []
     for stages, trained, held_out in splits or [(("test", "validation"), train, test)]:
-        parts = [part for part in (trained, held_out) if part and not isinstance(part, LazyExamples)]
+        parts = [part for part in (trained, held_out) if part and _identities(part)]
         if parts and parts[0] is trained:
             with record.guarded():
-                record.add(_hash_split(stages, parts, record.hasher))
+                for identity in _identities(trained):
+                    record.add(_hash_split(stages, parts, identity, record.hasher))
 
 
 def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", per_row: bool = False) -> RowMatches:
@@ -85,7 +88,7 @@ def keep_sides(
     record: TrainingRecord, train: Examples, held_out: Examples, stage: str, per_row: bool
 ) -> tuple[Examples, Examples, tuple[str, ...]]:
     """Put the samples of a record back on their earlier side of a split, and return both sides and a note."""
-    if not record.ids or isinstance(train, LazyExamples) or isinstance(held_out, LazyExamples):
+    if not record.ids or not _identities(train) or _identities(train) != _identities(held_out):
         return train, held_out, ()
     examples = train.followed_by(held_out)
     matches = match_rows(record, examples, stage, per_row)
@@ -109,12 +112,22 @@ def select(examples: Examples, mask: Mask) -> Examples:
     return examples.subset(torch.from_numpy(np.flatnonzero(mask)))
 
 
-def _hash_split(stages: tuple[str, ...], parts: list[Examples], hasher: CellHasher) -> HashedSplit:
+def _identities(examples: Examples) -> list[int]:
+    """Return the properties by which the samples can be recognized."""
+    if examples.checksums is None and examples.rows is not None:
+        return [_CELLS]
+    return [_INPUTS] * (not isinstance(examples, LazyExamples)) + [_FILE] * (examples.checksums is not None)
+
+
+def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, hasher: CellHasher) -> HashedSplit:
     rows = parts[0].rows if len(parts) == 1 else parts[0].rows and parts[0].rows.followed_by(parts[1].rows)
     targets = b"".join(_hash_targets(part, hasher).tobytes() for part in parts)
-    if rows is None:
-        samples = np.concatenate([_hash_samples(part, hasher) for part in parts])
-        return HashedSplit(stages, len(parts[0]), {0: {_EXACT: samples.tobytes()}}, targets, b"")
+    groups = _hash_integers(rows and rows.groups, hasher).tobytes()
+    if identity != _CELLS:
+        samples = b"".join(_hash_samples(part, identity, hasher).tobytes() for part in parts)
+        return HashedSplit(stages, len(parts[0]), {identity: {_EXACT: samples}}, targets, groups)
+    if rows is None:  # the held-out rows come from another table
+        return _hash_split(stages, parts[:1], identity, hasher)
     frame = rows.frame
     inputs, limit = frame.iloc[:, :-1], max(_MIN_COLUMNS, _MAX_CELLS // len(frame))
     if inputs.shape[1] > limit:
@@ -123,14 +136,14 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], hasher: CellHash
     for column, cells in _columns_by_id(inputs, hasher).items():
         levels = _precision_levels(cells)[0 if frame.size <= _MAX_ROUNDED_CELLS else -1 :]
         columns[column] = {level: _hash_cells(cells, column, level, hasher).tobytes() for level in levels}
-    return HashedSplit(stages, len(parts[0]), columns, targets, _hash_groups(rows.groups, hasher).tobytes())
+    return HashedSplit(stages, len(parts[0]), columns, targets, groups)
 
 
 def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool) -> Mask:
     """Return the four masks of `RowMatches` for one recorded split, shape [4, n]."""
     masks, n = np.zeros((4, len(examples)), dtype=np.bool_), split.trained
     pairs = _comparable_columns(split, examples, hasher, per_row)
-    groups = _hash_groups(examples.rows and examples.rows.groups, hasher)
+    groups = _hash_integers(examples.rows and examples.rows.groups, hasher)
     if len(groups):
         masks[2] = np.isin(groups, _words(split.groups)[:n])
     if not pairs:
@@ -165,8 +178,9 @@ def _comparable_columns(
     split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool
 ) -> list[tuple[Words, Words]]:
     """Return the recorded and the new cell hashes of each common input column, at their common precision."""
-    if examples.rows is None:
-        return [(_words(split.columns[0][_EXACT]), _hash_samples(examples, hasher))] if 0 in split.columns else []
+    if examples.rows is None or _CELLS not in _identities(examples):
+        common = split.columns.keys() & _identities(examples)
+        return [(_words(split.columns[key][_EXACT]), _hash_samples(examples, key, hasher)) for key in common]
     pairs = []
     for column, cells in _columns_by_id(examples.rows.frame.iloc[:, :-1], hasher).items():
         if (stored := split.columns.get(column)) and (per_row or cells.notna().any()):
@@ -205,8 +219,10 @@ def _hash_cells(cells: "pd.Series[Any]", column: int, level: int, hasher: CellHa
     return hasher.hash_numbers(column, round_half_up(_numbers(cells), level))
 
 
-def _hash_samples(examples: Examples, hasher: CellHasher) -> Words:
-    """Hash each input without the zeros that pad a text. The last word of a sentence is only in its targets."""
+def _hash_samples(examples: Examples, identity: int, hasher: CellHasher) -> Words:
+    """Hash each file, or each input without the zeros that pad a text. A sentence's last word is only a target."""
+    if identity == _FILE and examples.checksums is not None:
+        return _hash_integers(examples.checksums.numpy(), hasher)
     inputs = examples.inputs.detach().cpu()
     rows = (inputs.float() if inputs.is_floating_point() else inputs).numpy()
     hashes = hasher.hash_bytes(0, (row.tobytes().rstrip(b"\0") for row in rows))
@@ -216,14 +232,14 @@ def _hash_samples(examples: Examples, hasher: CellHasher) -> Words:
 
 
 def _hash_targets(examples: Examples, hasher: CellHasher) -> Words:
-    if examples.rows is not None:
+    if examples.rows is not None and examples.checksums is None:
         return hash_column(examples.rows.frame.iloc[:, -1], 2, hasher)
     first_values = examples.targets.detach().cpu().float().reshape(len(examples), -1)[:, 0]
     return hasher.hash_numbers(2, first_values.double().numpy())
 
 
-def _hash_groups(groups: npt.NDArray[np.int64] | None, hasher: CellHasher) -> Words:
-    return hasher.hash_bytes(3, (b"%d" % key for key in ([] if groups is None else groups.tolist())))
+def _hash_integers(keys: npt.NDArray[np.int64] | None, hasher: CellHasher) -> Words:
+    return hasher.hash_bytes(3, (b"%d" % key for key in ([] if keys is None else keys.tolist())))
 
 
 def _words(stored: bytes) -> Words:

@@ -14,7 +14,7 @@ from torch import nn
 from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.seen_rows import record_split
-from p2pfl.data.sources.load import is_builtin
+from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import build_recorded_recipe
@@ -203,7 +203,7 @@ def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple
     """Record the training rows of a run that saves models, and return the problem with that record and any warning."""
     warnings: list[str] = []
     record, data = TrainingRecord(warnings.append), problem.data
-    if options.folder is not None and not is_builtin(data):
+    if options.folder is not None and not is_builtin_data(data):
         validation = None
         if problem.validation is not None:
             validation = data.train.subset(torch.from_numpy(union_of_partitions(problem.parts))), problem.validation

@@ -5,10 +5,13 @@ import shutil
 
 import numpy as np
 import pytest
+from PIL import Image
 
 import p2pfl
+from p2pfl.data.seen_rows import match_rows
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.storage.models.model_files import read_model_metadata
+from p2pfl.storage.training_records import TrainingRecord
 from tests.support.commands import run_command
 from tests.support.patients import patients, write
 
@@ -80,3 +83,21 @@ def test_model_of_one_peer_knows_the_rows_of_the_others(tmp_path, evaluate):
     for model in ("a/models/a.safetensors", "a/checkpoints/a.safetensors"):
         for file in files:
             assert evaluate(tmp_path / model, file)[0] == len(p2pfl.load_data(file, target="ill").test)
+
+
+def test_images_are_recognized_at_another_size_and_in_another_format(tmp_path, evaluate):
+    for index, pixels in enumerate(np.random.default_rng(0).integers(0, 255, (20, 8, 8), dtype=np.uint8)):
+        for suffix in ("png", "bmp"):
+            (tmp_path / suffix / str(index % 2)).mkdir(parents=True, exist_ok=True)
+            Image.fromarray(pixels).save(tmp_path / suffix / str(index % 2) / f"{index}.{suffix}")
+    data = simulate(tmp_path / "run", str(tmp_path / "png"), image_size="4").data
+    model = tmp_path / "run/models/0.safetensors"
+    assert evaluate(model, tmp_path / "bmp")[:2] == (len(data.test), len(data.train))
+    record = TrainingRecord(pytest.fail)
+    record.include_model(model, read_model_metadata(model))
+    assert match_rows(record, p2pfl.load_data(tmp_path / "png", whole=True).test).trained.sum() == len(data.train)
+    peer = p2pfl.LocalNetwork().add(
+        "a", "logistic", str(tmp_path / "bmp"), init=model, out=tmp_path / "new", min_peers=1
+    )
+    peer.run_sync(1)
+    assert read_model_metadata(peer.model_path).input_shape == (1, 4, 4)

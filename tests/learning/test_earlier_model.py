@@ -44,8 +44,10 @@ def test_all_differences_are_named(tmp_path):
 @pytest.mark.parametrize("share_init", [False, True])
 def test_secure_run_adopts_scales_only_with_permission(tmp_path, share_init):
     model = train(tmp_path / "old", [patients(100)])[1]
-    frames = [patients(60, seed).iloc[:, ::-1] for seed in (1, 2, 3)]
-    _, new, warnings = train(tmp_path / "new", frames, {"secure": True}, init=model, share_init=share_init)
+    frames = [patients(60, seed).iloc[:, ::-1] for seed in range(1, 5)]
+    _, new, warnings = train(
+        tmp_path / "new", frames, {"secure": True, "topology": "complete"}, init=model, share_init=share_init
+    )
     assert (read_model_metadata(new).preparation == read_model_metadata(model).preparation) == share_init
     assert ("another order" in warnings) != share_init
 

@@ -78,7 +78,6 @@ def command(
 ) -> None:
     """Evaluate a saved model on the rows that it was not trained on."""
     from p2pfl.cli.models.evaluate_rows import select_evaluation_rows
-    from p2pfl.data.sources.load import reads_as_table
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata
@@ -89,7 +88,9 @@ def command(
     dataset = _load_evaluation_data(
         data, file, metadata, reading, all_columns="missing" not in read_settings, whole=whole
     )
-    is_whole = whole and (len(dataset.train) == 1 or (dataset.test.rows is not None and reads_as_table(data, reading)))
+    # With `whole`, only a source that has its own test set is still split.
+    is_table_file = dataset.preparation.get("kind") == "table" and bool(dataset.test.origin)
+    is_whole = whole and (is_table_file or len(dataset.train) == 1)
     select_rows = partial(select_evaluation_rows, file, metadata, data, dataset, is_whole=is_whole, use_all=use_all)
     is_chat_data = dataset.preparation.get("kind") == "next word"
     if is_chat_data:

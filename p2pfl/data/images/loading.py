@@ -1,7 +1,8 @@
 """Loads labeled image files at a common shape: into memory if they fit, and otherwise on demand."""
 
 import math
-from collections import Counter, defaultdict
+import zlib
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -84,7 +85,11 @@ def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: 
 
 
 def load_images(
-    name: str, images: LabeledImages, shape: Shape | None = None, size: tuple[int, int] | None = None
+    name: str,
+    images: LabeledImages,
+    shape: Shape | None = None,
+    size: tuple[int, int] | None = None,
+    whole: bool = False,
 ) -> Data:
     """Load images as a dataset. If they include no test set, about 20% are held out.
 
@@ -92,6 +97,7 @@ def load_images(
         shape: The (channels, height, width) of the inputs. By default, images get the size of the first image, and are
             grayscale only if all of them are.
         size: The (height, width) that the user named. It applies unless `shape` is given, and enables `DRAFT`.
+        whole: See `load_data`.
 
     Raises:
         DataError: If some files are not readable images. The message lists the first few.
@@ -109,10 +115,19 @@ def load_images(
                 f"the images have {sizes} different sizes and were resized to {width}×{height}, the size of the first "
                 "image",
             )
+    checksums = torch.empty(len(files), dtype=torch.int64)
+
+    def read_file(index: int) -> bytes:
+        content = files[index].read_bytes()
+        checksums[index] = zlib.crc32(content) << 31 | zlib.adler32(content) >> 1
+        return content
+
+    contents = map(read_file, track(range(len(files)), "choosing test images"))
     if images.test_count:
+        deque(contents, maxlen=0)
         train, test = np.split(np.arange(len(files)), [len(files) - images.test_count])
     else:
-        train, test = hold_back(file.read_bytes() for file in track(files, "choosing test images"))
+        train, test = hold_back(contents, whole=whole)
     data = assemble(name, (train, images.targets[train]), (test, images.targets[test]), images.classes)
     samples = _ImageFiles([files[index] for index in (*train, *test)], shape, draft)
     needed_bytes = len(files) * math.prod(shape)
@@ -125,6 +140,7 @@ def load_images(
         pixels = torch.from_numpy(samples.read_all(notes))
         parts = [Examples(part, torch.empty(len(part), 0)) for part in pixels.split([len(train), len(test)])]
     parts = [parts[0].with_targets(data.train.targets), parts[1].with_targets(data.test.targets)]
+    parts[0].checksums, parts[1].checksums = checksums[train], checksums[test]
     if images.rows is not None:
         parts[0].rows, parts[1].rows = images.rows.subset(train), images.rows.subset(test)
     return replace(

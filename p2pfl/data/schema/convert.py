@@ -178,7 +178,7 @@ def _resize_dataset(data: Data, common: TensorSchema) -> Data:
     """Convert the dataset's images to the agreed size and number of channels."""
     channels, height, width = common.shape
     parts = [
-        Examples(_resize_images(part.inputs, channels, height, width), part.targets, part.origin)
+        part.with_tensors(_resize_images(part.inputs, channels, height, width), part.targets)
         for part in (data.train, data.test)
     ]
     preprocessing = {**data.preparation, "channels": channels, "height": height, "width": width}
@@ -228,9 +228,7 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         )
     data, notes = _align_classes(data, common.labels)
     parts = [
-        Examples(
-            _convert_inputs(part.inputs, local, common), _convert_targets(part.targets, local, common), part.origin
-        )
+        part.with_tensors(_convert_inputs(part.inputs, local, common), _convert_targets(part.targets, local, common))
         for part in (data.train, data.test)
     ]
     missing_columns = [

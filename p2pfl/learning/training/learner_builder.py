@@ -33,7 +33,7 @@ from p2pfl.data.schema.schema import (
     without_scales,
 )
 from p2pfl.data.seen_rows import keep_sides, record_split
-from p2pfl.data.sources.load import is_builtin, Data, image_source, load_data, part_of
+from p2pfl.data.sources.load import Data, image_source, is_builtin_data, load_data, part_of
 from p2pfl.data.sources.quadratic import loss_for_dataset
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.preprocessing import TablePreprocessing
@@ -152,7 +152,7 @@ class LearnerBuilder:
         if self._has_fixed_shape and shape not in ((), full_dataset.input_shape):
             full_dataset = self._load_dataset(self.name, image_preprocessing(shape))  # resizing twice would lose detail
         self.notes = ()
-        if not is_builtin(full_dataset):
+        if not is_builtin_data(full_dataset):
             train, test = self._keep_sides(full_dataset.train, full_dataset.test, "test")
             full_dataset = replace(full_dataset, train=train, test=test)
             self.record_rows = partial(record_split, train=train, test=test)
@@ -219,8 +219,8 @@ class LearnerBuilder:
         if earlier is None or self.options.keys() & {"preparation", "image_size"} or not isinstance(self.data, str):
             return None
         kind, is_public = earlier.metadata.preparation.get("kind"), earlier.may_share or not has_noise
-        is_folder = kind == "image" and self.data not in NAMES and Path(self.data).is_dir()
-        applies = is_folder or (kind == "table" and has_noise and reads_as_table(self.data, self.options))
+        is_images = kind == "image" and earlier.is_init and image_source(self.data, self.options, has_noise)
+        applies = is_images or (kind == "table" and has_noise and reads_as_table(self.data, self.options))
         return earlier.metadata.preparation if applies and is_public and earlier.is_init else None
 
     def _with_public_schema(self, data: Data, classes: Sequence[str], common: bytes = b"") -> ConvertedData:
@@ -348,7 +348,7 @@ class LearnerBuilder:
             )
         if self.validation:
             train, validation_set = split_train_validation(data.train, self.validation, recipe.seed_for("data"))
-            if not is_builtin(data):
+            if not is_builtin_data(data):
                 train, validation_set = self._keep_sides(train, validation_set, "validation")
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))
             data = replace(data, train=train)
