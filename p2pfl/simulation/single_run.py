@@ -13,8 +13,8 @@ from torch import nn
 
 from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_byzantine_peers
 from p2pfl.data.partition import union_of_partitions
-from p2pfl.data.seen_rows import record_split
 from p2pfl.data.sources.load import is_builtin_data
+from p2pfl.data.sources.seen_rows import record_split
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import build_recorded_recipe

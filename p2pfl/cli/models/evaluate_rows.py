@@ -7,8 +7,8 @@ from typing import Any
 import typer
 
 from p2pfl.data.examples import Data
-from p2pfl.data.seen_rows import match_rows, record_split, select
 from p2pfl.data.sources.load import BUNDLED, load_data
+from p2pfl.data.sources.seen_rows import match_rows, record_split, select
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata

@@ -32,9 +32,9 @@ from p2pfl.data.schema.schema import (
     numeric_column_values,
     without_scales,
 )
-from p2pfl.data.seen_rows import keep_sides, record_split
 from p2pfl.data.sources.load import Data, image_source, is_builtin_data, load_data, part_of
 from p2pfl.data.sources.quadratic import loss_for_dataset
+from p2pfl.data.sources.seen_rows import keep_sides, record_split
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.data.tables.reading import reads_as_table

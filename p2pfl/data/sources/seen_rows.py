@@ -6,6 +6,7 @@ in another file format, and by its file, which is the same at another input size
 """
 
 from dataclasses import dataclass
+from functools import reduce
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -55,8 +56,12 @@ def record_split(
     record: TrainingRecord, train: Examples, test: Examples | None, validation: tuple[Examples, Examples] | None = None
 ) -> None:
     """Add a run's rows to a record. `validation` holds the two parts into which `train` is divided, if it is."""
-    splits = [(("test",), train, test), (("validation",), *validation)] if validation else []
-    for stages, trained, held_out in splits or [(("test", "validation"), train, test)]:
+    splits: dict[tuple[str, ...], tuple[Examples, Examples | None]] = (
+        {("test",): (train, test), ("validation",): validation}
+        if validation
+        else {("test", "validation"): (train, test)}
+    )
+    for stages, (trained, held_out) in splits.items():
         parts = [part for part in (trained, held_out) if part and _identities(part)]
         if parts and parts[0] is trained:
             with record.guarded():
@@ -78,7 +83,7 @@ def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", 
             for split in (split for split in record.splits(own=own) if stage in split.stages):
                 masks |= _match_split(split, examples, record.hasher, per_row) & is_open
     trained, held_out, same_group, ambiguous = masks
-    if (groups := examples.rows and examples.rows.groups) is not None and not per_row:
+    if (groups := _groups(examples)) is not None and not per_row:
         same_group |= np.isin(groups, groups[trained & ~ambiguous])
         held_out = np.isin(groups, groups[held_out])
     return RowMatches(trained, held_out & ~trained & ~same_group, same_group & ~trained, ambiguous)
@@ -122,7 +127,7 @@ def _identities(examples: Examples) -> list[int]:
 def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, hasher: CellHasher) -> HashedSplit:
     rows = parts[0].rows if len(parts) == 1 else parts[0].rows and parts[0].rows.followed_by(parts[1].rows)
     targets = b"".join(_hash_targets(part, hasher).tobytes() for part in parts)
-    groups = _hash_integers(rows and rows.groups, hasher).tobytes()
+    groups = _hash_integers(None if rows is None else rows.groups, hasher).tobytes()
     if identity != _CELLS:
         samples = b"".join(_hash_samples(part, identity, hasher).tobytes() for part in parts)
         return HashedSplit(stages, len(parts[0]), {identity: {_EXACT: samples}}, targets, groups)
@@ -143,12 +148,12 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     """Return the four masks of `RowMatches` for one recorded split, shape [4, n]."""
     masks, n = np.zeros((4, len(examples)), dtype=np.bool_), split.trained
     pairs = _comparable_columns(split, examples, hasher, per_row)
-    groups = _hash_integers(examples.rows and examples.rows.groups, hasher)
+    groups = _hash_integers(_groups(examples), hasher)
     if len(groups):
         masks[2] = np.isin(groups, _words(split.groups)[:n])
     if not pairs:
         return masks
-    old_inputs, new_inputs = (np.sum(side, axis=0, dtype=np.uint64) for side in zip(*pairs, strict=True))
+    old_inputs, new_inputs = (reduce(np.add, side) for side in zip(*pairs, strict=True))
     old, new = old_inputs + _words(split.targets), new_inputs + _hash_targets(examples, hasher)
     if is_grouped := bool(len(groups) and split.groups):
         old, new = old + _words(split.groups), new + groups
@@ -240,6 +245,10 @@ def _hash_targets(examples: Examples, hasher: CellHasher) -> Words:
 
 def _hash_integers(keys: npt.NDArray[np.int64] | None, hasher: CellHasher) -> Words:
     return hasher.hash_bytes(3, (b"%d" % key for key in ([] if keys is None else keys.tolist())))
+
+
+def _groups(examples: Examples) -> npt.NDArray[np.int64] | None:
+    return None if examples.rows is None else examples.rows.groups
 
 
 def _words(stored: bytes) -> Words:
