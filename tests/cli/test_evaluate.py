@@ -308,8 +308,7 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     rows = [(a, 1) for a in range(10)]
     table.write_text("age,rooms,price\n" + "".join(f"{b},{a},{price(a, b) + 50}\n" for a, b in rows))
     predicted = [row["value"] for row in json_report(run, "predict", houses.file, table)["predictions"]]
-    parsed = read_table(table)
-    _, test = hold_back(parsed.rows[row] for row in parsed.frame.index)
+    test = range(len(rows))
     errors = np.array([predicted[i] - price(*rows[i]) - 50 for i in test])
 
     result = json_report(run, "evaluate", houses.file, "--data", table)
@@ -319,7 +318,7 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     assert (result["target"], result["accuracy"], result["examples"]) == ("price", None, len(test))
 
     _, out, _ = run("evaluate", houses.file, "--data", table)
-    expected = f"MAE {result['mae']:.4g} price   MSE {result['mse']:.4g} price²   1 test sample from {table}"
+    expected = f"MAE {result['mae']:.4g} price   MSE {result['mse']:.4g} price²   10 test samples from {table}"
     assert "".join(out.split()) == "".join(expected.split())  # the path may be wrapped
 
 
