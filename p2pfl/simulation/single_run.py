@@ -33,8 +33,8 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
 from p2pfl.storage.models.model_files import read_checkpoint_metadata
+from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
-from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import SimulationSummary
 from p2pfl.telemetry.trackers.tracker import Tracker

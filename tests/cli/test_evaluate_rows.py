@@ -11,7 +11,7 @@ import p2pfl
 from p2pfl.data.sources.seen_rows import match_rows
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.storage.models.model_files import read_model_metadata
-from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.storage.models.training_records import TrainingRecord
 from tests.support.commands import run_command
 from tests.support.patients import patients, write
 

@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.sources.seen_rows import keep_sides, match_rows, record_split
-from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.storage.models.training_records import TrainingRecord
 from tests.support.patients import patients, write
 
 

@@ -12,7 +12,7 @@ from p2pfl.data.sources.seen_rows import match_rows, record_split, select
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
-from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.storage.models.training_records import TrainingRecord
 
 
 def select_evaluation_rows(

@@ -20,7 +20,7 @@ from p2pfl.data.sources.row_values import round_at_precisions, round_half_up
 from p2pfl.printable import pluralize
 from p2pfl.privacy.row_sketch import CellHasher, Words
 from p2pfl.specs.matching import match_key
-from p2pfl.storage.training_records import HashedSplit, TrainingRecord
+from p2pfl.storage.models.training_records import HashedSplit, TrainingRecord
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -56,7 +56,7 @@ from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
-from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.storage.models.training_records import TrainingRecord
 
 _MAX_COUNTED_CLASSES = 1000  # more classes than this, such as words, would reveal too much about the data owner
 
@@ -84,7 +84,7 @@ class LearnerBuilder:
     plan: PrivacyPlan | None = field(default=None, init=False)  # differential privacy plan, if any
     earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
     record: TrainingRecord | None = field(default=None, init=False)  # the rows that this model was trained on
-    record_rows: Callable[..., None] = field(default=lambda _: None, init=False)  # adds the loaded rows
+    record_rows: Callable[..., None] | None = field(default=None, init=False)  # adds the loaded rows to a record
     _full_dataset: Data | None = field(default=None, init=False)
     _encoding: Mapping[str, JSON] | None = field(default=None, init=False)  # the initial model's preprocessing
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
@@ -348,7 +348,7 @@ class LearnerBuilder:
             )
         if self.validation:
             train, validation_set = split_train_validation(data.train, self.validation, recipe.seed_for("data"))
-            if not is_builtin_data(data):
+            if self.record_rows is not None:
                 train, validation_set = self._keep_sides(train, validation_set, "validation")
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))
             data = replace(data, train=train)

@@ -237,7 +237,7 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     from p2pfl.recipe.from_settings import build_network_recipe
     from p2pfl.recipe.user_code.loading import register_custom_functions
     from p2pfl.storage.models.model_files import save_model
-    from p2pfl.storage.training_records import TrainingRecord
+    from p2pfl.storage.models.training_records import TrainingRecord
     from p2pfl.telemetry.run_folder.folder import RunFolder
 
     register_custom_functions(job.spec.settings)
@@ -257,7 +257,8 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
             RunFolder(Path(spec.out)).local_baseline_file(file_stem(spec.name)),
             TrainingRecord(lambda _: None),
         )
-        builder.record_rows(record)
+        if builder.record_rows is not None:
+            builder.record_rows(record)
         with suppress(OSError):  # the comparison works without this file, and the run itself reports a full disk
             save_model(file, vector, learner.layout, facts)
             record.save_as(file)

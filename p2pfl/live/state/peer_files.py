@@ -29,8 +29,8 @@ from p2pfl.storage.models.model_files import (
     save_model,
 )
 from p2pfl.storage.models.replaced_models import keep_replaced_model
+from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import METRICS_FILE, MODEL_SUFFIX
-from p2pfl.storage.training_records import TrainingRecord
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import PeerId, Setting

@@ -8,7 +8,7 @@ from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.protocol.messages import MemberRecord
-from p2pfl.storage.training_records import TrainingRecord, member_name
+from p2pfl.storage.models.training_records import TrainingRecord, member_name
 
 
 class RunRecorder:
@@ -35,7 +35,8 @@ class RunRecorder:
         files.record.ids = self._earlier.ids
         self._members = {self._peer}
         if isinstance(model, LearnerBuilder):
-            model.record_rows(files.record)
+            if model.record_rows is not None:
+                model.record_rows(files.record)
         elif (train := self._config.training.module_examples() or getattr(learner, "own_examples", None)) is not None:
             record_split(files.record, train, getattr(learner, "test_examples", None))
         files.record.save_as(f"peer {self._peer}")

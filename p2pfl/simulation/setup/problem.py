@@ -28,7 +28,7 @@ from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.storage.models.model_files import save_model
-from p2pfl.storage.training_records import TrainingRecord
+from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.vectors.layout import ModelLayout
 
 
