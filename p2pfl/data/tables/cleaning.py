@@ -106,15 +106,17 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
 
 def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> Cleaning | None:
     """Return how to read a text column as numbers, or None if it contains categories, such as 1, 2 and >2."""
+    rows = sum(counts.values())
     others = [cell for cell in counts if not is_number(cell)]
     amounts = {cell: match for cell in others if (match := _AMOUNT.fullmatch(cell)) and is_number(match["number"])}
     markers = [cell for cell in others if cell and is_missing_marker(cell)]
     words = [cell for cell in others if cell not in amounts and not is_missing_marker(cell)]
     levels = [match for match in amounts.values() if match["bound"] or match["open"]]
     distinct = len(counts) - len(others) + len(amounts) - len(levels)
-    is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < sum(counts.values())
+    is_ordinal = not is_declared and distinct <= _MAX_LEVELS and 2 * len(counts) < rows
     if words:
-        if distinct <= len(words) or (is_ordinal and any(map(str.isdigit, "".join(words)))):
+        are_levels = any(map(str.isdigit, "".join(words))) or 2 * sum(counts[word] for word in words) > rows
+        if distinct <= len(words) or (is_ordinal and are_levels):
             return None
         word = max(words, key=counts.__getitem__)
         note = (
@@ -200,7 +202,7 @@ def missing_code_notes(name: str, values: np.ndarray) -> list[str]:
     notes = []
     for code, count in zip(distinct[is_code].tolist(), counts[is_code].tolist(), strict=True):
         gap = max(others[0] - code, code - others[-1])
-        is_far = gap >= max(3, others[-1] - others[0]) and (code != 9 or count > 2)
+        is_far = gap >= max(3, abs(code) / 10, others[-1] - others[0]) and (code != 9 or count > 2)
         is_only_negative = code < 0 <= others[0] and len(others) > _MAX_LEVELS
         if is_far or (is_only_negative and (gap > 5 * np.median(np.diff(others)) or count > 2 * other_counts[0])):
             notes.append(

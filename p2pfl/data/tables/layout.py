@@ -78,9 +78,9 @@ def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_nume
     for name, cells, numeric in zip(header, columns, is_numeric, strict=True):
         if not numeric and 2 * len(cells) < cells.total():
             recurring.append(name in cells)
-        elif numeric and not is_missing_marker(name):
-            if (number := parse_number(name)) is None:
-                return False
+        elif numeric and not (is_amount(name) or is_missing_marker(name)):
+            return False
+        elif numeric and (number := parse_number(name)) is not None:
             values = [value for value in map(parse_number, cells) if value is not None] or [number]
             numbers.append(number)
             in_range.append(2 * min(values) - max(values) <= number <= 2 * max(values) - min(values))
