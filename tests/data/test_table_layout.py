@@ -30,6 +30,7 @@ def read_lines(folder: Path, lines: Sequence[str], **options: Any) -> TableFile:
         (12, ["* without day cases"], "footnote"),
         (6, [HEADER], "repetition"),
         (0, [",d,EUR"], "second header"),
+        (0, [",-,-"], "second header"),
     ],
 )
 def test_rows_that_are_not_samples_are_skipped(tmp_path: Path, position: int, extra: list[str], kind: str) -> None:

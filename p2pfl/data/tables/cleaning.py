@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -190,27 +190,26 @@ def _keep_stored_text(name: str, counts: Mapping[str, int], extension: str) -> C
     return Cleaning({}, (note,), is_text=is_text)
 
 
-def missing_code_notes(name: str, values: np.ndarray) -> list[str]:
-    """Return a note for each typical missing-value code, such as -999, that lies far outside the other values."""
-    if not np.isin([np.fmin.reduce(values), np.fmax.reduce(values)], _CODES).any():
-        return []
-    distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
-    is_code = np.isin(distinct, _CODES)
-    others, other_counts = distinct[~is_code], counts[~is_code]
-    if len(others) < 2 or other_counts.sum() < _MAX_LEVELS:
-        return []
-    notes = []
-    for code, count in zip(distinct[is_code].tolist(), counts[is_code].tolist(), strict=True):
-        gap = max(others[0] - code, code - others[-1])
-        is_far = gap >= max(3, abs(code) / 10, others[-1] - others[0]) and (code != 9 or count > 2)
-        is_only_negative = code < 0 <= others[0] and len(others) > _MAX_LEVELS
-        if is_far or (is_only_negative and (gap > 5 * np.median(np.diff(others)) or count > 2 * other_counts[0])):
-            notes.append(
-                f"column {name!r} contains {code:.12g} in {pluralize(count, 'cell')}, but its other values range from "
-                f"{others[0]:g} to {others[-1]:g}. If that means 'missing', add --missing-code "
-                f"{shell_quote(f'{name}={code:.12g}')}."
-            )
-    return notes
+def missing_code_notes(frame: "pd.DataFrame") -> Iterator[tuple[str, str]]:
+    """Yield a column name and a note for each typical missing-value code, such as -999, far from the other values."""
+    numbers = frame.select_dtypes("number")
+    for name in numbers.columns[numbers.min().isin(_CODES) | numbers.max().isin(_CODES)]:
+        counts = numbers[name].value_counts().sort_index()
+        others = counts[~counts.index.isin(_CODES)]
+        if len(others) < 2 or others.sum() < _MAX_LEVELS:
+            continue
+        low, high, step = float(others.index[0]), float(others.index[-1]), np.median(np.diff(others.index))
+        for code in map(float, counts.index.intersection(_CODES)):
+            gap, count = max(low - code, code - high), int(counts.loc[code])
+            is_far = gap >= max(3, abs(code) / 10, high - low) and (code != 9 or count > 2)
+            is_only_negative = code < 0 <= low and len(others) > _MAX_LEVELS
+            if is_far or (is_only_negative and (gap > 5 * step or count > 2 * others.iloc[0])):
+                note = (
+                    f"column {name!r} contains {code:.12g} in {pluralize(count, 'cell')}, but its other values range "
+                    f"from {low:g} to {high:g}. If that means 'missing', add --missing-code "
+                    f"{shell_quote(f'{name}={code:.12g}')}."
+                )
+                yield name, note
 
 
 def _list_cells(cells: Collection[str], counts: Mapping[str, int]) -> str:

@@ -167,13 +167,12 @@ def read_table(
         numbers = [str(rows.file_row_number(row)) for row in skipped if skipped[row] == kind]
         notes.append(f"skipped {kind} in row {format_names(numbers, MAX_COLUMNS_LISTED)}")
     column_notes = dict(cleaned.column_notes)
-    header = rows.header.decode().split(CELL_SEPARATOR)
-    for written, (name, column) in zip(header, cleaned.frame.items(), strict=True):
-        found = missing_code_notes(str(name), column.to_numpy()) if column.dtype.kind in "if" and len(column) else []
-        if written.lstrip("\ufeff") != name:
-            found.append(f"several columns are named {written!r}, so one of them was renamed to {name!r}")
-        if found:
-            column_notes[str(name)] = (*column_notes.get(str(name), ()), *found)
+    found = [*missing_code_notes(cleaned.frame)]
+    for written, name in zip(rows.header.decode().lstrip("\ufeff").split(CELL_SEPARATOR), names, strict=True):
+        if written != name:
+            found.append((name, f"several columns are named {written!r}, so one of them was renamed to {name!r}"))
+    for name, note in found:
+        column_notes[name] = (*column_notes.get(name, ()), note)
     return replace(cleaned, rows=table.rows, notes=tuple(notes), column_notes=column_notes)
 
 
@@ -198,8 +197,8 @@ def _clean_table(
     wanted = {name: new for name in frame.columns if replacements and (new := replacements(name))}
     inspected = [
         index
-        for index, (name, column) in enumerate(frame.items())
-        if name in wanted or name in roles.text or name in roles.stored_as or is_string_column(column)
+        for index, (name, dtype) in enumerate(zip(frame.columns, frame.dtypes, strict=True))
+        if name in wanted or name in roles.text or name in roles.stored_as or dtype.kind == "O"
     ]
     edits: dict[int, Mapping[str, str]] = {}
     notes: dict[str, tuple[str, ...]] = {}

@@ -49,7 +49,7 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
     for row in sample[:_MAX_EDGE_ROWS]:
         cells = rows.cells(row)
         words = [cell for cell, numeric in zip(cells, is_numeric, strict=True) if numeric]
-        if not is_text_row(cells) or all(map(is_missing_marker, words)):
+        if not is_text_row(cells) or (all(map(is_missing_marker, words)) and {*cells} - {"-", ""}):
             break
         if check_header and header.count("") > cells.count(""):
             raise DataError(
