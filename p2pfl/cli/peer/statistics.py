@@ -111,7 +111,7 @@ def _read_columns(path: Path, names: Sequence[str], missing: str) -> dict[str, A
 
     file = read_table(path)
     frame = file.frame
-    for note in file.notes:
+    for note in (*file.notes, *(note for name in names for note in file.column_notes.get(name, ()))):
         typer.echo(f"p2pfl: {path}: {printable(note)}", err=True)
     data = name_of(str(path))
     store_row_hashes(data, spends=False)

@@ -142,9 +142,9 @@ def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> C
         )
     notes = []
     if amounts:
-        examples = {(match["bound"], match["open"]): f"{cell!r} as {edits[cell]}" for cell, match in amounts.items()}
+        readings = {(match["bound"], match["open"]): f"{cell!r} as {edits[cell]}" for cell, match in amounts.items()}
         notes.append(
-            f"column {name!r}: read {format_names([*examples.values()], _MAX_CELLS_LISTED)}, and so on."
+            f"column {name!r}: read {format_names([*readings.values()], _MAX_CELLS_LISTED)}, and so on."
             " To change that, use --recode, --missing-code or --factor."
         )
     if {*markers} - MISSING_MARKERS:

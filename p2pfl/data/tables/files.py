@@ -212,7 +212,7 @@ def _clean_table(
         cells = (cells.map(lambda cell, new=new: new.get(cell, cell)) if new else cells).drop(index=[*skipped])
         cleaning = clean_column(name, cells, roles)
         if cleaning.invalid_cell:
-            row = rows.file_row_number(int((cells == cleaning.invalid_cell).idxmax()))
+            row = rows.file_row_number(cells.index[cells == cleaning.invalid_cell][0])
             errors[name] = f"row {row}: {cleaning.notes[0]}"
         elif cleaning.notes:
             notes[name] = cleaning.notes

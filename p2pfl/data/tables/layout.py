@@ -43,7 +43,7 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
     is_numeric = [2 * sum(map(is_amount, cells)) > len(cells) for cells in columns]
 
     def is_text_row(cells: Sequence[str]) -> bool:
-        filled = [(cell, seen) for cell, seen in zip(cells, columns, strict=True) if not is_missing_marker(cell)]
+        filled = ((cell, seen) for cell, seen in zip(cells, columns, strict=True) if not is_missing_marker(cell))
         return all(seen[cell] <= 1 and not is_amount(cell) for cell, seen in filled)
 
     for row in sample[:_MAX_EDGE_ROWS]:
@@ -116,7 +116,7 @@ def _matching_statistic(row: np.ndarray, others: np.ndarray, is_labeled: bool) -
     is_filled = ~np.isnan(others)
     with np.errstate(all="ignore"):  # a column may be empty, constant or huge
         sums = others.sum(axis=0, where=is_filled)
-        rounding = 0.5 * 0.1 ** sum(np.round(row, decimals) != row for decimals in range(8))
+        rounding = 0.5 * 0.1 ** np.sum([np.round(row, decimals) != row for decimals in range(8)], axis=0)
         is_sum = np.isclose(row, sums, rtol=0.002) & (np.abs(row) > np.fmax.reduce(np.abs(others)))
         is_mean = np.abs(row - sums / is_filled.sum(axis=0)) <= rounding
         is_sum[is_sum] = np.count_nonzero(np.nan_to_num(others[:, is_sum]), axis=0) >= _MIN_ROWS

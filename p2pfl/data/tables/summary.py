@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from p2pfl.data.examples import Data, Task
-from p2pfl.data.tables.column_types import MAX_CATEGORIES, column_kind, is_date_column
+from p2pfl.data.tables.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.column_types import column_kind, is_date_column
 from p2pfl.data.tables.numbers import is_number
 from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, decode_table_preprocessing, is_categorical
 from p2pfl.data.tables.reading import Table

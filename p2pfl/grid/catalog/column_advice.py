@@ -15,7 +15,8 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.tables import files
-from p2pfl.data.tables.column_types import MAX_CATEGORIES, column_kind
+from p2pfl.data.tables.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.column_types import column_kind
 from p2pfl.data.tables.decoding import CELL_SEPARATOR
 from p2pfl.data.tables.personal import detect_personal_data, split_column_name
 from p2pfl.data.tables.preprocessing import is_continuous
