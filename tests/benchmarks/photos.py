@@ -37,7 +37,9 @@ def measure(folder: Path, photos: list[Path], count: int, size: str) -> None:
     arguments = f"simulate --data photos --image-size {size} --peers 2 --rounds 1 --out run".split()
     terminal, device = pty.openpty()
     start, output = time.monotonic(), b""
-    process = subprocess.Popen([sys.executable, "-m", "p2pfl", *arguments], cwd=folder, stdout=device, stderr=device)
+    process = subprocess.Popen(
+        [Path(sys.executable).with_name("p2pfl"), *arguments], cwd=folder, stdout=device, stderr=device
+    )
     os.close(device)
     with suppress(OSError):  # Linux reports the end of a terminal's output as an error
         while chunk := os.read(terminal, 1 << 16):

@@ -75,7 +75,7 @@ def shared_read_options(data: "Data", options: ReadOptions, *, same_file: bool =
     if data.train.rows is None or same_file:
         return options
     schema = data.train.rows.schema
-    shared: dict[str, object] = {name: options.get(name) for name in ("task", "ignore", "group", "time")}
+    shared: dict[str, object] = {name: options.get(name) for name in ("task", "ignore", "group", "time", "image_size")}
     if "preparation" in options and "columns" not in data.measured:
         shared["preparation"] = options["preparation"]  # a copy gives all peers' model inputs the same meaning
     elif "preparation" in options:
