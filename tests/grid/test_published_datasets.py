@@ -22,7 +22,7 @@ from p2pfl.grid.catalog.published_datasets import (
     read_published_datasets,
     withdraw_dataset,
 )
-from p2pfl.grid.catalog.schema_inference import build_preprocessing
+from p2pfl.grid.catalog.schema_inference import build_preprocessing, infer_schema
 from p2pfl.trust.identity import Identity
 from tests.support.messages import mentions, naming
 
@@ -348,3 +348,14 @@ def test_outlier_row_does_not_determine_published_task(tmp_path: Path) -> None:
         publish_dataset("rows", make_dataset_source(str(file), target="ill", task="regression")).schema.task
         == "regression"
     )
+
+
+def test_labeled_images_are_published_at_named_size(tmp_path: Path) -> None:
+    for index in range(24):
+        Image.new("L", (20, 20), index).save(tmp_path / f"{index}.png")
+    table = tmp_path / "labels.csv"
+    table.write_text("\n".join(["file,age,label", *(f"{index}.png,30,{'ab'[index % 2]}" for index in range(24))]))
+    source, schema, _ = infer_schema(make_dataset_source(str(tmp_path), target="label", image_size="8x6"))
+    assert (schema.shape, schema.labels, source.load().input_shape) == ((1, 6, 8), ("a", "b"), (1, 6, 8))
+    with pytest.raises(DataError, match="Publish the folder"):
+        infer_schema(make_dataset_source(str(table), target="label"))

@@ -87,6 +87,7 @@ def add(
     column: options.Column = None,
     classes: _Classes = None,
     image_shape: options.ImageShape = None,
+    image_size: options.ImageSize = None,
     part: Annotated[
         str | None, typer.Option(metavar="I/N", help="Publish only partition I of N, such as 1/2 (for experiments).")
     ] = None,
@@ -117,6 +118,7 @@ def add(
             columns=columns,
             classes=parse_names(classes),
             image_shape=shape,
+            image_size=image_size,
         )
         dataset = publish_dataset(
             name,
@@ -157,6 +159,7 @@ def update(
     column: options.Column = None,
     classes: _Classes = None,
     image_shape: options.ImageShape = None,
+    image_size: options.ImageSize = None,
     json: options.Json = False,
 ) -> None:
     """Reload a published dataset after its files have changed, or change its description or policy."""
@@ -170,6 +173,7 @@ def update(
             columns=columns,
             classes=parse_names(classes) or None,
             image_shape=shape,
+            image_size=image_size,
             tags=None if tags is None else [tags],
             description=describe,
             policy=policy,

@@ -72,6 +72,9 @@ ImageShape = Annotated[
         rich_help_panel=DATA,
     ),
 ]
+ImageSize = Annotated[
+    str | None, typer.Option(metavar="SIZE", help=SETTINGS["image_size"].about.text, rich_help_panel=DATA)
+]
 Bins = Annotated[
     list[str] | None,
     typer.Option(

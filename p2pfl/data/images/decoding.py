@@ -29,14 +29,14 @@ _NEARLY_BLACK, _NEARLY_WHITE = 16, 240
 @contextmanager
 def open_image(file: Path | BinaryIO) -> "Iterator[Image]":
     """Open an image without decoding it. Any failure in the block becomes a `DataError` that states only the cause."""
-    from PIL import Image
+    from PIL import Image, UnidentifiedImageError
 
     try:
         with suppress_warnings(), Image.open(file) as image:  # Pillow warns about large images and odd metadata
             yield image
     except FileNotFoundError as error:
         raise DataError("no such file") from error
-    except Image.UnidentifiedImageError as error:
+    except UnidentifiedImageError as error:
         raise DataError("damaged, or not in a supported format such as JPEG, PNG or TIFF") from error
     except Exception as error:  # Pillow's parsers raise many types for damaged files
         raise DataError(printable(without_period(error)) or type(error).__name__) from error
@@ -126,7 +126,7 @@ def _flatten(image: "Image", remark: Remark) -> "Image":
         return image
     for color in ("white", "black"):
         flat = alpha_composite(new("RGBA", layer.size, color), layer)
-        if np.min(flat.convert("L")) < _NEARLY_WHITE:
+        if np.asarray(flat.convert("L")).min() < _NEARLY_WHITE:
             break
     remark(f"transparent areas are filled with {color}")
     return flat

@@ -25,10 +25,10 @@ from p2pfl.data.images.folders import (
     list_class_folders,
 )
 from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import is_string_column
 from p2pfl.data.tables.reading import Table, read_with_schema
-from p2pfl.data.tables.schema_file import Column
 from p2pfl.data.tables.split import group_keys, is_test_group
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, printable
@@ -39,6 +39,7 @@ _EXTENSION = re.compile(r"\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|heic|jp2|p[b
 _IMAGE_FOLDER_NAME = re.compile(r"image|img|photo|pic|scan|jpe?g|png|train|test|val", re.IGNORECASE)
 _MAX_DEPTH = 3  # the number of subfolder levels that are searched for a file name
 _MIN_IMAGES = 5
+_PROBED_ROWS = 1000  # a column is not about images if none of this many cells names one
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,7 @@ def find_images(path: Path, options: ReadOptions, private: bool = False) -> Labe
     """
     if not path.is_dir():
         table = read_label_table(path, options, private) if is_table(path) else None
-        return table and _label_images(path.parent, [table], options, private)
+        return None if table is None else _label_images(path.parent, [table], options, private)
     with suppress(DataError):  # raised again below unless a table has the labels
         images = None if "target" in options else list_class_folders(path)
         if images and not all(IMAGES_NAME.fullmatch(name) or TRAIN_NAME.fullmatch(name) for name in images.classes):
@@ -123,7 +124,7 @@ def _label_images(folder: Path, tables: Sequence[LabelTable], options: ReadOptio
     test, notes = set(), []
     for source in tables:
         frame, faults = source.table.frame, []
-        cells = frame[find_name(target, frame)]
+        cells = frame[find_name(target, frame.columns)]
         for (name, files), cell, is_labeled in zip(source.matches, cells, cells.notna(), strict=True):
             label = str(cell).strip().removesuffix(".0")
             if not is_labeled or (not files and options.get("missing") == "drop"):
@@ -180,7 +181,7 @@ def _with_target(tables: Sequence[LabelTable]) -> tuple[list[LabelTable], str]:
     first = tables[0]
     others = [name for name in first.table.schema.names("input") if name != first.column]
     target = first.table.schema.target or (others[0] if len(others) == 1 else "")
-    labeled = [source for source in tables if find_name(target, source.table.frame)]
+    labeled = [source for source in tables if find_name(target, source.table.frame.columns)]
     if not labeled:
         problem = f"has no column {target!r}" if target else "the label column is unknown"
         raise DataError(
@@ -234,15 +235,14 @@ def _match_files(path: Path, options: ReadOptions, private: bool, *, is_expected
     best, best_score = None, 0 if is_expected else len(text) // 2
     inputs = [column for column in table.schema.columns if column.role == "input"]
     for column in sorted(inputs, key=lambda column: not is_string_column(table.frame[column.name])):
-        if is_expected or is_string_column(table.frame[column.name]) or len(inputs) == 1:
-            cells = text[column.file_name].str.strip().tolist()
+        cells = text[column.file_name].str.strip().tolist()
+        is_plausible = is_expected or is_string_column(table.frame[column.name]) or len(inputs) == 1
+        if is_plausible and any(map(find, cells[:: len(cells) // _PROBED_ROWS + 1])):
             matches = {cell: find(cell) for cell in set(cells)}
             score = sum(bool(files or _EXTENSION.search(cell)) for cell, files in matches.items())
-            if score > best_score and any(matches.values()):
-                best, best_score = (
-                    LabelTable(path, table, column.name, [(cell, matches[cell]) for cell in cells]),
-                    score,
-                )
+            if score > best_score:
+                best = LabelTable(path, table, column.name, [(cell, matches[cell]) for cell in cells])
+                best_score = score
     return best
 
 

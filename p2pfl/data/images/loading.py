@@ -39,9 +39,10 @@ class _DeclaredShape(msgspec.Struct, frozen=True, tag_field="kind", tag="image")
     width: Annotated[int, msgspec.Meta(ge=1)]
 
 
-def image_preprocessing(shape: Sequence[int]) -> Mapping[str, JSON]:
+def image_preprocessing(shape: Sequence[int], draft: bool = False) -> Mapping[str, JSON]:
     """Return the preprocessing specification for images of shape (channels, height, width)."""
-    return {"kind": "image", **dict(zip(("channels", "height", "width"), shape, strict=True))}
+    sizes = dict(zip(("channels", "height", "width"), shape, strict=True))
+    return {"kind": "image", **sizes, **({DRAFT: True} if draft else {})}
 
 
 def declared_shape(preprocessing: Mapping[str, JSON]) -> tuple[int, int, int]:
@@ -135,10 +136,10 @@ def load_images(
         reason = f"the images need {needed_bytes / 1e9:.1f} GB at {shape[2]}×{shape[1]} pixels (see --image-size)"
         notes.append(f"images are decoded again for every batch, which is slow, because {reason}")
         lazy = replace(LazyExamples.wrap(samples), reason=reason, is_standard=True, shuffles_like_loader=False)
-        parts: list[Examples] = [lazy.subset(rows) for rows in torch.arange(len(files)).split([len(train), len(test)])]
+        parts: list[Examples] = [lazy.subset(rows) for rows in torch.arange(len(files)).tensor_split([len(train)])]
     else:
         pixels = torch.from_numpy(samples.read_all(notes))
-        parts = [Examples(part, torch.empty(len(part), 0)) for part in pixels.split([len(train), len(test)])]
+        parts = [Examples(part, torch.empty(len(part), 0)) for part in pixels.tensor_split([len(train)])]
     parts = [parts[0].with_targets(data.train.targets), parts[1].with_targets(data.test.targets)]
     parts[0].checksums, parts[1].checksums = checksums[train], checksums[test]
     if images.rows is not None:
@@ -148,7 +149,7 @@ def load_images(
         train=parts[0],
         test=parts[1],
         input_shape=shape,
-        preparation={**image_preprocessing(shape), **({DRAFT: True} if draft else {})},
+        preparation=image_preprocessing(shape, draft),
         notes=tuple(notes),
         measured=data.measured | measured,
     )

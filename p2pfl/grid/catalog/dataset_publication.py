@@ -52,10 +52,11 @@ def make_dataset_source(
     columns: ColumnDeclarations | None = None,
     classes: tuple[str, ...] = (),
     image_shape: tuple[int, int, int] | None = None,
+    image_size: str | None = None,
 ) -> DatasetSource:
     """Build a record of a dataset's location and loading options that is valid from any working directory.
 
-    `data`, `target`, `missing`, `task`, `ignore`, `part`, `alpha` and `seed` are as in `load_data`.
+    `data`, `target`, `missing`, `task`, `ignore`, `part`, `alpha`, `seed` and `image_size` are as in `load_data`.
 
     Args:
         columns: The declared (low, high) range of numeric table columns, or the categories of text columns.
@@ -79,6 +80,7 @@ def make_dataset_source(
         values=values,
         classes=classes,
         declared_shape=image_shape,
+        image_size=image_size or "",
     )
 
 
@@ -130,7 +132,7 @@ def update_dataset(
     """Reload a published dataset and update its description with the arguments that are not None.
 
     Args:
-        table_options: The table options `target`, `task`, `missing` and `ignore`, see `load_data`.
+        table_options: The options `target`, `task`, `missing`, `ignore` and `image_size`, see `load_data`.
 
     Raises:
         UsageError: If the data or an argument is invalid. The published dataset is then unchanged.

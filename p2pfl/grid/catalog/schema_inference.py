@@ -16,6 +16,7 @@ import msgspec
 import torch
 
 from p2pfl.data.examples import Data, Task, hold_back
+from p2pfl.data.images.labels import read_label_table
 from p2pfl.data.images.loading import majority_shape
 from p2pfl.data.sources.load import image_source
 from p2pfl.data.tables.column import Column
@@ -37,6 +38,8 @@ from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
 from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.printable import format_names, shell_quote
+from p2pfl.recipe.read_options import read_options
+from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.specs import did_you_mean_suffix, is_function_reference
 
 if TYPE_CHECKING:
@@ -71,10 +74,11 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
         DataError: If the data cannot be read or used, or does not match the owner's declarations.
     """
     if is_table(source.data, source.target):
-        if source.declared_shape is not None:
-            raise DataError(
-                f"{source.data} is a table, but --image-shape only applies to a folder of images. Remove --image-shape."
-            )
+        if read_label_table(Path(source.data), {"target": source.target, "ignore": source.ignore}, private=True):
+            raise DataError(f"{source.data} lists image files. Publish the folder that contains it instead.")
+        if source.declared_shape is not None or source.image_size:
+            flag = "--image-size" if source.image_size else "--image-shape"
+            raise DataError(f"{source.data} is a table, but {flag} only applies to a folder of images. Remove {flag}.")
         schema, table = _infer_table_schema(source)
         source = msgspec.structs.replace(source, preparation=msgspec.to_builtins(table))
         data = source.load(all_partitions=True)
@@ -84,7 +88,7 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
     source = msgspec.structs.replace(source, image_shape=_image_shape(source))
     data = source.load(all_partitions=True)
     reject_text_data(data)
-    if source.ranges or source.values or source.target is not None or source.task or source.ignore:
+    if source.ranges or source.values or (source.target and not source.image_shape) or source.task or source.ignore:
         raise DataError(
             f"{source.data} is not a table, so it has no columns. Remove --target, --task, --ignore and --column."
         )
@@ -102,8 +106,10 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
 
 def _image_shape(source: DatasetSource) -> tuple[int, int, int] | None:
     """Return the shape for loading a folder of images: the declared shape, or else the most common shape."""
-    if source.declared_shape is None and source.path is not None and source.path.is_dir():
-        return majority_shape(images.files) if (images := image_source(source.path, {})) else None
+    options = read_options({"target": source.target, "missing": source.missing})
+    if source.declared_shape is None and source.path and (images := image_source(source.path, options, private=True)):
+        channels, height, width = majority_shape(images.files)
+        return channels, *(parse_image_size(source.image_size) if source.image_size else (height, width))
     return source.declared_shape
 
 

@@ -33,6 +33,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         preparation: The preprocessing of table rows. It may contain statistics of the private data.
         declared_shape: The (channels, height, width) that the owner declared for a folder of images.
         image_shape: The shape at which the images are loaded. None uses the shape of the first image.
+        image_size: The --image-size that the owner named for a folder of images.
     """
 
     data: str
@@ -50,13 +51,14 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     preparation: dict[str, Any] | None = None
     declared_shape: tuple[int, int, int] | None = None
     image_shape: tuple[int, int, int] | None = None
+    image_size: str = ""
 
     @property
     def image_preprocessing(self) -> "Mapping[str, JSON] | None":
         """The preprocessing specification for a folder of images, or None for other data."""
         from p2pfl.data.images.loading import image_preprocessing
 
-        return None if self.image_shape is None else image_preprocessing(self.image_shape)
+        return None if self.image_shape is None else image_preprocessing(self.image_shape, bool(self.image_size))
 
     @property
     def path(self) -> Path | None:
@@ -86,6 +88,9 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             preparation=preparation or self.preparation or self.image_preprocessing,
             root=Path(self.folder) / "data",
             legacy=True,
+            image_size=self.image_size,
+            target=self.target if self.image_shape else None,
+            private=self.image_shape is not None,  # the split must not depend on a detected group column
         )
         return _relabel(data, self.classes) if self.classes and self.preparation is None else data
 
