@@ -97,6 +97,7 @@ def command(
 
 
 def _describe(path: Path, reading: ReadOptions) -> _Description:
+    from p2pfl.data.images.labels import read_label_table
     from p2pfl.data.sources.load import load_data
     from p2pfl.data.tables.reading import read_with_schema
     from p2pfl.data.tables.summary import described_schema, summarize_columns
@@ -104,6 +105,8 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     if path.is_dir():
         raise UsageError(f"{path} is a folder, but describe reads tables. Pass a file such as patients.csv.")
     notes: list[str] = []
+    if labels := read_label_table(path, reading):
+        notes.append(f"column {labels.column!r} names image files. To train on the images, do not ignore that column.")
     reading = reading | infer_table_options(path, reading, notes)
     table, data, error = read_with_schema(path, reading, detect_group=True), None, ""
     if table.schema.target:

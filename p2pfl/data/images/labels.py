@@ -28,10 +28,11 @@ from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import is_string_column
+from p2pfl.data.tables.personal import find_group_column
 from p2pfl.data.tables.reading import Table, read_with_schema
 from p2pfl.data.tables.split import group_keys, is_test_group
 from p2pfl.errors import DataError
-from p2pfl.printable import format_names, pluralize, printable
+from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs.matching import find_name, match_key
 
@@ -153,6 +154,14 @@ def _label_images(folder: Path, tables: Sequence[LabelTable], options: ReadOptio
         notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
     test = test if len(test) < len(labels) else set()
     group = next(iter(tables[0].table.schema.names("group")), "")
+    if (
+        private
+        and not group
+        and (column := find_group_column(tables[0].table.frame, tables[0].table.schema.names("input")))
+    ):
+        notes.append(
+            f"column {column!r} is an ID with repeated values. For a fair test, add --group {shell_quote(column)}."
+        )
     if group and not test:
         is_test = is_test_group(group, np.array([groups[file] for file in labels]))
         test = set(compress(labels, is_test))
