@@ -52,6 +52,7 @@ class SettingInfo:
         listed: Whether the value is a comma-separated list of names, and the flag can be repeated.
         any_names: Whether those names may contain commas, as column names can. Each name then needs a separate flag.
         reads: Whether the setting controls how this machine reads its data file, and is an argument of `load_data`.
+        metavar: The placeholder for the value in `--help`, or "" to derive it from the type.
         since: The release that introduced the setting, or "" for 0.1.0. For compatibility with earlier releases, a
             newer setting that has its default value is not sent to other peers or included in fingerprints.
     """
@@ -66,12 +67,17 @@ class SettingInfo:
     listed: bool = False
     any_names: bool = False
     reads: bool = False
+    metavar: str = ""
     since: str = ""
 
 
-def _reading(text: str, *, listed: bool = False, shown: tuple[str, ...] = ("describe",)) -> SettingInfo:
+def _reading(
+    text: str, metavar: str = "", *, listed: bool = False, shown: tuple[str, ...] = ("describe",)
+) -> SettingInfo:
     """Return the metadata of a setting that controls how a data file is read."""
-    return SettingInfo(text, DATA, READING_COMMANDS, shown, listed=listed, any_names=listed, reads=True, since="0.2.0")
+    return SettingInfo(
+        text, DATA, READING_COMMANDS, shown, listed=listed, any_names=listed, reads=True, metavar=metavar, since="0.2.0"
+    )
 
 
 class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, repr_omit_defaults=True):
@@ -440,6 +446,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             READING_COMMANDS,
             shown=("start", "demo", "describe", "evaluate", "recipe new"),
             reads=True,
+            metavar="COLUMN",
         ),
     ] = ""
     task: Annotated[
@@ -454,49 +461,57 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             shown=("describe", "evaluate", "predict"),
         ),
     ] = "refuse"
-    ignore: Annotated[str, _reading("Columns of a table to exclude, such as id,name.", listed=True)] = ""
+    ignore: Annotated[str, _reading("Columns of a table to exclude, such as id,name.", "COLUMN", listed=True)] = ""
     group: Annotated[
         str,
         _reading(
             "Column whose rows with equal values stay on one side of the test and validation splits, such as "
-            "patient_id. Defaults to an ID column with repeated values. Use none to split single rows."
+            "patient_id. Defaults to an ID column with repeated values. Use none to split single rows.",
+            "COLUMN",
         ),
     ] = ""
     time: Annotated[
         str,
         _reading(
             "Column of dates or numbers by which the latest rows become the test set. With date:from=2025-01-01, "
-            "the test set starts on that day."
+            "the test set starts on that day.",
+            "COLUMN",
         ),
     ] = ""
-    sheet: Annotated[str, _reading("Name or number of the Excel sheet that contains the table.")] = ""
+    sheet: Annotated[str, _reading("Name or number of the Excel sheet that contains the table.", "NAME")] = ""
     header_row: Annotated[
         int,
         Meta(ge=-1, le=MAX_COUNT),
         _reading("Row that contains the column names: 0 if there is none (column1, column2, …), -1 to detect it."),
     ] = -1
     missing_code: Annotated[
-        str, _reading("Value that stands for an empty cell, such as -999, or weight=0 for one column.", listed=True)
+        str,
+        _reading("Value that stands for an empty cell, such as -999, or weight=0 for one column.", "CODE", listed=True),
     ] = ""
-    rename: Annotated[str, _reading("Name that a column has in the network, such as Alter=age.", listed=True)] = ""
+    rename: Annotated[
+        str, _reading("Name that a column has in the network, such as Alter=age.", "OLD=NEW", listed=True)
+    ] = ""
     recode: Annotated[
         str, _reading("Replacements for the values of a column, such as diagnosis:B=benign,M=malignant.", listed=True)
     ] = ""
     factor: Annotated[
-        str, _reading("Factor that converts a column to another unit, such as weight=0.4536.", listed=True)
+        str, _reading("Factor that converts a column to another unit, such as weight=0.4536.", "COLUMN=X", listed=True)
     ] = ""
     if_present: Annotated[
         bool, _reading("Skip options such as --ignore and --group if the table lacks their column.", shown=())
     ] = False
     image_size: Annotated[
         str,
-        _reading("Size in pixels that images are reduced to while they are read, such as 64 or 128x96.", shown=()),
+        _reading(
+            "Size in pixels that images are reduced to while they are read, such as 64 or 128x96.", "PIXELS", shown=()
+        ),
     ] = ""
     preparation: Annotated[
         str,
         _reading(
             "TOML file that describes the columns of a table, as written by p2pfl describe --out. It can also declare "
-            "scales, categories or an image shape, which --epsilon requires."
+            "scales, categories or an image shape, which --epsilon requires.",
+            "FILE",
         ),
     ] = ""
     fold: Annotated[

@@ -102,6 +102,7 @@ def test_absent_column_is_an_error_unless_it_is_optional(export):
 @pytest.mark.parametrize(
     ("options", "named"),
     [
+        ({"preparation": {"columns": [{"name": "patient", "role": "group"}]}}, "patient"),
         ({"rename": ["Alter"]}, "OLD=NEW"),
         ({"rename": ["Alter=ward"]}, "ward"),
         ({"recode": ["B=no"]}, "COLUMN:OLD=NEW"),

@@ -91,7 +91,8 @@ def _make_option(entry: SettingDefinition, visible: bool, default: str | None) -
     option: OptionInfo = typer.Option(
         f"{name}/--no-{name[2:]}" if entry.kind is bool else name,
         help=entry.about.text,
-        metavar=choices if 0 < len(choices) <= _MAX_METAVAR_LENGTH else _METAVARS.get(entry.kind, "NAME"),
+        metavar=entry.about.metavar
+        or (choices if 0 < len(choices) <= _MAX_METAVAR_LENGTH else _METAVARS.get(entry.kind, "NAME")),
         hidden=not visible,
         show_default=default or ("" if isinstance(entry.default, bool) else default_text) or False,
         rich_help_panel=entry.about.group,

@@ -25,7 +25,7 @@ from p2pfl.data.tables.preprocessing import (
 )
 from p2pfl.data.tables.reading import Table, read_with_schema
 from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
-from p2pfl.data.tables.times import parse_times, time_order_warning
+from p2pfl.data.tables.times import parse_times, time_order_warnings
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
@@ -159,7 +159,7 @@ def split_rows(
     elif groups is not None:
         train, test = split.split_by_mask(order, split.is_test_group(group, groups))
     if not (time or legacy):
-        notes += [warning for name in cells.columns if (warning := time_order_warning(name, cells[name]))][:1]
+        notes += time_order_warnings(cells)
     if private and not group and table.schema.detect_group and (name := find_group_column(cells, cells.columns)):
         notes.append(
             f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows of "

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -94,6 +93,9 @@ def read_with_schema(
         DataError: If the file or schema is invalid, or an option names a column that the file lacks.
     """
     schema = decode_table_schema(resolve_preparation(options.get("preparation")) or {})
+    # A saved model checks for its own inputs, and so does a declared encoding.
+    roles = () if encoding else ("group", "time") if schema.encoding() else ("input", "group", "time")
+    required = [ColumnOption("--preparation", each.file_name, {}) for each in schema.columns if each.role in roles]
     encoding = encoding or schema.encoding()
     schema = with_file_options(schema, options)
     flags = list(column_options({**options, "target": options.get("target") or schema.target}))
@@ -107,8 +109,8 @@ def read_with_schema(
     ignore = [name for text in options.get("ignore", ()) for name in _split_unless_known(text, known)]
     absent = [
         (flag.flag, flag.column)
-        for flag in (*flags, *(ColumnOption("--ignore", name, {}) for name in ignore))
-        if flag.flag != "--target" and find_name(flag.column, known) is None
+        for flag in (*flags, *required, *(ColumnOption("--ignore", name, {}) for name in ignore))
+        if flag.flag != "--target" and flag.column not in known and find_name(flag.column, known) is None
     ]
     if absent and not options.get("if_present"):
         raise _absent_column_error(file, *absent[0])
@@ -125,10 +127,6 @@ def read_with_schema(
         if column.role in ("input", "target"):
             notes += (*file.column_notes.get(column.file_name, ()), *_unused_recoding_notes(file, column))
             _convert_column(frame, column, notes, merges_spellings=encoding is None and not legacy)
-    listed = {match_key(column.file_name) for column in schema.columns if column.role in ("input", "group", "time")}
-    lacking = listed - {match_key(column.file_name) for column in columns} - {match_key(name) for _, name in absent}
-    if lacking and encoding is None:
-        notes.append(f"the file lacks these columns of its schema: {format_names(sorted(lacking))}")
     ignored |= {column.name for column in columns if column.role == "ignored"}
     return Table(file, frame, replace(schema, columns=tuple(columns)), encoding, frozenset(ignored), tuple(notes))
 
@@ -156,7 +154,6 @@ def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | N
         used = [*(column.name for column in encoding.columns), encoding.target]
         texts = encoding.literal_na_columns if legacy else encoding.text_columns
         numbers = encoding.numeric_columns
-    has_replacements = schema.missing_codes or any(column.recode or column.missing_codes for column in schema.columns)
     return read_table(
         path,
         keep=[sources.get(match_key(name), name) for name in used],
@@ -166,7 +163,7 @@ def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | N
         header_row=schema.header_row,
         target=sources.get(match_key(schema.target), ""),
         classes=encoding.labels if encoding else (),
-        replacements=partial(cell_replacements, schema) if has_replacements else None,
+        replacements=cell_replacements(schema),
         legacy=legacy,
     )
 
@@ -217,7 +214,7 @@ def _split_unless_known(text: str, names: Mapping[str, str]) -> list[str]:
 
 def _absent_column_error(file: TableFile, flag: str, name: str) -> DataError:
     names = [str(header) for header in file.frame.columns]
-    purpose = "to ignore" if flag == "--ignore" else f"for {flag}"
+    purpose = {"--ignore": "to ignore", "--preparation": "that the --preparation file lists"}.get(flag, f"for {flag}")
     return DataError(
         f"{file.name} has no column {name!r} {purpose}{did_you_mean_suffix(name, names) or '.'} Available columns: "
         f"{format_names(names, _MAX_COLUMNS_LISTED)}."

@@ -4,7 +4,7 @@ Users write it as the TOML file of `--preparation`, or with flags. docs/referenc
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -185,15 +185,18 @@ def with_column_option(schema: TableSchema, option: ColumnOption) -> TableSchema
     return replace(schema, target=target, columns=(*columns, *([] if new in columns else [new])))
 
 
-def cell_replacements(schema: TableSchema, file_name: str) -> dict[str, str]:
-    """Return the new text for each cell value of a column that is recoded or stands for an empty cell."""
-    replacements = dict.fromkeys(map(str, schema.missing_codes), "")
-    key = match_key(file_name)
-    for column in schema.columns:
-        if (column.recode or column.missing_codes) and match_key(column.file_name) == key:
-            replacements |= dict.fromkeys(map(str, column.missing_codes), "")
-            replacements |= {old: str(new) for old, new in column.recode.items()}
-    return replacements
+def cell_replacements(schema: TableSchema) -> Callable[[str], Mapping[str, str]] | None:
+    """Return the `replacements` argument of `read_table` for recoded values and missing-value codes, if any."""
+    common = dict.fromkeys(map(str, schema.missing_codes), "")
+    by_column = {
+        match_key(column.file_name): {
+            **dict.fromkeys(map(str, column.missing_codes), ""),
+            **{old: str(new) for old, new in column.recode.items()},
+        }
+        for column in schema.columns
+        if column.recode or column.missing_codes
+    }
+    return (lambda name: common | by_column.get(match_key(name), {})) if common or by_column else None
 
 
 def schema_to_toml(schema: TableSchema, comments: Mapping[str, str]) -> str:

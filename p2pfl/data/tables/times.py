@@ -46,22 +46,29 @@ def parse_times(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDAr
     return np.append(readings[0], -np.inf)[np.asarray(codes)]  # an empty cell has the code -1
 
 
-def time_order_warning(name: str, cells: "pd.Series[Any]") -> str:
-    """Return a warning if a column contains dates by which the rows are sorted, or an empty string otherwise."""
-    sample = cells.iloc[:: max(1, len(cells) // _SAMPLE_ROWS)].dropna()
-    is_time = split_column_name(name) & _TIME_KEYWORDS or (column_kind(sample) != "number" and is_date_column(sample))
-    if not is_time or sample.nunique() < _MIN_DISTINCT_TIMES:
-        return ""
-    for order in ("dmy", "mdy"):
+def time_order_warnings(frame: "pd.DataFrame") -> list[str]:
+    """Return a warning if the rows are sorted by a column of dates."""
+    sample = frame.iloc[:: max(1, len(frame) // _SAMPLE_ROWS)]
+    for name, dtype in zip(frame.columns, frame.dtypes, strict=True):
+        is_time = split_column_name(name) & _TIME_KEYWORDS or (
+            dtype.kind == "O" and is_date_column(sample[name].dropna())
+        )
+        if is_time and _is_sorted(name, sample[name].dropna()):
+            return [
+                f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to predict "
+                "later events, the test score may be too high. To test on the latest rows, add --time "
+                f"{shell_quote(name)}."
+            ]
+    return []
+
+
+def _is_sorted(name: str, cells: "pd.Series[Any]") -> bool:
+    for order in ("dmy", "mdy") if cells.nunique() >= _MIN_DISTINCT_TIMES else ():
         with suppress(DataError):
-            steps = np.diff(parse_times(name, sample, order))
+            steps = np.diff(parse_times(name, cells, order))
             if (steps >= 0).all() or (steps <= 0).all():
-                return (
-                    f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to "
-                    "predict later events, the test score may be too high. To test on the latest rows, add --time "
-                    f"{shell_quote(name)}."
-                )
-    return ""
+                return True
+    return False
 
 
 def _possible_orders(name: str, texts: list[str], order: str) -> list[bool]:
