@@ -318,7 +318,7 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     assert (result["target"], result["accuracy"], result["examples"]) == ("price", None, len(test))
 
     _, out, _ = run("evaluate", houses.file, "--data", table)
-    expected = f"MAE {result['mae']:.4g} price   MSE {result['mse']:.4g} price²   10 test samples from {table}"
+    expected = f"MAE {result['mae']:.4g} price   MSE {result['mse']:.4g} price²   10 rows from {table}"
     assert "".join(out.split()).startswith("".join(expected.split()))  # the path may be wrapped
 
 

@@ -77,7 +77,7 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Evaluate a saved model on the rows that it was not trained on."""
-    from p2pfl.cli.models.evaluate_rows import select_evaluation_rows
+    from p2pfl.cli.models.evaluate_rows import row_noun, select_evaluation_rows
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata
@@ -133,7 +133,11 @@ def command(
     if json:
         printing.print_json(report)
     else:
-        print_report(report, printing.console(False))
+        print_report(
+            report,
+            "test sample" if selection["selection"] == "test set" else row_noun(dataset),
+            printing.console(False),
+        )
 
 
 def match_labels(model: Sequence[str], data: Sequence[str]) -> list[int] | None:

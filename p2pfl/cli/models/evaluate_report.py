@@ -20,14 +20,14 @@ MAX_LABEL_LENGTH = 24
 _HIGHLIGHT_FRACTION = 0.1  # a confusion matrix cell is red if it holds at least this fraction of the true class
 
 
-def print_report(report: Mapping[str, Any], console: Console) -> None:
+def print_report(report: Mapping[str, Any], unit_name: str, console: Console) -> None:
     if report["accuracy"] is None:
         unit = f" {printable(report['target'])}" if report["target"] else ""
         headline = f"MAE {report['mae']:.4g}{unit}   MSE {report['mse']:.4g}{unit and f'{unit}²'}"
     else:
         headline = f"accuracy {printing.format_percent(report['accuracy'])}   test loss {report['loss']:.4f}"
     line = Text(headline, style="bold")
-    line.append(f"   {pluralize(report['examples'], 'test sample')} from {printable(report['data'])}", style="not bold")
+    line.append(f"   {pluralize(report['examples'], unit_name)} from {printable(report['data'])}", style="not bold")
     console.print(line)
     if report["confusion"] is None:
         if report["r2"] is not None:

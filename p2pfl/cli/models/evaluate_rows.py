@@ -53,18 +53,24 @@ def select_evaluation_rows(
             f"{count} of {len(data.test)} rows equal a training row. They are used, because the data has so few "
             "distinct rows that this is expected of new rows. If they were trained on, the scores may be too high."
         )
+    noun = row_noun(data)
     by_group = int(matches.same_group.sum())
     detail = f", {by_group} of them through other rows of their group (see --group)" * bool(by_group)
     if is_seen.all():
         raise DataError(
-            f"no row of {name} is left to evaluate, because {file} was trained on all "
-            f"{pluralize(len(is_seen), 'row')}{detail}. Use new data, or add --all to evaluate on these rows anyway."
+            f"no {noun} of {name} is left to evaluate, because {file} was trained on all "
+            f"{pluralize(len(is_seen), noun)}{detail}. Use new data, or add --all to evaluate on them anyway."
         )
     entries = {"selection": "unseen" if record.ids else "all", "left_out": int(is_seen.sum())}
     if is_seen.any():
-        _warn(f"left out {entries['left_out']} of {len(is_seen)} rows that the model was trained on{detail}")
+        _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
         data = replace(data, test=select(data.test, ~is_seen))
     return data, {**entries, "left_out_by_group": by_group}
+
+
+def row_noun(data: Data) -> str:
+    """Return the word for one sample of a dataset."""
+    return {"table": "row", "image": "image"}.get(str(data.preparation.get("kind")), "sample")
 
 
 def _warn(text: str) -> None:

@@ -15,7 +15,7 @@ import torch
 from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
-from p2pfl.data.images.loading import image_preprocessing
+from p2pfl.data.images.loading import DRAFT, image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes
@@ -218,10 +218,13 @@ class LearnerBuilder:
         earlier = self.earlier
         if earlier is None or self.options.keys() & {"preparation", "image_size"} or not isinstance(self.data, str):
             return None
-        kind, is_public = earlier.metadata.preparation.get("kind"), earlier.may_share or not has_noise
-        is_images = kind == "image" and earlier.is_init and image_source(self.data, self.options, has_noise)
-        applies = is_images or (kind == "table" and has_noise and reads_as_table(self.data, self.options))
-        return earlier.metadata.preparation if applies and is_public and earlier.is_init else None
+        saved, is_public = earlier.metadata.preparation, earlier.may_share or not has_noise
+        if saved.get("kind") == "image":
+            applies = (earlier.is_init or DRAFT in saved) and image_source(self.data, self.options, has_noise)
+        else:  # a run that adopted its encoding keeps it when it is resumed
+            has_encoding = saved.get("kind") == "table" and (earlier.is_init or earlier.metadata.split == "current")
+            applies = has_encoding and has_noise and reads_as_table(self.data, self.options)
+        return saved if applies and is_public else None
 
     def _with_public_schema(self, data: Data, classes: Sequence[str], common: bytes = b"") -> ConvertedData:
         """Return the dataset converted to a schema that may be disclosed to other peers."""
