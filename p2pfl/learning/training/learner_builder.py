@@ -220,7 +220,7 @@ class LearnerBuilder:
             return None
         saved, is_public = earlier.metadata.preparation, earlier.may_share or not has_noise
         if saved.get("kind") == "image":
-            applies = (earlier.is_init or DRAFT in saved) and image_source(self.data, self.options, has_noise)
+            applies = (earlier.is_init or DRAFT in saved) and bool(image_source(self.data, self.options, has_noise))
         else:  # a run that adopted its encoding keeps it when it is resumed
             has_encoding = saved.get("kind") == "table" and (earlier.is_init or earlier.metadata.split == "current")
             applies = has_encoding and has_noise and reads_as_table(self.data, self.options)
