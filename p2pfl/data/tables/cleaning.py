@@ -193,7 +193,9 @@ def _keep_stored_text(name: str, counts: Mapping[str, int], extension: str) -> C
 def missing_code_notes(frame: "pd.DataFrame") -> Iterator[tuple[str, str]]:
     """Yield a column name and a note for each typical missing-value code, such as -999, far from the other values."""
     numbers = frame.select_dtypes("number")
-    for name in numbers.columns[numbers.min().isin(_CODES) | numbers.max().isin(_CODES)]:
+    values = numbers.to_numpy(np.float64)
+    extremes = [extreme.reduce(values, initial=np.nan) for extreme in (np.fmin, np.fmax)]
+    for name in numbers.columns[np.isin(extremes, _CODES).any(axis=0)]:
         counts = numbers[name].value_counts().sort_index()
         others = counts[~counts.index.isin(_CODES)]
         if len(others) < 2 or others.sum() < _MAX_LEVELS:

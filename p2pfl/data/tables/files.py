@@ -227,7 +227,7 @@ def _clean_table(
             table.name, rows.edited(skipped, edits), texts, lambda row: rows.file_row_number(kept[row])
         )
         frame = table.frame.set_axis(kept)
-    frame = frame.copy(deep=False)
+    frame = frame.copy()  # also merges the columns into blocks, which makes wide tables faster
     for name, cells in texts.items():
         frame[name] = cells
     errors = {name: message for name, message in table.column_errors.items() if name not in texts} | errors

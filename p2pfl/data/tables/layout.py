@@ -36,7 +36,7 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
     if len(header) > 1 and rows.text.count(first_line) > 1 and not all(map(is_number, header)):
         repeats = [row for row in range(len(rows)) if rows[row].removeprefix("\ufeff".encode()) == first_line]
         found = dict.fromkeys(repeats if 4 * len(repeats) < len(rows) else (), "a repetition of the header")
-    sample = [row for row in range(min(len(rows), 20 + _SAMPLE_CELLS // len(header))) if row not in found]
+    sample = [row for row in range(min(len(rows), 2 * _MIN_ROWS + _SAMPLE_CELLS // len(header))) if row not in found]
     if len(sample) < _MIN_ROWS:
         return found
     columns = [Counter(filter(None, cells)) for cells in zip(*map(rows.cells, sample), strict=True)]
