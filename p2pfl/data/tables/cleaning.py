@@ -195,7 +195,7 @@ def missing_code_notes(frame: "pd.DataFrame") -> Iterator[tuple[str, str]]:
     numbers = frame.select_dtypes("number")
     values = numbers.to_numpy(np.float64)
     extremes = [extreme.reduce(values, initial=np.nan) for extreme in (np.fmin, np.fmax)]
-    for name in numbers.columns[np.isin(extremes, _CODES).any(axis=0)]:
+    for name in numbers.columns[np.flatnonzero(np.isin(extremes, _CODES).any(axis=0))]:
         counts = numbers[name].value_counts().sort_index()
         others = counts[~counts.index.isin(_CODES)]
         if len(others) < 2 or others.sum() < _MAX_LEVELS:
