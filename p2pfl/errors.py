@@ -60,6 +60,18 @@ class DataError(UsageError):
     """Raised when data cannot be read, split or used."""
 
 
+class SchemaMismatch(DataError):
+    """Raised when a table cannot be converted to the agreed schema.
+
+    Attributes:
+        refusal: What other peers may learn about the cause, to follow this peer's name, or an empty string.
+    """
+
+    def __init__(self, detail: str, refusal: str = "") -> None:
+        super().__init__(detail)
+        self.refusal = refusal
+
+
 class ModelError(UsageError):
     """Raised when a model cannot be built, averaged or loaded."""
 

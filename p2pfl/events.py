@@ -23,6 +23,8 @@ NOT_SAVED = "not saved"  # the final model could not be saved
 CHECKPOINT_LOST = "checkpoint lost"
 CHECKPOINTS_RESUMED = "checkpoints again"
 LOCAL_MODEL_DIVERGED = "own model exploded"
+INCOMPATIBLE = "incompatible"  # waiting peers cannot train together
+CHECK_DATA = "check data"  # a note about the data, or a suspicious difference from that of other peers
 
 
 class _Event(msgspec.Struct, frozen=True, tag=True, tag_field="event", kw_only=True):
@@ -280,8 +282,9 @@ class Warned(_Event, frozen=True):
         text: The warning message. Its wording may change between releases.
         reason: A stable code for programs that react to the warning: "not encrypted" (traffic is unencrypted),
             "attacks" (the peer is configured to attack its network), "not saved" (the final model could not be saved),
-            "checkpoint lost" (a checkpoint could not be written), "checkpoints again" (checkpointing has recovered) or
-            "own model exploded" (the local model has diverged). Empty for all other warnings.
+            "checkpoint lost" (a checkpoint could not be written), "checkpoints again" (checkpointing has recovered),
+            "own model exploded" (the local model has diverged), "incompatible" (waiting peers cannot train together) or
+            "check data" (a note about the data, or a suspicious difference between peers). Empty for other warnings.
     """
 
     text: str

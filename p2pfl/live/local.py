@@ -1,7 +1,7 @@
 """Runs several named peers in one process, using the same code as live peers but no sockets."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -9,13 +9,13 @@ from typing import Any
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
-from p2pfl.errors import UsageError
-from p2pfl.events import RunEvent, Sink
+from p2pfl.errors import RecipeError, SchemaMismatch, UsageError
+from p2pfl.events import INCOMPATIBLE, RunEvent, Sink, Started, Warned
 from p2pfl.learning.learner import DatasetLike
 from p2pfl.live.driver.learner_setup import Build
-from p2pfl.live.local_progress import LocalProgress
+from p2pfl.live.local_progress import LocalProgress, log_data_warning
 from p2pfl.live.peer import Peer
-from p2pfl.live.result import Results
+from p2pfl.live.result import Result, Results
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from p2pfl.recipe.topology_files import TopologyLike
@@ -25,6 +25,9 @@ from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.types import Setting
 
 _ROUND_TIMEOUT_S = 86_400.0
+_POLL_INTERVAL_S = 0.1
+_IDLE_POLLS_IF_INCOMPATIBLE = 15  # polls without activity after which peers that reported a conflict are stalled
+_IDLE_POLLS = 350  # the same without a known conflict; longer than every timer of the lobby
 
 
 class LocalNetwork:
@@ -59,6 +62,9 @@ class LocalNetwork:
         self._sinks = sinks
         self._memory = MemoryNetwork()
         self._lan = MemoryLan()
+        self._idle_polls = 0
+        self._has_started = False
+        self._warnings: dict[str, str] = {}  # the reason code of each warning before the first round
         self._modules: list[object] = []
         self.peers: dict[str, Peer] = {}
 
@@ -92,6 +98,7 @@ class LocalNetwork:
         self._modules.append(model)
         # Peers in one process train one after another, so a peer that waits for its turn must not time out.
         options = {"min_deadline_s": _ROUND_TIMEOUT_S, "max_wait_s": _ROUND_TIMEOUT_S, **self._settings, **more}
+        sinks = (*self._sinks, *options.pop("sinks", ()))
         peer = Peer(
             name,
             model,
@@ -100,7 +107,7 @@ class LocalNetwork:
             network="local",
             transport=self._memory.create_transport(),
             discovery=lambda found, _: MemoryDiscovery(self._lan, "local", found),
-            sinks=(*self._sinks, *options.pop("sinks", ()), partial(self._update_progress, name)),
+            sinks=(*sinks, partial(self._observe, name, not sinks)),
             progress=False,  # the network shows the progress of all peers together
             **options,
         )
@@ -123,23 +130,54 @@ class LocalNetwork:
 
         Raises:
             UsageError: If the network has no peers.
+            RecipeError: If the peers cannot train together. The message lists the differences.
         """
         if not self.peers:
             raise UsageError("the network has no peers. Call add() before running it.")
         for peer in self.peers.values():
             peer.request_settings(min_peers=len(self.peers))
+        self._idle_polls, self._has_started, self._warnings = 0, False, {}
         progress = shown_progress(self._progress)
         self._display = LocalProgress(progress, tuple(self.peers)) if progress is not None else None
         try:
             with progress or nullcontext():
                 async with asyncio.TaskGroup() as group:
-                    tasks = {name: group.create_task(peer.run(rounds)) for name, peer in self.peers.items()}
+                    tasks = {name: group.create_task(self._run_peer(name, rounds)) for name in self.peers}
+                    await self._raise_if_stalled(tasks.values())
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
             self._display = None
         return Results({name: task.result() for name, task in tasks.items()})
 
-    def _update_progress(self, name: str, event: RunEvent) -> None:
+    async def _run_peer(self, name: str, rounds: int | None) -> Result:
+        try:
+            return await self.peers[name].run(rounds)
+        except (RecipeError, SchemaMismatch) as error:
+            others = (text for text in self._conflicts if not text.startswith(f"{name} "))
+            error.args = ("\n".join([f"{name}: {error}", *others]),)
+            raise
+
+    async def _raise_if_stalled(self, tasks: Collection[asyncio.Task[Result]]) -> None:
+        """Wait until the run starts. No other peer can arrive, so raise `RecipeError` if all peers only wait."""
+        while not self._has_started and (await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S))[1]:
+            self._idle_polls = self._idle_polls + 1 if all(peer.is_idle for peer in self.peers.values()) else 0
+            if self._idle_polls > (_IDLE_POLLS_IF_INCOMPATIBLE if self._conflicts else _IDLE_POLLS):
+                reasons = (
+                    self._conflicts or [*self._warnings] or ["Check that no peer was stopped or excludes another."]
+                )
+                raise RecipeError("\n".join(["the peers cannot start training together.", *reasons]), "others differ")
+
+    @property
+    def _conflicts(self) -> list[str]:
+        return [text for text, reason in self._warnings.items() if reason == INCOMPATIBLE]
+
+    def _observe(self, name: str, logs_warnings: bool, event: RunEvent) -> None:
+        self._has_started |= isinstance(event, Started)
+        if isinstance(event, Warned) and event.text not in self._warnings:
+            if not self._has_started:
+                self._idle_polls, self._warnings[event.text] = 0, event.reason
+            if logs_warnings and event.reason != INCOMPATIBLE:  # a conflict is raised instead
+                log_data_warning(name, event)
         if self._display is not None:
             self._display.observe(name, event)

@@ -3,11 +3,23 @@
 A small network gets one curve per peer. A large network gets curves for the mean and the worst peer.
 """
 
+import logging
 import math
 from collections import defaultdict
 from collections.abc import Sequence
 
-from p2pfl.events import Finished, Listening, PeerGone, PeerJoined, RoundFinished, RunEvent, Started, Warned
+from p2pfl.events import (
+    CHECK_DATA,
+    INCOMPATIBLE,
+    Finished,
+    Listening,
+    PeerGone,
+    PeerJoined,
+    RoundFinished,
+    RunEvent,
+    Started,
+    Warned,
+)
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.telemetry.progress import ProgressDisplay, create_progress_display
 
@@ -91,6 +103,12 @@ class PeerProgressSink:
                 self._display = None
             case _:
                 curves.observe(self._name, event)
+
+
+def log_data_warning(name: str, event: RunEvent) -> None:
+    """Log a peer's warning about its data or about incompatible peers. By default, Python prints it to stderr."""
+    if isinstance(event, Warned) and event.reason in (CHECK_DATA, INCOMPATIBLE):
+        logging.getLogger("p2pfl").warning("%s: %s", name, event.text)
 
 
 def _plotted_loss(event: RoundFinished) -> float | None:

@@ -5,17 +5,19 @@ import base64
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import torch
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
-from p2pfl.data.examples import JSON, Task
+from p2pfl.data.examples import JSON, Data, Task
 from p2pfl.data.sources.load import to_data
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import (
     ATTACKS,
+    CHECK_DATA,
     NOT_ENCRYPTED,
     Sink,
 )
@@ -41,7 +43,7 @@ from p2pfl.live.access.credentials import NetworkAccess, as_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory, no_discovery
 from p2pfl.live.driver.attacker import attack_warning
 from p2pfl.live.driver.learner_setup import Build, LearnerSetup
-from p2pfl.live.local_progress import PeerProgressSink
+from p2pfl.live.local_progress import PeerProgressSink, log_data_warning
 from p2pfl.live.result import Result
 from p2pfl.live.run import LivePeerRun
 from p2pfl.live.state.config import OutputConfig, PeerConfig, ReleaseConfig
@@ -191,7 +193,7 @@ class Peer:
                 safetensors or `torch.save`. Only one peer needs the file, and it sends the weights to the others.
             share_init: Whether `init` may be sent to other peers, without masking or noise, in a run with secure
                 aggregation or differential privacy. Otherwise such a run only uses `init` if all peers have it.
-            sinks: Callbacks that receive the events of the run.
+            sinks: Callbacks that receive the events of the run. Without any, warnings about the data are logged.
             transport: A custom transport to use instead of HTTP.
             discovery: A factory for a custom discovery service to use instead of mDNS.
             facts: A function that returns the metadata to store in the model file, so that the model can be reused.
@@ -246,6 +248,7 @@ class Peer:
                     "model."
                 )
             builder.metrics, builder.validation, builder.mixed_precision = custom_metrics, validation, mixed_precision
+            builder.reports_file_notes = True
             asked, facts = {"model": model, **asked}, facts or builder.facts
             model, train, test = builder, None, None
         elif isinstance(train, str) or options:
@@ -284,6 +287,7 @@ class Peer:
         self._stop_requested = False
         self._stopped_by = ""
         self._pending_warnings: list[tuple[str, str]] = []  # warnings queued before the run starts
+        self._pending_warnings += ((note, CHECK_DATA) for note in (train.notes if isinstance(train, Data) else ()))
         files = PeerFiles(Path(out), name, self._warn) if out is not None else None
         if resume and files is None:
             raise UsageError("--resume requires --out, the folder of the run to resume")
@@ -320,6 +324,7 @@ class Peer:
             validation=validation,
             restores_device=device == "auto",
         )
+        sinks = sinks or (partial(log_data_warning, name),)
         sinks = (*sinks, *filter(None, [self._tracker_sink]), PeerProgressSink(progress, name, self.network))
         run_name = (checkpoint.run if checkpoint else "") or _random_id()
         self._config = PeerConfig(
@@ -442,6 +447,11 @@ class Peer:
     def ready(self) -> bool:
         """Whether the model and data have been built, so that the peer can start training with the network."""
         return self._run is not None and self._run.recipe is not None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the peer has been started and is not reading data, building its model or training at the moment."""
+        return self._run is not None and self._run.driver.is_idle
 
     def request_settings(self, **settings: Setting | CustomComponent) -> None:
         """Request additional recipe settings, such as `rounds=10`, before running the peer."""

@@ -15,8 +15,18 @@ from torch import nn
 
 from p2pfl.averaging.attacks.live import ByzantinePeer
 from p2pfl.averaging.shares.frozen_weights import complete_vector
-from p2pfl.errors import IdentityTaken, NetworkError, RecipeError, UsageError
-from p2pfl.events import NOT_SAVED, Listening, PeerJoined, RoundFinished, RunEvent, Started, StateChanged, ViewTaken
+from p2pfl.errors import IdentityTaken, NetworkError, RecipeError, SchemaMismatch, UsageError
+from p2pfl.events import (
+    CHECK_DATA,
+    NOT_SAVED,
+    Listening,
+    PeerJoined,
+    RoundFinished,
+    RunEvent,
+    Started,
+    StateChanged,
+    ViewTaken,
+)
 from p2pfl.learning.learner import Evaluation, Learner
 from p2pfl.learning.training.fine_tuning import fine_tune
 from p2pfl.learning.training.learner_builder import LearnerBuilder
@@ -99,7 +109,7 @@ class LivePeerRun:
         instance: str,
         proposed_settings: dict[str, Setting],
         required_settings: dict[str, Setting],
-        warn: Callable[[str], None],
+        warn: Callable[[str, str], None],
     ) -> None:
         """Set up the run. Call `run` to start it.
 
@@ -108,7 +118,7 @@ class LivePeerRun:
             instance: A random id that differs for each start.
             proposed_settings: The settings that the peer proposes. See `MemberConfig`.
             required_settings: The settings that the network must use for the peer to join. See `LobbyConfig`.
-            warn: Callback that shows a warning to the user. It may be called from any thread.
+            warn: Callback that shows a warning with a reason code to the user. It may be called from any thread.
         """
         self._config = config
         self._access = access
@@ -330,7 +340,9 @@ class LivePeerRun:
         self._schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._is_persistent:
             column_scales.store_scales(peer.connection.network, model.scales(effect.summed_columns))
-        for note in (*(model.notes if isinstance(model, HasSchema) else ()), *getattr(learner, "notes", ())):
+        for note in model.notes if isinstance(model, HasSchema) else ():
+            self._warn(note, CHECK_DATA)
+        for note in getattr(learner, "notes", ()):
             self._warn(note)
         self.recipe, self._settings = build_network_recipe(settings), dict(settings)
         if peer.release.uses_gate and self.recipe.secure and self.recipe.seed:
@@ -353,6 +365,8 @@ class LivePeerRun:
 
     def _defer_build_error(self, effect: Prepare, error: UsageError) -> PrepareDeferred | None:
         """Return the event that postpones a build error if the network's settings may still fix it, or else None."""
+        if isinstance(error, SchemaMismatch) and self._config.release.uses_gate and self._gate is None:
+            error.refusal = ""  # nothing may be sent before the gate is open
         if effect.is_final or not self._config.training.may_be_fixed_by_network(error, effect.settings):
             return None
         return PrepareDeferred(
@@ -575,14 +589,14 @@ class LivePeerRun:
         return vector, learner.evaluate()
 
 
-def deduplicate_messages(callback: Callable[[str], None]) -> Callable[[str], None]:
+def deduplicate_messages(callback: Callable[[str, str], None]) -> Callable[..., None]:
     """Wrap a callback so that it receives each distinct message only once."""
     seen: set[str] = set()
 
-    def call_once(text: str) -> None:
+    def call_once(text: str, reason: str = "") -> None:
         if text not in seen:
             seen.add(text)
-            callback(text)
+            callback(text, reason)
 
     return call_once
 

@@ -22,6 +22,7 @@ MAX_MESSAGE_BYTES = 1 << 18
 MAX_EXTENSION_BYTES = 1 << 17  # maximum size of an `Extension` body
 MAX_MEMBERS = 512
 MAX_UNLINKED_PER_MEMBER = 64  # maximum number of unreachable members that one newcomer can declare
+MAX_REFUSAL_CHARS = 2048
 MAX_UNLINKED_PAIRS = 512  # maximum number of member pairs whose edge a run omits
 MAX_ROUND = 1 << 40
 MAX_SECONDS = 1e9
@@ -395,15 +396,18 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag=10):
     frozen: ShortText = ""
 
 
-class Goodbye(msgspec.Struct, frozen=True, tag=11):
+class Goodbye(msgspec.Struct, frozen=True, tag=11, omit_defaults=True):
     """A message that announces that the sender is leaving the network voluntarily.
 
     Attributes:
         me: The sender's final member record. Its state is "left", and its `until` field is the first round without the
             sender.
+        refusal: Why the sender's data does not fit that of the others, to follow its name, or empty. It contains no
+            statistics, and no names other than those in the members' schemas.
     """
 
     me: MemberRecord
+    refusal: Annotated[str, Meta(max_length=MAX_REFUSAL_CHARS)] = ""
 
 
 class Extension(msgspec.Struct, frozen=True, tag=12):

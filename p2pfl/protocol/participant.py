@@ -217,6 +217,8 @@ class Tick:
 class Stop:
     """An event reporting that the user has asked the peer to leave the network."""
 
+    refusal: str = ""  # see `Goodbye`
+
 
 @dataclass(frozen=True)
 class PrepareDeferred:

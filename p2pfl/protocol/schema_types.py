@@ -52,8 +52,8 @@ class SchemaAgreement:
         senders: The members that take part in that sum.
         requested_scales: The columns whose scales each member should disclose.
         refused: The members that cannot take part, each with a reason. The reason is appended to the member's name to
-            form a sentence.
-        differences: Every reason for a refusal once, as complete sentences.
+            form a sentence. It is empty for a member whose data the others are asked to adapt to.
+        differences: The reasons in `refused`, each preceded by the member's name.
         remarks: Warnings about things that the members should check.
     """
 

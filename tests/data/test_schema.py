@@ -309,11 +309,11 @@ def test_all_differences_are_reported_with_fixes_for_one_member():
     first = table_schema(AGE, BP, WEIGHT, InputColumnSchema("sex", ("female", "male")), classes=("benign", "malignant"))
     columns = InputColumnSchema("weight_kg"), InputColumnSchema("gender", ("f", "m")), InputColumnSchema("age (years)")
     agreement = merge(first, msgspec.structs.replace(table_schema(*columns, classes=("B", "M")), target="class"))
-    for reason in (*agreement.refused.values(), *agreement.differences):
+    for reason in (agreement.refused[1], *agreement.differences):
         assert mentions(
             reason,
             "lab-2 with --rename class=ill",
-            "lab-2 with --recode ill:B=benign --recode ill:M=malignant",
+            "lab-2 with --recode class:B=benign --recode class:M=malignant",
             "lab-2 with --rename weight_kg=weight --rename 'age (years)=age' --rename gender=sex",
             "--recode gender:f=female --recode gender:m=male",
         )

@@ -14,7 +14,7 @@ from p2pfl.live.run import deduplicate_messages
 
 def test_repeated_warning_is_reported_once() -> None:
     warnings: list[str] = []
-    warn = deduplicate_messages(warnings.append)
+    warn = deduplicate_messages(lambda text, reason: warnings.append(text))
     for text in ("a", "b", "a"):
         warn(text)
     assert warnings == ["a", "b"]

@@ -80,7 +80,7 @@ def test_two_incompatible_peers_warn_and_wait_for_others() -> None:
     for node, other in ((net[0], "n1"), (net[1], "n0")):
         (warning,) = warnings(node)
         assert mentions(warning, other, "classes no, yes", "classes krank, wohl", "--classes")
-        assert (warning.index("no, yes") < warning.index("krank, wohl")) == (node is net[0])  # local classes first
+        assert mentions(warning, "of n1: krank")  # both peers ask the same one to adapt
     net.run(until=40.0)
     assert net[0].done is not None
     assert "krank, wohl" in net[0].done.error

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from p2pfl.cli.output.printing import format_percent
 from p2pfl.events import (
+    INCOMPATIBLE,
     Finished,
     Listening,
     PeerGone,
@@ -130,6 +131,9 @@ class LiveTable:
             case ViewTaken(members=members, round=round):
                 if round > 0 and self._live is None and name == next(iter(self._rows)):
                     self.print_message(f"members from round {round + 1}: {', '.join(members)}")
+            case Warned(text=text, reason=reason) if reason == INCOMPATIBLE:
+                for line in text.splitlines():
+                    self.print_message(line, wrap=False)  # it has options to copy
             case RoundsSkipped() | Warned():
                 self._print_event(name, event)
             case Finished():

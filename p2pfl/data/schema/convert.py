@@ -37,7 +37,7 @@ from p2pfl.data.tables.preprocessing import (
 )
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.vocabulary import PADDING
-from p2pfl.errors import DataError
+from p2pfl.errors import DataError, SchemaMismatch
 from p2pfl.printable import format_names, pluralize
 
 _RESIZE_BATCH_SIZE = 256
@@ -50,18 +50,6 @@ class ConvertedData:
     data: Data
     notes: tuple[str, ...] = ()
     suspect_columns: tuple[str, ...] = ()  # columns whose values do not fit the agreed scale
-
-
-class SchemaMismatch(DataError):
-    """Raised when a table cannot be converted to the agreed schema.
-
-    Attributes:
-        refusal: What other peers may learn about the cause, to follow this peer's name, or an empty string.
-    """
-
-    def __init__(self, detail: str, refusal: str = "") -> None:
-        super().__init__(detail)
-        self.refusal = refusal
 
 
 def convert_to_schema(data: Data, common: AgreedSchema) -> ConvertedData:
@@ -102,10 +90,9 @@ def _convert_texts(data: Data, common: TensorSchema | TextSchema) -> ConvertedDa
         )
     data, notes = _align_classes(data, common.labels)
     parts = [
-        Examples(
+        part.with_tensors(
             _pad_or_truncate(part.inputs, agreed_form.length, PADDING),
             part.targets if data.labels else _pad_or_truncate(part.targets, agreed_form.length, NO_CLASS),
-            part.origin,
         )
         for part in (data.train, data.test)
     ]

@@ -28,10 +28,9 @@ class Difference(NamedTuple):
     fix: str
     is_error: bool = True
 
-    def describe(self, other_name: str, *, reverse: bool = False) -> str:
-        """Return a text that follows the peer's name or, with `reverse`, the name of the reference."""
-        first, second = (self.other, self.own) if reverse else (self.own, self.other)
-        return printable(f" {first}, but {other_name} {second}. {self.fix}")
+    def describe(self, other_name: str) -> str:
+        """Return a text that follows the peer's name, given the name of the reference."""
+        return printable(f" {self.own}, but {other_name} {self.other}. {self.fix}")
 
 
 def join_reasons(reasons: Iterable[str]) -> str:

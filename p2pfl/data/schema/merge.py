@@ -274,7 +274,7 @@ def _explain(
 
     order = [index for tier in tiers for index in sorted(tier, key=rank)]
     reasons: dict[int, list[str]] = {index: [] for index in order}
-    mirrored: dict[int, list[str]] = {index: [] for index in order}
+    references: set[int] = set()
     for position, index in enumerate(order):
         if classes:
             reasons[index] += (
@@ -286,16 +286,13 @@ def _explain(
         for found in compare(index, other):
             if index not in tiers[0] or not found.is_error:  # a third member can link two lists of classes
                 reasons[index].append(found.describe(names[other]))
-                mirrored[other].append(found.describe(names[index], reverse=True))
-    one_class = " has only one class, and all other members have the same class, so there is nothing to classify"
-    refused = {
-        index: join_reasons(reasons[index] + mirrored[index]) or one_class for index in order if index not in tiers[0]
-    }
-    differences = (
-        names[index] + (join_reasons(reasons[index]) or one_class)
-        for index in refused
-        if reasons[index] or not mirrored[index]
-    )
+                references |= {other} if found.is_error else set()
+    for index in set(order) - tiers[0] - references:
+        reasons[index] = reasons[index] or [
+            " has only one class, and all other members have the same class, so there is nothing to classify"
+        ]
+    refused = {index: join_reasons(reasons[index]) for index in sorted(set(order) - tiers[0])}
+    differences = (names[index] + reason for index, reason in refused.items() if reason)
     remarks = (names[index] + reason for index in order if index in tiers[0] for reason in reasons[index])
     return SchemaAgreement(refused=refused, remarks=tuple(remarks), differences=tuple(differences))
 

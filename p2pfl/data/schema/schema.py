@@ -227,7 +227,9 @@ def with_names(by_column: Mapping[str, _Value], names: Sequence[str]) -> dict[st
 
 def declared_units(data: Data) -> dict[str, str]:
     """Return the units that the user declared for a table's numeric columns."""
-    return {}
+    names, columns = numeric_column_names(data), data.train.rows.schema.columns if data.train.rows else ()
+    units = with_names({column.name: column.unit for column in columns if column.unit}, [*names])
+    return {name: unit for name, unit in units.items() if name in names}
 
 
 def numeric_column_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:

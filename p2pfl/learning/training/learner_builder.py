@@ -76,6 +76,7 @@ class LearnerBuilder:
     metrics: Sequence[CustomMetric] = ()  # user-defined metrics
     validation: float = 0.0  # fraction of the training samples held out for validation
     mixed_precision: str = ""  # see `TorchLearner`
+    reports_file_notes: bool = False  # whether `notes` includes those from reading the data
     loaded: Data | None = field(default=None, init=False)
     local_schema: LocalSchema | None = field(default=None, init=False)  # the schema of the local data
     kept: Mapping[str, Scale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
@@ -85,6 +86,7 @@ class LearnerBuilder:
     earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
     record: TrainingRecord | None = field(default=None, init=False)  # the rows that this model was trained on
     record_rows: Callable[..., None] | None = field(default=None, init=False)  # adds the loaded rows to a record
+    _suspect_columns: tuple[str, ...] = field(default=(), init=False)  # see `ConvertedData`
     _full_dataset: Data | None = field(default=None, init=False)
     _encoding: Mapping[str, JSON] | None = field(default=None, init=False)  # the initial model's preprocessing
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
@@ -301,10 +303,10 @@ class LearnerBuilder:
         )
 
     def scales(self, columns: Collection[str]) -> dict[str, Scale]:
-        """Return the scaling parameters of the given columns in the schema that the model is built for."""
+        """Return the agreed scales of the given columns, except for those that the local values do not fit."""
         common = decode_agreed_schema(self.local_schema.common) if self.local_schema is not None else None
         scales = column_scales(common) if isinstance(common, TablePreprocessing) else {}
-        return {name: scales[name] for name in columns if name in scales}
+        return {name: scales[name] for name in columns if name in scales and name not in self._suspect_columns}
 
     def column_values(self, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:
         """Return the numeric values of the given columns for all training rows."""
@@ -328,10 +330,12 @@ class LearnerBuilder:
         public = self._with_public_schema(
             self.load(recipe), recipe.class_names, self.local_schema.common if self.local_schema else b""
         )
-        data, self.notes = public.data, self.notes + public.notes
+        data = public.data
+        self.notes += (data.notes if self.reports_file_notes else ()) + public.notes
         if self.local_schema is not None:
             converted = convert_to_schema(data, decode_agreed_schema(self.local_schema.common))
             data, self.notes = converted.data, self.notes + converted.notes
+            self._suspect_columns = converted.suspect_columns
             is_declared = self._is_declared and data.preparation.get("kind") == "table"
             if is_declared and self.local_schema.common != self.local_schema.standalone:
                 self.notes += (

@@ -9,7 +9,7 @@ from p2pfl.data.schema.schema import PeerSchema, column_scales, decode_agreed_sc
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
 from p2pfl.printable import format_names
-from p2pfl.protocol.messages import Hello, Join, Message, ModelReady, RunDescriptor, Start
+from p2pfl.protocol.messages import Goodbye, Hello, Join, Message, ModelReady, RunDescriptor, Start
 from p2pfl.protocol.schema_types import MaskScales
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
 from p2pfl.release.gate import ReleaseGate
@@ -91,6 +91,8 @@ class DataMessageLogger:
                     columns = format_names(self.scale_request.columns, _MAX_COLUMN_NAMES, overflow_label="more columns")
                     return (*contents, _Content("scales", columns, len(self.scale_request.secure_sum.senders)))
                 return contents
+            case Goodbye(refusal=refusal) if refusal:
+                return (_Content("schema", "which columns or classes do not fit those of the network"),)
             case Join(data=fingerprint):
                 return _local_schema_contents(UNSPECIFIED_SCHEMA, bool(fingerprint), self._resumed)
             case Hello(running=RunDescriptor(meaning=schema)) | Start(running=RunDescriptor(meaning=schema)):
@@ -110,6 +112,7 @@ def _local_schema_contents(encoded: bytes, has_fingerprint: bool, resumed: bool)
         "column names": local_schema.columns,
         "categories": any(column.categories for column in local_schema.columns),
         "declared column scales": is_declared and local_schema.scales,
+        "declared units": local_schema.units,
         "class names": local_schema.classes,
         "the image size": local_schema.shape,
         "the text format": local_schema.form,

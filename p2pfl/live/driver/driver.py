@@ -15,7 +15,7 @@ from typing import Protocol
 
 import torch
 
-from p2pfl.errors import BudgetError
+from p2pfl.errors import BudgetError, SchemaMismatch
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Learner
 from p2pfl.live.driver.checkpoint_writer import CheckpointWriter
@@ -251,7 +251,7 @@ class PeerDriver:
         """Leave the network gracefully, ending training after the current step. See `Peer.stop`."""
         self.reporter.stopped_by = self.reporter.stopped_by or by
         self._stopping.set()
-        self.handle(Stop())
+        self.handle(Stop(self._error.refusal if isinstance(self._error, SchemaMismatch) else ""))
 
     def handle(self, event: Event) -> None:
         """Pass an event to the protocol state machine and execute the effects that it returns."""

@@ -145,7 +145,11 @@ class EventFeed:
                 is_global = reason == NOT_ENCRYPTED  # every peer emits this warning
                 if text not in self._global_warnings:
                     self._view.add_notice(
-                        printable(text), event.time_s, peer=-1 if is_global else local_index, warning=True
+                        printable(text),
+                        event.time_s,
+                        peer=-1 if is_global else local_index,
+                        warning=True,
+                        reason=reason,
                     )
                 if is_global:
                     self._global_warnings.add(text)

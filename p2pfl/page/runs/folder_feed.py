@@ -188,8 +188,8 @@ class _RunReader:
                 self._seats = {name: seat for seat, name in enumerate(members)}
                 for seat in range(0, len(members), self._peer_stride):
                     self._view.update_peer(seat // self._peer_stride, name=printable(members[seat]), state="training")
-            case Warned(text=text):
-                self._view.add_notice(printable(text), event.time_s, warning=True)
+            case Warned(text=text, reason=reason):
+                self._view.add_notice(printable(text), event.time_s, warning=True, reason=reason)
             case _:
                 pass
 

@@ -47,6 +47,7 @@ class Notice(msgspec.Struct, frozen=True, array_like=True):
     kind: Literal["news", "warning"]
     peer: int  # peer index, or -1 for the whole run
     text: str
+    reason: str = ""  # the reason code of a warning, see `Warned`
 
 
 class RoundEdges(msgspec.Struct, frozen=True, array_like=True):
@@ -213,10 +214,10 @@ class RunView:
             self._transfer_count += 1
         self._notify_subscribers()
 
-    def add_notice(self, text: str, time_s: float, *, peer: int = -1, warning: bool = False) -> None:
+    def add_notice(self, text: str, time_s: float, *, peer: int = -1, warning: bool = False, reason: str = "") -> None:
         """Add a message or warning to the page's message list."""
         with self._lock:
-            self._notices.append(Notice(time_s, "warning" if warning else "news", peer, printable(text)))
+            self._notices.append(Notice(time_s, "warning" if warning else "news", peer, printable(text), reason))
             self._notice_count += 1
         self._notify_subscribers()
 

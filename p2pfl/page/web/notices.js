@@ -31,6 +31,20 @@ export function Notices({ run }) {
   `;
 }
 
+/** The warnings about the peers' data, for the top of the page. Conflicts are shown until training starts. */
+export function DataWarnings({ run }) {
+  const reasons = run.lastRound < 0 ? ["incompatible", "check data"] : ["check data"];
+  const texts = new Set(run.notices.filter(({ reason }) => reasons.includes(reason)).map(({ text }) => text));
+  if (texts.size === 0) return null;
+  const lines = [...texts].flatMap((text) => text.split(/ (?=It also )/));
+  return html`
+    <div class="data-warnings" role="status">
+      <strong>Check the data</strong>
+      ${lines.map((line) => html`<p class="wide"><bdi>${line}</bdi></p>`)}
+    </div>
+  `;
+}
+
 /** Return the text of a message, prefixed with the name of its peer unless the text already contains that name. */
 function withPeerName(run, peer, text) {
   return peer < 0 || text.includes(peerName(run, peer)) ? text : `${peerName(run, peer)}: ${text}`;

@@ -4,7 +4,7 @@ import { Gains } from "./gains.js";
 import { html, useState } from "./lib/preact.js";
 import { Network } from "./network.js";
 import { NextSteps } from "./next_steps.js";
-import { Notices } from "./notices.js";
+import { DataWarnings, Notices } from "./notices.js";
 import { Section } from "./section.js";
 import { Peers } from "./peers.js";
 import { Player } from "./player.js";
@@ -30,7 +30,9 @@ export function RunViews({ run, served = true }) {
   const tryFirst = run.facts.words?.member && hasEnded(run.facts); // a finished scenario demo shows this section early
   const lastHeading = run.facts.viewer ? "Settings" : "Next steps"; // a viewer gets no commands and no folder
   return html`
-    <${Section} key="now" id="now" name="Summary" hideHeading whole><${RunSummary} ...${shared} /><//>
+    <${Section} key="now" id="now" name="Summary" hideHeading whole>
+      <${DataWarnings} run=${run} /><${RunSummary} ...${shared} />
+    <//>
     <${Section} key="gains" id="gains" name="What each ${memberNoun(run)} gains" whole><${Gains} run=${run} /><//>
     ${tryFirst && trySection}
     <${Section} key="network" id="network" name="Network" whole>

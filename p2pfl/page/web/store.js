@@ -68,7 +68,7 @@ export class Run {
     this.peers = []; // see RunView.update_peer
     this.links = []; // {round, edges: [[from, to], …]}: the topology from that round on
     this.cells = new MetricTable(); // metrics by round and peer; see COLUMNS in run_view.py
-    this.notices = []; // {time_s, kind, peer, text}
+    this.notices = []; // {time_s, kind, peer, text, reason}
     this.moves = []; // {from, to, round}: the most recent model transfers
     this.rounds = []; // sorted rounds that have metrics, counted from 0
     this._cache = new Map();
@@ -87,7 +87,8 @@ export class Run {
       this.cells.add(update.cells);
       this.rounds = [...this.cells.rounds()].sort((a, b) => a - b);
     }
-    for (const [time_s, kind, peer, text] of update.notices ?? []) this.notices.push({ time_s, kind, peer, text });
+    for (const [time_s, kind, peer, text, reason] of update.notices ?? [])
+      this.notices.push({ time_s, kind, peer, text, reason });
     this.notices.splice(0, this.notices.length - MAX_NOTICES);
     for (const [from, to, round] of update.moves ?? []) this.moves.push({ from, to, round });
     this.moveCount += update.moves?.length ?? 0;

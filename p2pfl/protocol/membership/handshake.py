@@ -12,6 +12,7 @@ from p2pfl.protocol.membership.identity_conflicts import find_identity_conflict
 from p2pfl.protocol.membership.links import LinkTable
 from p2pfl.protocol.membership.table import MemberTable
 from p2pfl.protocol.messages import (
+    MAX_REFUSAL_CHARS,
     PROTOCOL_VERSIONS,
     Goodbye,
     Hello,
@@ -328,9 +329,10 @@ class PeerMessenger:
             )
         return [effect for peer in recipients for effect in self.send(peer, message)]
 
-    def disconnect_all(self) -> list[Effect]:
-        """Send a goodbye message on every connection, close all connections, and stop dialing."""
+    def disconnect_all(self, refusal: str = "") -> list[Effect]:
+        """Send a goodbye message on every connection, close all connections, and stop dialing. See `Goodbye`."""
         self._links.is_dialing_enabled = False
         # This peer's hello is always sent first, so the goodbye is valid even if the remote hello has not arrived yet.
-        goodbyes: list[Effect] = [Send(link, Goodbye(self._table.me)) for link in self._links.open_links]
+        goodbye = Goodbye(self._table.me, refusal[:MAX_REFUSAL_CHARS])
+        goodbyes: list[Effect] = [Send(link, goodbye) for link in self._links.open_links]
         return [*goodbyes, *(Close(link, "goodbye") for link in self._links.open_links)]

@@ -255,7 +255,8 @@ class PeerCore:
                 return lifecycle.handle_snapshot_fetched(event, now)
             case FetchFailed(offer=ModelOffer(kind="snapshot")):
                 return lifecycle.handle_snapshot_failure(now)
-            case Stop():
+            case Stop(refusal):
+                self._components.lobby.schema_negotiation.own_refusal = refusal
                 return lifecycle.leave("stopped")
             case Tick():
                 return lifecycle.update_lobby(now)  # the first tick starts the lobby

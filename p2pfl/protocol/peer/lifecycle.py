@@ -15,7 +15,7 @@ All state transitions are in this module. Connection events and member records a
 from collections.abc import Sequence
 from statistics import median_low
 
-from p2pfl.events import Finished, Started, StateChanged, Told, Warned
+from p2pfl.events import INCOMPATIBLE, Finished, Started, StateChanged, Told, Warned
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
 from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, unused_weights_warning
 from p2pfl.protocol.membership.dissemination import Disseminator
@@ -183,7 +183,7 @@ class Lifecycle:
             is_connectivity_known=is_connectivity_known,
             has_legacy_peer=any(self._messenger.is_release_0_1_0(member.peer) for member in present),
         )
-        warning_effects: list[Effect] = [Emit(Warned(peer=self._id, text=text)) for text in self._lobby.pop_warnings()]
+        warning_effects: list[Effect] = [*map(Emit, self._lobby.pop_warnings())]
         return check_requests + warning_effects + self._apply_lobby_decision(decision, present, now)
 
     def _apply_lobby_decision(
@@ -214,7 +214,7 @@ class Lifecycle:
                 return [*self._messenger.broadcast(start), *self._enter_run(now)]
             case None:
                 text = self._lobby.model_mismatch_warning(len(present))
-                return [Emit(Warned(peer=self._id, text=text))] if text else []
+                return [Emit(Warned(peer=self._id, text=text, reason=INCOMPATIBLE))] if text else []
 
     def handle_model_built(self, prepared: Prepared, now: float) -> list[Effect]:
         """Handle a newly built model: announce readiness in the lobby, or enter the run if it has already started."""
@@ -226,7 +226,7 @@ class Lifecycle:
                 return self.fail(text, "cannot begin")
             if text:  # the settings came partly from peers that may still leave, so keep waiting
                 self._lobby.discard_model()
-                return [Emit(Warned(peer=self._id, text=text))]
+                return [Emit(Warned(peer=self._id, text=text, reason=INCOMPATIBLE))]
         effects = [
             effect
             for peer, data in self._lobby.data_fingerprints.items()
@@ -268,7 +268,7 @@ class Lifecycle:
             case str():
                 return self.fail(decision, "run differs")
             case Prepare():
-                return [*(Emit(Warned(peer=self._id, text=text)) for text in self._lobby.pop_warnings()), decision]
+                return [*map(Emit, self._lobby.pop_warnings()), decision]
             case None:
                 return self._enter_run(now)
 
@@ -604,7 +604,7 @@ class Lifecycle:
         self.state = "left"
         rounds_done = self._resumed_round if self.rounds is None and self._lobby.prepared is None else self.rounds_done
         return [
-            *self._messenger.disconnect_all(),
+            *self._messenger.disconnect_all(self._lobby.schema_negotiation.own_refusal),
             Emit(StateChanged(peer=self._id, state="left", round=rounds_done)),
             Emit(Finished(peer=self._id, round=rounds_done, reason=reason)),
             Terminated(rounds_done, error, mismatch),

@@ -7,6 +7,7 @@ from functools import partial
 from math import inf
 
 from p2pfl.errors import UsageError
+from p2pfl.events import Warned
 from p2pfl.printable import format_names
 from p2pfl.protocol.initial_weights import ALREADY_LOADED_ERROR, select_initial_weights
 from p2pfl.protocol.messages import MAX_UNLINKED_PAIRS, MemberRecord, ModelReady, RunDescriptor, Settings
@@ -74,7 +75,7 @@ class Lobby:
         self._deferred: PrepareDeferred | None = None  # why no model could be built for `target_settings`
         self._has_reported_model_mismatch = False
         self._has_sent_ready = False  # whether a model was built while another peer was present
-        self._schema_negotiation = SchemaNegotiation(network)
+        self.schema_negotiation = SchemaNegotiation(network)
         self._summed_columns: tuple[str, ...] = ()  # this and the next two attributes are passed to `Prepare`
         self._shares_frozen_parameters = False
         self._common_schema = b""  # schema of the model that is built or being built; empty for the local schema
@@ -211,7 +212,7 @@ class Lobby:
             same_recipe_members = [
                 member for member, _ in present if self._has_same_recipe(ready_by_peer.get(member.peer), prepared)
             ]
-            step = self._schema_negotiation.negotiate(
+            step = self.schema_negotiation.negotiate(
                 prepared.local_schema,
                 [member.peer for member in same_recipe_members].index(self._me),
                 [(member, ready_by_peer[member.peer]) for member in same_recipe_members],
@@ -227,7 +228,7 @@ class Lobby:
             if step.common_schema not in (b"", prepared.local_schema.common):
                 self._common_schema, self._summed_columns, self.prepared = (
                     step.common_schema,
-                    self._schema_negotiation.summed_columns,
+                    self.schema_negotiation.summed_columns,
                     None,
                 )
                 return self._build_request(settings)
@@ -302,7 +303,7 @@ class Lobby:
             members_changed,
             prepared.init,
             prepared.local_schema.common if prepared.local_schema is not None else b"",
-            self._schema_negotiation.is_merged,
+            self.schema_negotiation.is_merged,
             placement,
             unlinked if len(unlinked) <= MAX_UNLINKED_PAIRS else (),
             prepared.frozen.digest,
@@ -345,7 +346,7 @@ class Lobby:
         """Discard the schemas, scales and sums measured on the data if the new settings enable differential privacy."""
         if self.target_settings is None or has_noise(self.target_settings) or not has_noise(settings):
             return
-        self._schema_negotiation, self._common_schema = SchemaNegotiation(self._network), b""
+        self.schema_negotiation, self._common_schema = SchemaNegotiation(self._network), b""
         if self._has_sent_ready:
             self._pending_warnings.append(
                 "another peer enabled differential privacy after this peer had sent its data schema, so the schema "
@@ -433,10 +434,11 @@ class Lobby:
     def _has_same_recipe(ready: ModelReady | None, prepared: Prepared) -> bool:
         return ready is not None and ready.fingerprint == prepared.fingerprint
 
-    def pop_warnings(self) -> list[str]:
+    def pop_warnings(self) -> list[Warned]:
         """Return and clear the pending warnings about the waiting peers."""
-        warnings = [*self._pending_warnings, *self._schema_negotiation.warnings]
-        self._pending_warnings, self._schema_negotiation.warnings = [], []
+        pending = [*((text, "") for text in self._pending_warnings), *self.schema_negotiation.warnings]
+        warnings = [Warned(peer=self._me, text=text, reason=reason) for text, reason in pending]
+        self._pending_warnings, self.schema_negotiation.warnings = [], []
         return warnings
 
     def model_mismatch_warning(self, present_count: int) -> str:
@@ -492,7 +494,7 @@ class Lobby:
         layouts = prepared.frozen.trained, prepared.frozen.complete, dict(prepared.code)
         if local_schema is None:
             return ready(*model_fields, UNSPECIFIED_SCHEMA, b"", b"", b"", *layouts)
-        schema, common_digest, masked_scales = self._schema_negotiation.ready_fields(local_schema)
+        schema, common_digest, masked_scales = self.schema_negotiation.ready_fields(local_schema)
         return ready(*model_fields, schema, common_digest, masked_scales.sum, masked_scales.share, *layouts)
 
     def on_scales_added(self, masked_scales: ScalesMasked) -> ModelReady | None:
@@ -502,7 +504,7 @@ class Lobby:
         """
         return (
             self.ready_message(self.prepared)
-            if self._schema_negotiation.store_contribution(masked_scales) and self.prepared is not None
+            if self.schema_negotiation.store_contribution(masked_scales) and self.prepared is not None
             else None
         )
 
@@ -573,7 +575,7 @@ class Lobby:
                 None,
                 (
                     *rejections,
-                    *self._schema_negotiation.refusals,
+                    *self.schema_negotiation.refusals,
                     *self._missing_code_warnings.values(),
                     self._unshared_code_warning,
                     self._deferred.error if self._deferred else "",

@@ -10,6 +10,8 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from p2pfl.events import CHECK_DATA, INCOMPATIBLE
+from p2pfl.printable import printable
 from p2pfl.protocol.messages import MemberRecord, ModelReady, RunDescriptor
 from p2pfl.protocol.schema_types import LocalSchema, MaskScales, ScalesMasked, SchemaAgreement
 from p2pfl.protocol.starting.scale_sum import ScaleSum
@@ -27,7 +29,8 @@ class SchemaNegotiation:
         self._warned: set[str] = set()
         self.is_merged = False
         self.refusals: tuple[str, ...] = ()  # reasons why the waiting peers cannot train together
-        self.warnings: list[str] = []  # pending warnings for the user
+        self.warnings: list[tuple[str, str]] = []  # pending warnings for the user, with their reason codes
+        self.own_refusal = ""  # why this peer must leave, to follow its name
 
     @property
     def summed_columns(self) -> tuple[str, ...]:
@@ -75,21 +78,23 @@ class SchemaNegotiation:
         if legacy_peer_name is not None:
             self._warn(
                 f"{legacy_peer_name} runs release 0.1.0, which does not send its data schema. Check that all peers "
-                "have the same columns and classes, or update p2pfl on that peer."
+                "have the same columns and classes, or update p2pfl on that peer.",
+                CHECK_DATA,
             )
         agreement = _merge_schemas(local_schema, members, allow_sums=legacy_peer_name is None)
-        refused = {index: reason for index, reason in agreement.refused.items() if index != local_index}
+        refused = agreement.refused.keys()
         if len(members) > 1:  # when this peer is the only one left, keep the earlier reasons for the error message
-            self.refusals = tuple(f"{members[index][0].name}{reason}" for index, reason in refused.items())
-        if local_index in agreement.refused:
-            reason = f"this peer{agreement.refused[local_index]}"
-            if len(refused) + 1 < sum(ready.meaning not in (b"", UNSPECIFIED_SCHEMA) for _, ready in members):
-                return NegotiationStep(refusal=reason)
-            self._warn(reason)
-            self.refusals = (reason,)
-            return NegotiationStep()
-        for text in (*self.refusals, *agreement.remarks):
-            self._warn(text)
+            self.refusals = agreement.differences
+        has_majority = len(refused) < sum(ready.meaning not in (b"", UNSPECIFIED_SCHEMA) for _, ready in members)
+        own_reason = agreement.refused.get(local_index, "") if has_majority else ""
+        for text in self.refusals:
+            if text != members[local_index][0].name + own_reason:
+                self._warn(text, INCOMPATIBLE)
+        if local_index in refused:
+            self.own_refusal = own_reason
+            return NegotiationStep(refusal=own_reason and f"this peer{own_reason}")
+        for text in agreement.remarks:
+            self._warn(text, CHECK_DATA)
         if legacy_peer_name is not None:
             self.is_merged, self._agreed_schema = False, b""
             return NegotiationStep(local_schema.standalone, refused_indices=frozenset(refused))
@@ -119,10 +124,16 @@ class SchemaNegotiation:
         self.is_merged, self._agreed_schema = agreement.is_merged, agreement.common
         return NegotiationStep(agreement.common, refused_indices=frozenset(refused))
 
-    def _warn(self, text: str) -> None:
+    def record_refusal(self, text: str) -> None:
+        """Report why another peer has left, unless this peer has already reported it."""
+        if not any(known.startswith(text) for known in self._warned):  # the message may be truncated
+            self.refusals = (printable(text),)
+            self._warn(self.refusals[0], INCOMPATIBLE)
+
+    def _warn(self, text: str, reason: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            self.warnings.append(text)
+            self.warnings.append((text, reason))
 
 
 @dataclass(frozen=True)
