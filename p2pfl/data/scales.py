@@ -47,7 +47,7 @@ def scale_mismatch(
     below_median = max(0.0, 0.5 - 1 / sqrt(len(values)))  # lower confidence limit
     least_distance, distance = np.quantile(np.abs(values - reference[0]) / reference[1], (below_median, 0.5))
     # Values in a larger unit are all near 0, which can be within the reference's spread. Compare orders of magnitude.
-    magnitudes = np.log(np.abs(values[np.abs(values) > 1e-6 * (abs(scale[0]) + scale[1])]))
+    magnitudes = np.log(np.abs(values[np.abs(values) > 1e-6 * np.abs(values).max()]))
     shortfall = log(hypot(*reference)) - float(magnitudes.mean())
     margin = max(0.1, 2 / len(magnitudes), float(magnitudes.std())) * (4 + 20 / sqrt(len(magnitudes)))
     if units_may_differ(scale, reference) and (is_declared or least_distance > 4 or shortfall > margin):

@@ -134,7 +134,7 @@ def test_overlapping_class_sets_are_merged(member_classes, labels, refused):
         agreement = merge(*map(make_schema, member_classes))
         assert set(agreement.refused) == refused
         assert (decode_agreed_schema(agreement.common).labels if agreement.common else None) == labels
-    assert all("has the classes" in reason for reason in agreement.refused.values())
+    assert all("has the classes" in reason for reason in agreement.differences)
 
 
 def test_member_without_any_configured_class_is_rejected():

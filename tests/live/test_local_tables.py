@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from msgspec import convert
 from msgspec.structs import replace
 
@@ -106,12 +107,39 @@ def test_renamed_column_is_reported_by_both_peers_before_training(live: Live, tm
     peers = [
         live.start(file.stem, "--data", str(file), "--target", "ill", "--wait", "8", *TRAINING_FLAGS) for file in files
     ]
-    for peer, extra, missing in zip(peers, ("bp", "weight"), ("weight", "bp"), strict=True):
+    for peer in peers:
         assert peer.wait_for_exit() == 2, peer.output_tail()
-        assert peer.logged(f"has a column '{extra}'", "does not have"), peer.output_tail()
-        assert peer.output_contains(f"lacks the column '{missing}'"), peer.output_tail()
-        assert "has a column" in peer.err[-1]  # the last line must also give the reason
+        assert peer.logged("ht has the column 'weight'", "--rename weight=bp"), peer.output_tail()
+        assert "--rename weight=bp" in peer.err[-1]  # the last line must also give the reason
         assert not peer.rounds()
+
+
+def test_local_network_raises_if_no_majority_is_compatible(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
+    network = p2pfl.LocalNetwork(rounds=1)
+    for name, columns in (("a", "age,bp"), ("b", "age,weight")):
+        file = write_patients(tmp_path / f"{name}.csv", columns, "low mid", (20, 61), 1)
+        network.add(name, "logistic", str(file), target="ill")
+    with pytest.raises(RecipeError, match=naming("start b with --rename weight=bp")):
+        network.run()
+
+
+def test_local_network_raises_if_models_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
+    network = p2pfl.LocalNetwork(rounds=1)
+    for outputs in (2, 3):
+        network.add(f"n{outputs}", torch.nn.Linear(1, outputs), (torch.randn(8, 1), torch.arange(8) % 2))
+    with pytest.raises(RecipeError, match=naming("different models")):
+        network.run()
+
+
+def test_notes_of_file_are_logged_once_without_sinks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    file = write_patients(tmp_path / "a.csv", "age,bp", "low mid", (20, 61), 1)
+    file.write_text(file.read_text(encoding="utf-8") + "\n,120,low", encoding="utf-8")
+    network = p2pfl.LocalNetwork(rounds=1)
+    network.add("a", "logistic", str(file), target="ill", missing="drop")
+    network.run()
+    assert caplog.text.count("a: dropped 1 row") == 1
 
 
 def test_python_api_accepts_table_reading_options(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ def test_first_update_is_full_and_later_updates_are_incremental() -> None:
     assert msgspec.json.decode(msgspec.json.encode(update)) == {
         "run": {"state": "running"},
         "moves": [[1, 0, 3]],
-        "notices": [[2.0, "news", 1, "one is slow"]],
+        "notices": [[2.0, "news", 1, "one is slow", ""]],
     }
     assert view.changes_since(cursor)[0] is None
 

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.data.schema.schema import decode_agreed_schema, decode_peer_schema
 from p2pfl.events import Started, Warned
 from p2pfl.protocol.messages import ModelReady
-from p2pfl.protocol.participant import PeerDiscovered
+from p2pfl.protocol.participant import PeerDiscovered, Stop
 from p2pfl.protocol.starting.schema_agreement import schema_digest
 from tests.support.cores import initial_members
 from tests.support.messages import mentions
@@ -87,6 +87,16 @@ def test_two_incompatible_peers_warn_and_wait_for_others() -> None:
     net.add(2, at=50.0, classes=("gesund", "krank", "wohl"))
     net.run()
     assert labels_of(net[1]) == ("gesund", "krank", "wohl")
+
+
+def test_waiting_peer_learns_why_another_has_left() -> None:
+    net = VirtualNetwork(min_peers=3)
+    for index in range(2):
+        net.add(index, classes=("no", "yes"))
+    net.run(until=2.0)
+    net.feed(net[1], Stop(" left, because of column 'weight'"))
+    net.run(until=3.0)
+    assert warnings(net[0]) == ["n1 left, because of column 'weight'"]
 
 
 def test_custom_model_without_schema_trains_with_compatible_peer() -> None:

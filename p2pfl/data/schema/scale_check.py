@@ -49,7 +49,7 @@ def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFindin
 def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) -> str:
     """Return advice if a column holds a few codes that cannot yield the agreed scale, whatever their frequencies."""
     codes, (mean, std) = np.unique(values.round(4)) + 0.0, agreed
-    if len(codes) == 1 and abs(codes[0] - mean) > 3 * std:
+    if (values == values[0]).all() and abs(values[0] - mean) > 3 * std:
         return f"If its only value stands for 'not measured', start this peer with --ignore {shell_quote(name)}."
     if not 1 < len(codes) <= _MAX_CODES or (codes != round(codes[0]) + np.arange(len(codes))).any():
         return ""
