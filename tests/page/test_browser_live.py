@@ -117,3 +117,17 @@ def test_demo_page_shows_result_and_recognizes_drawn_digits(browser: "Browser", 
             draw(section, stroke)
             expect(section.locator(".together strong")).to_have_text(digit, timeout=1000 * PREDICTION_TIMEOUT_S)
             section.get_by_role("button", name="Clear").click()
+
+
+@pytest.mark.exhaustive
+def test_differences_between_tables_are_shown_at_top_of_page(browser: "Browser", live: Live, tmp_path: Path) -> None:
+    from playwright.sync_api import expect
+
+    for name, column, classes in (("alice", "weight", ("benign", "malignant")), ("bob", "mass", "BM")):
+        rows = (f"{60 + row},{classes[row % 2]}" for row in range(40))
+        (tmp_path / f"{name}.csv").write_text("\n".join([f"{column},ill", *rows]), encoding="utf-8")
+        live.start(name, "--data", str(tmp_path / f"{name}.csv"), "--target", "ill")
+    with open_tab(browser) as page:
+        page.goto(wait_for_pages(live, 2)[0].address)
+        for fix in ("--rename mass=weight", "--recode ill:B=benign"):
+            expect(page.locator("#now").get_by_text(fix)).to_be_in_viewport()
