@@ -1,11 +1,14 @@
 """Defines the type aliases that many modules share, without importing any heavy dependencies."""
 
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypeAlias
 
 PeerId: TypeAlias = str  # hash of a public key as 52 base32 characters, never used to order peers
 Seat: TypeAlias = str  # unique index ("0", "1", …) or name that determines a member's position
 Setting: TypeAlias = str | int | float | bool  # the value of one recipe setting
 Buffers: TypeAlias = Literal["refuse", "mix", "local"]  # how to treat module buffers, such as BatchNorm statistics
+Task: TypeAlias = Literal["classification", "regression"]
+JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"  # any JSON value
 Missing: TypeAlias = Literal["refuse", "drop", "mean", "category"]  # how to treat empty cells in a table
 Unit: TypeAlias = Literal["sample", "peer"]  # what differential privacy protects: one sample or all of a peer's data
 

@@ -17,9 +17,9 @@ from p2pfl.printable import html_table, pluralize
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import strip_function_directory
 from p2pfl.storage.models.model_files import ModelMetadata
+from p2pfl.types import JSON as JSON
+from p2pfl.types import Task as Task
 
-Task: TypeAlias = Literal["classification", "regression"]
-JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"  # any JSON value
 Measured: TypeAlias = Literal[
     "columns", "classes", "image shape", "task"
 ]  # schema properties that can be inferred from samples, see `schema.public_schema`

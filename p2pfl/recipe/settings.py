@@ -26,7 +26,17 @@ SIMULATOR = "Simulator"
 SIMULATION_COMMANDS = ("simulate", "sweep", "audit")  # these accept every setting
 LIVE_COMMANDS = (*SIMULATION_COMMANDS, "start", "demo")
 PROPOSAL_COMMANDS = (*LIVE_COMMANDS, "propose")
-READING_COMMANDS = (*LIVE_COMMANDS, "describe", "evaluate", "predict", "recipe new", "topology compare")
+DATASET_COMMANDS = ("dataset add", "dataset update", "dataset columns")
+READING_COMMANDS = (
+    *LIVE_COMMANDS,
+    "describe",
+    "evaluate",
+    "predict",
+    "recipe new",
+    "topology compare",
+    "statistics",
+    *DATASET_COMMANDS,
+)
 
 MAX_SEED = 1 << 62
 MAX_COUNT = 1 << 31  # upper bound for all counts
@@ -444,7 +454,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "Column of a table to predict.",
             DATA,
             READING_COMMANDS,
-            shown=("start", "demo", "describe", "evaluate", "recipe new"),
+            shown=("start", "demo", "describe", "evaluate", "recipe new", *DATASET_COMMANDS),
             reads=True,
             metavar="COLUMN",
         ),
@@ -458,7 +468,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
         _reading(
             "How to handle empty cells in a table: report an error (refuse), drop their rows (drop), fill in the "
             "mean of numeric columns (mean), or also treat empty text as a category (category).",
-            shown=("describe", "evaluate", "predict"),
+            shown=("describe", "evaluate", "predict", "dataset update"),
         ),
     ] = "refuse"
     ignore: Annotated[str, _reading("Columns of a table to exclude, such as id,name.", "COLUMN", listed=True)] = ""

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 from rich.text import Text
@@ -11,12 +11,13 @@ from rich.text import Text
 from p2pfl.cli.options import checks
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.declared_columns import parse_column_declarations, parse_image_shape, parse_names
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.tables import number_column, print_key_values, print_table, text_column
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import pluralize, printable, shell_quote
-from p2pfl.types import Missing as EmptyCells
+from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
 
 if TYPE_CHECKING:
     from p2pfl.grid.catalog.column_advice import TableAdvice
@@ -65,6 +66,7 @@ _Classes = Annotated[
     "p2pfl dataset add lungs scans/ --tags 'xray lungs' --policy research\n\n"
     "p2pfl dataset add digits mnist10k --part 1/2\n\np2pfl dataset add own package.module:function --mock sample.npz"
 )
+@with_settings("dataset add")
 def add(
     name: Name,
     data: Annotated[
@@ -76,18 +78,15 @@ def add(
             show_default=False,
         ),
     ],
+    *,
     tags: _Tags = None,
     describe: _DescriptionOption = None,
     policy: _Policy = None,
     mock: _Mock = None,
-    target: options.Target = None,
-    task: options.Task = "auto",
-    missing: options.Missing = "refuse",
-    ignore: options.Ignore = None,
+    settings: Settings,
     column: options.Column = None,
     classes: _Classes = None,
     image_shape: options.ImageShape = None,
-    image_size: options.ImageSize = None,
     part: Annotated[
         str | None, typer.Option(metavar="I/N", help="Publish only partition I of N, such as 1/2 (for experiments).")
     ] = None,
@@ -109,16 +108,12 @@ def add(
 
         source = make_dataset_source(
             data,
-            target=target,
-            task=None if task == "auto" else task,
-            missing=missing,
-            ignore=tuple(ignore or ()),
             part=partition,
             alpha=alpha or None,
             columns=columns,
             classes=parse_names(classes),
             image_shape=shape,
-            image_size=image_size,
+            **read_options(settings),
         )
         dataset = publish_dataset(
             name,
@@ -127,7 +122,7 @@ def add(
             description=describe or "",
             policy=policy or "locked",
             mock=mock or "auto",
-            on_note=lambda note: typer.echo(f"p2pfl: {printable(note)}", err=True),
+            on_note=_print_note,
         )
     _print_published(
         dataset,
@@ -140,26 +135,18 @@ def add(
     epilog="Examples:\n\np2pfl dataset update patients\n\np2pfl dataset update patients --policy research\n\n"
     "p2pfl dataset update patients --column city=berlin,paris"
 )
+@with_settings("dataset update", missing="unchanged", task="unchanged")
 def update(
     name: Name,
+    *,
     tags: _Tags = None,
     describe: _DescriptionOption = None,
     policy: _Policy = None,
     mock: _Mock = None,
-    target: options.Target = None,
-    missing: Annotated[
-        EmptyCells | None,
-        typer.Option(
-            metavar=options.MISSING_CHOICES,
-            help=options.MISSING_HELP,
-            show_default=False,
-        ),
-    ] = None,
-    ignore: options.Ignore = None,
+    settings: Settings,
     column: options.Column = None,
     classes: _Classes = None,
     image_shape: options.ImageShape = None,
-    image_size: options.ImageSize = None,
     json: options.Json = False,
 ) -> None:
     """Reload a published dataset after its files have changed, or change its description or policy."""
@@ -173,26 +160,23 @@ def update(
             columns=columns,
             classes=parse_names(classes) or None,
             image_shape=shape,
-            image_size=image_size,
             tags=None if tags is None else [tags],
             description=describe,
             policy=policy,
             mock=mock,
-            target=target,
-            missing=missing,
-            ignore=None if ignore is None else tuple(ignore),
+            on_note=_print_note,
+            **cast("ReadOptions", settings),  # unlike `read_options`, this keeps a flag that restores a default
         )
     _print_published(dataset, json, f"Reloaded {name}. Other members see the following:")
 
 
 @app.command(epilog="Examples:\n\np2pfl dataset columns patients.csv\n\np2pfl dataset columns patients.csv --json")
+@with_settings("dataset columns", target="the most likely column")
 def columns(
     file: Annotated[
         Path, typer.Argument(metavar="FILE", help="A .csv file or another table file.", show_default=False)
     ],
-    target: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="The column to predict.", show_default="the most likely column")
-    ] = None,
+    settings: Settings,
     json: options.Json = False,
 ) -> None:
     """Show how a table is parsed and which columns are suitable for training. Nothing is published."""
@@ -202,8 +186,10 @@ def columns(
     from p2pfl.grid.catalog.column_advice import analyze_table
     from p2pfl.specs import did_you_mean_suffix
 
+    reading = read_options(settings)
     with printing.console(json).status("reading the data …"):
-        table = analyze_table(file)
+        table = analyze_table(file, reading)
+    target = reading.get("target")
     names = [column.name for column in table.columns]
     if target is not None and target not in names:
         raise UsageError(
@@ -230,7 +216,7 @@ def columns(
     console.print(
         Text("To publish the table with these settings, run this command (the --column values become public):")
     )
-    command = _build_add_command(file, table, target or guess_target_column(table.columns))
+    command = _build_add_command(file, table, target or guess_target_column(table.columns), reading)
     printing.print_line(console, f"  {printable(command)}")
 
 
@@ -262,7 +248,7 @@ def list_(json: options.Json = False) -> None:
     )
     print_table(console, ("name", "policy", number_column("samples"), text_column("tags"), text_column("schema")), rows)
     for warning in filter(None, (dataset.change_warning() for dataset in datasets)):
-        typer.echo(f"p2pfl: {printable(warning)}", err=True)
+        _print_note(warning)
 
 
 @app.command(epilog="Examples:\n\np2pfl dataset show patients\n\np2pfl dataset show patients --json")
@@ -273,7 +259,7 @@ def show(name: Name, json: options.Json = False) -> None:
     dataset = get_published_dataset(name)
     _print_published(dataset, json, f"{name} is read from {dataset.source.data}. Other members see the following:")
     if not json and (warning := dataset.change_warning()):
-        typer.echo(f"p2pfl: {printable(warning)}", err=True)
+        _print_note(warning)
 
 
 @app.command(epilog="Examples:\n\np2pfl dataset remove patients")
@@ -291,6 +277,10 @@ def remove(name: Name, json: options.Json = False) -> None:
             "statistics that they have already received."
         )
         printing.print_line(printing.console(False), printable(message))
+
+
+def _print_note(note: str) -> None:
+    typer.echo(f"p2pfl: {printable(note)}", err=True)
 
 
 def _print_published(dataset: "PublishedDataset", json: bool, heading: str) -> None:
@@ -333,11 +323,14 @@ def _owner_advice(dataset: "PublishedDataset") -> Iterable[str]:
         )
     if dataset.schema.columns:
         with suppress(DataError):  # `show` already reports a missing file
-            yield from publication_hints(dataset, analyze_table(Path(dataset.source.data)).columns)
+            table = analyze_table(
+                Path(dataset.source.data), dataset.source.options, legacy=dataset.source.reading is None
+            )
+            yield from publication_hints(dataset, table.columns)
     yield f"The access policy of this dataset is stored in {dataset.policy_path}"
 
 
-def _build_add_command(file: Path, table: "TableAdvice", target: str) -> str:
+def _build_add_command(file: Path, table: "TableAdvice", target: str, reading: ReadOptions) -> str:
     """Build the `p2pfl dataset add` command that publishes a table with the suggested column settings."""
     from p2pfl.desk.publishing.preview import unique_dataset_name
     from p2pfl.grid.policy.explanations import RECOMMENDED_PRESET
@@ -348,13 +341,14 @@ def _build_add_command(file: Path, table: "TableAdvice", target: str) -> str:
         unique_dataset_name(file.name.partition(".")[0]),
         shell_quote(file),
         f"--target {shell_quote(target) if target else 'COLUMN'} --policy {RECOMMENDED_PRESET}",
+        *map(shell_quote, read_arguments({**reading, "target": None})),
     ]
     # The target's classes are read from the rows. Declaring a range would turn it into a regression target.
     declared = [column for column in table.columns if column.proposed and (column.name != target or column.amount)]
     arguments += [f"--column {column.column_argument}" for column in declared if column.column_argument]
     if ignored_columns := [column.name for column in table.columns if not column.proposed and column.name != target]:
         arguments.append(f"--ignore {shell_quote(join_names(ignored_columns))}")
-    if any(column.empty for column in table.columns if column.proposed):
+    if "missing" not in reading and any(column.empty for column in table.columns if column.proposed):
         arguments.append("--missing category")
     return " ".join(arguments)
 

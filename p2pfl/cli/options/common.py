@@ -1,17 +1,13 @@
 """Declares the command-line options that several commands share."""
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 
 from p2pfl.cli.options.recipe_flags import setting_option
 from p2pfl.cli.output.help import OUTPUT
-from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, SETTINGS, SIMULATOR
-from p2pfl.types import Missing as EmptyCells
-
-MISSING_CHOICES = "refuse|drop|mean|category"
-MISSING_HELP = SETTINGS["missing"].about.text
+from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, SIMULATOR
 
 Preset = Annotated[
     str | None,
@@ -24,35 +20,6 @@ Preset = Annotated[
     ),
 ]
 Data = Annotated[str, setting_option("data")]
-Target = Annotated[str | None, setting_option("target")]
-Missing = Annotated[
-    EmptyCells,
-    typer.Option(
-        metavar=MISSING_CHOICES,
-        help=MISSING_HELP,
-        hidden=True,
-        rich_help_panel=DATA,
-    ),
-]
-Task = Annotated[
-    Literal["auto", "classification", "regression"],
-    typer.Option(
-        metavar="NAME",
-        help="Whether the target column of a .csv file holds classes (classification) or numeric values (regression).",
-        hidden=True,
-        rich_help_panel=DATA,
-    ),
-]
-Ignore = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="COLUMN",
-        help="Column of a .csv file to exclude. Can be repeated.",
-        hidden=True,
-        show_default=False,
-        rich_help_panel=DATA,
-    ),
-]
 Column = Annotated[
     list[str] | None,
     typer.Option(
@@ -71,9 +38,6 @@ ImageShape = Annotated[
         show_default=False,
         rich_help_panel=DATA,
     ),
-]
-ImageSize = Annotated[
-    str | None, typer.Option(metavar="SIZE", help=SETTINGS["image_size"].about.text, rich_help_panel=DATA)
 ]
 Bins = Annotated[
     list[str] | None,

@@ -21,16 +21,19 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
     """Return a decorator that replaces a command's `settings` parameter with one flag per recipe setting.
 
     The command receives the flags that the user passed as the dictionary `settings`, in the recipe's format. If it
-    has a parameter `read_settings`, the flags that control how a data file is read go there instead.
+    has a parameter `read_settings`, the flags that control how a data file is read go there instead. A
+    setting that the command declares as a parameter of its own is left out.
 
     Args:
         command: The name of the command in the settings table.
         defaults: The default to show in the help, by setting name, where it differs from the table's default.
     """
-    entries = [entry for entry in SETTINGS.values() if command in entry.about.commands]
 
     def decorated(function: Callable[..., None]) -> Callable[..., None]:
         declared = inspect.signature(function).parameters
+        entries = [
+            entry for name, entry in SETTINGS.items() if command in entry.about.commands and name not in declared
+        ]
         groups: dict[str, list[SettingDefinition]] = {
             name: [] for name in ("settings", "read_settings") if name in declared
         }

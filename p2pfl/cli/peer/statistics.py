@@ -11,11 +11,14 @@ from rich.text import Text
 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.keys import exposed_key_warning, resolve_key_ring
+from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import UsageError
 from p2pfl.events import Listening, PeerGone, PeerJoined, RunEvent, Started, Warned
 from p2pfl.printable import printable, shell_join, shell_quote
+from p2pfl.recipe.read_options import ReadOptions, read_options
+from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:
     from p2pfl.live.statistics.secure_statistics import Statistics
@@ -29,6 +32,7 @@ p2pfl statistics --join key --data patients.csv --column age --min-peers 3 --pee
 _MAX_BAR_WIDTH = 40  # width of the longest histogram bar, in characters
 
 
+@with_settings("statistics")
 def command(
     data: Annotated[Path, typer.Option(help="A .csv file with a header line. Its rows never leave this machine.")],
     column: Annotated[
@@ -39,6 +43,7 @@ def command(
         ),
     ],
     min_peers: Annotated[int, typer.Option(help="Number of peers to wait for before starting (at least 3).")],
+    settings: Settings,
     bins: options.Bins = None,
     missing: Annotated[
         Literal["refuse", "drop"],
@@ -68,7 +73,7 @@ def command(
     Every peer runs this command with the same columns and its own data file.
     """
     console = printing.console(json)
-    columns = _read_columns(data, column, missing)
+    columns = _read_columns(data, column, missing, read_options(settings))
     ring = resolve_key_ring(network, join)
     if warning := exposed_key_warning(join) if join else "":
         printing.print_line(console, warning, style="yellow")
@@ -97,21 +102,21 @@ def command(
         _print_statistics(console, results)
 
 
-def _read_columns(path: Path, names: Sequence[str], missing: str) -> dict[str, Any]:
+def _read_columns(path: Path, names: Sequence[str], missing: str, reading: ReadOptions) -> dict[str, Any]:
     """Read the named columns of a table file as arrays, without their empty cells.
 
     Raises:
         UsageError: A column does not exist, or it has empty cells and `missing` is "refuse".
     """
     from p2pfl.data.sources.row_hashes import store_row_hashes
-    from p2pfl.data.tables.files import read_table
+    from p2pfl.data.tables.reading import read_with_schema
     from p2pfl.release.gate import totals_refusal_reason
     from p2pfl.specs import did_you_mean_suffix
     from p2pfl.storage.budget.ledger import name_of
 
-    file = read_table(path)
-    frame = file.frame
-    for note in (*file.notes, *(note for name in names for note in file.column_notes.get(name, ()))):
+    table = read_with_schema(path, reading)
+    frame = table.frame[[*table.schema.names("input"), *table.schema.names("target")]]
+    for note in table.notes:
         typer.echo(f"p2pfl: {path}: {printable(note)}", err=True)
     data = name_of(str(path))
     store_row_hashes(data, spends=False)
@@ -119,19 +124,19 @@ def _read_columns(path: Path, names: Sequence[str], missing: str) -> dict[str, A
         raise UsageError(refusal)
     columns = {}
     for name in names:
-        if name not in frame:
+        if (found := find_name(name, frame.columns)) is None:
             available = f"its columns are {', '.join(frame.columns)}"
             raise UsageError(
                 f"{path.name} has no column {name!r} ({available}){did_you_mean_suffix(name, frame.columns)}"
             )
-        file.check_columns([name], required=True)
-        empty_count = int(frame[name].isna().sum())
+        table.check_numbers([found], required=True)
+        empty_count = int(frame[found].isna().sum())
         if empty_count and missing == "refuse":
             raise UsageError(
                 f"{path.name}, column {name!r}: {empty_count} {'cell is' if empty_count == 1 else 'cells are'} empty. "
                 "Fill in the values, or add --missing drop to skip empty cells."
             )
-        columns[name] = frame[name].dropna().to_numpy()
+        columns[name] = frame[found].dropna().to_numpy()
     return columns
 
 

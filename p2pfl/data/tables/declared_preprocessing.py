@@ -5,12 +5,12 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.data.examples import JSON
 from p2pfl.data.tables.column import Column, ColumnDeclaration
 from p2pfl.data.tables.schema_file import TableSchema, decode_table_schema
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
+from p2pfl.types import JSON
 
 
 def preprocessing_from_declarations(

@@ -197,8 +197,12 @@ def _split_by_time(
     notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
     if unknown := int(np.isinf(times).sum()):
         notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
+    train, test = split.split_by_mask(rows.positions, is_test)
+    if private and (later := int((row_times[train] >= start).sum())):  # else one early row would add its whole group
+        notes.append(f"left out {pluralize(later, 'row')} of earlier groups from {name} {first} on")
+        train = train[row_times[train] < start]
     # Validation on the latest training rows would make the side of a row depend on other rows.
-    return replace(rows, table_times=None if private else times), split.split_by_mask(rows.positions, is_test)
+    return replace(rows, table_times=None if private else times), (train, test)
 
 
 def _split_fold(file_name: str, rows: SourceRows, fold: Fold, group: str) -> tuple[Indices, Indices]:

@@ -13,7 +13,6 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.examples import JSON, Task
 from p2pfl.data.tables.column_types import (
     column_kind,
     is_boolean_column,
@@ -24,7 +23,7 @@ from p2pfl.data.tables.numbers import MISSING_MARKERS
 from p2pfl.errors import DataError
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key
-from p2pfl.types import Missing
+from p2pfl.types import JSON, Missing, Task
 
 if TYPE_CHECKING:
     import pandas as pd

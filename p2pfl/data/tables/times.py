@@ -46,6 +46,15 @@ def parse_times(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDAr
     return np.append(readings[0], -np.inf)[np.asarray(codes)]  # an empty cell has the code -1
 
 
+def format_time(time: float, cells: "pd.Series[Any]") -> str:
+    """Convert a result of `parse_times` for a column back to text, as a number or an ISO 8601 date."""
+    import pandas as pd
+
+    if column_kind(cells) == "number":
+        return repr(time)
+    return str(pd.Timestamp(round(time * 1e6), unit="us").isoformat()).removesuffix("T00:00:00")
+
+
 def time_order_warnings(frame: "pd.DataFrame") -> list[str]:
     """Return a warning if the rows are sorted by a column of dates."""
     sample = frame.iloc[:: max(1, len(frame) // _SAMPLE_ROWS)]

@@ -3,6 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
+from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.preprocessing import MISSING
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.column_advice import ColumnAdvice
@@ -34,7 +37,8 @@ def find_similar_table(columns: Iterable[ColumnAdvice], cards: Iterable[DatasetC
     """
     suggested = {column.name: column for column in columns if column.proposed}
     best, best_overlap = None, 0.0
-    candidates = [card for card in cards if card.schema.target in suggested]
+    respelled = (replace(card, schema=_respell_columns(card.schema, [*suggested])) for card in cards)
+    candidates = [card for card in respelled if card.schema.target in suggested]
     for card in candidates:
         names = _feature_names(card.schema)
         overlap = sum(name in suggested for name in names) / max(1, len(names))
@@ -60,6 +64,12 @@ def find_similar_table(columns: Iterable[ColumnAdvice], cards: Iterable[DatasetC
     }
 
 
+def _respell_columns(schema: Schema, local_names: Sequence[str]) -> Schema:
+    *names, target = respell([*(column.name for column in schema.columns), schema.target], local_names)
+    columns = (replace(column, name=name) for column, name in zip(schema.columns, names, strict=True))
+    return replace(schema, columns=tuple(columns), target=target)
+
+
 def _feature_names(schema: Schema) -> list[str]:
     return [column.name for column in schema.columns if column.width]
 
@@ -71,7 +81,7 @@ def _merge_categories(column: ColumnAdvice, remote_schemas: Sequence[Schema]) ->
         for schema in remote_schemas
         for remote_column in schema.columns
         if remote_column.name == column.name
-        for value in remote_column.values
+        for value in respell(remote_column.values, column.values)
     )
     merged = sort_labels(
         {*column.values, *(value for value in remote_values if value != MISSING and value.isprintable())}

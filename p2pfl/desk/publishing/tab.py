@@ -1,7 +1,7 @@
 """The console tab in which an owner selects a file, its columns and a policy, and publishes the dataset."""
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -135,7 +135,8 @@ class PublishTab:
             "samples": dataset.samples,
             "changed": has_changed,
             "trouble": printable(read_error),
-            "plain": dataset.policy_name in PRESETS and not dataset.mocked and dataset.source.part is None,
+            "plain": dataset.policy_name in PRESETS
+            and not (dataset.mocked or dataset.source.part or (dataset.source.reading or {}).keys() - {"group"}),
         }
 
     def _browse(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -160,7 +161,7 @@ class PublishTab:
         return []
 
     def _preview_publication(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the public description ("told") and policy warnings ("advice") of a draft without publishing it.
+        """Return the public description ("told") of a draft, and its policy warnings and reading notes ("advice").
 
         The description omits the dataset's name and free text. If it would reveal the names of classes with few rows,
         only those classes ("rare") and the list of all "classes" are returned.
@@ -168,12 +169,14 @@ class PublishTab:
         from p2pfl.grid.catalog.schema_inference import RareClassesError
 
         draft = msgspec.convert(payload, PublicationDraft)
+        notes: list[str] = []
         try:
-            dataset = _dry_run_publish(draft)
+            dataset = _dry_run_publish(draft, notes.append)
         except RareClassesError as error:
             return {"rare": error.rare, "classes": error.classes}
         lines = [line for line in public_summary(dataset, draft.policy) if line[0] not in ("tags", "about")]
-        return {"told": _printable_lines(lines), "advice": [*find_blockers(read_policy(draft.policy), dataset.samples)]}
+        advice = [*find_blockers(read_policy(draft.policy), dataset.samples), *map(printable, notes)]
+        return {"told": _printable_lines(lines), "advice": advice}
 
     def _publish(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
         """Publish a dataset, and start serving it if this machine belongs to exactly one network.
@@ -229,14 +232,14 @@ class PublishTab:
         return {}
 
 
-def _dry_run_publish(draft: "PublicationDraft") -> PublishedDataset:
+def _dry_run_publish(draft: "PublicationDraft", on_note: Callable[[str], None] | None = None) -> PublishedDataset:
     """Return the dataset that a draft would publish without publishing it, or raise `UsageError` if invalid."""
     from p2pfl.grid.catalog.dataset_publication import publish_dataset
 
     name = unique_dataset_name(draft.name)
     if name == draft.replaces:
         name = unique_dataset_name(name, read_published_datasets())
-    return publish_dataset(name, draft.source(), policy=draft.policy, dry_run=True)
+    return publish_dataset(name, draft.source(), policy=draft.policy, on_note=on_note, dry_run=True)
 
 
 def _capitalize_first(text: str) -> str:

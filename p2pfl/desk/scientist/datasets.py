@@ -12,8 +12,9 @@ from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.grid.policy.policy import parse_policy
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.questions.columns import CLASS_COLUMN, queryable_columns
-from p2pfl.grid.training.common_schema import common_schema
+from p2pfl.grid.training.common_schema import compatible_schema
 from p2pfl.printable import format_names, printable
+from p2pfl.specs.matching import match_key
 from p2pfl.types import PeerId
 
 DatasetGroup: TypeAlias = list[DatasetCard]
@@ -83,8 +84,8 @@ def group_similar_datasets(cards: Iterable[DatasetCard]) -> dict[str, DatasetGro
     groups_with_column: dict[tuple[str, str], list[int]] = defaultdict(list)
     for card in sorted(cards, key=dataset_id):
         schema = card.schema
-        kind = f"{schema.task} {schema.target or schema.shape}"
-        names = {column.name for column in schema.columns} or {""}
+        kind = f"{schema.task} {match_key(schema.target) or schema.shape}"
+        names = {match_key(column.name) for column in schema.columns} or {""}
         overlaps = Counter(number for name in names for number in groups_with_column[kind, name])
         similar = [
             number for number, overlap in overlaps.items() if 2 * overlap >= len(names) + sizes[kind, number] - overlap
@@ -106,11 +107,6 @@ def group_title(group: DatasetGroup) -> str:
     """Return the most common dataset name in a group of datasets."""
     counts = Counter(card.name for card in group)
     return min(counts, key=lambda name: (-counts[name], name))
-
-
-def compatible_schema(cards: Sequence[DatasetCard]) -> Schema | None:
-    """Return a schema that is compatible with all given datasets, or None if no single model fits them."""
-    return common_schema([card.schema for card in cards]) if schema_differences(cards) else cards[0].schema
 
 
 def compatible_datasets(group: DatasetGroup) -> DatasetGroup:

@@ -14,7 +14,6 @@ import msgspec
 from p2pfl.desk.scientist.datasets import (
     DatasetGroup,
     add_declared_ranges,
-    compatible_schema,
     dataset_id,
     describe_group,
     group_similar_datasets,
@@ -30,8 +29,9 @@ from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.desk.shared.refusals import explain_all_denials
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
-from p2pfl.grid.catalog.comparison import schema_differences
+from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
 from p2pfl.grid.catalog.schemas import Schema
+from p2pfl.grid.training.common_schema import compatible_schema
 from p2pfl.printable import printable
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.keys.identities import local_peer_ids
@@ -290,7 +290,7 @@ class ScientistTab:
         cards = self._lookup_datasets(ids)
         schema = compatible_schema(cards)
         if schema is None:
-            details = "\n".join(schema_differences(cards))
+            details = "\n".join([*schema_differences(cards), DIFFERENCE_FIXES])
             raise UsageError(
                 "the selected datasets are incompatible, so no single model fits them all. Deselect some of them.\n"
                 f"{details}"

@@ -14,16 +14,17 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables import files
 from p2pfl.data.tables.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.column import Range
 from p2pfl.data.tables.column_types import column_kind
 from p2pfl.data.tables.decoding import CELL_SEPARATOR
 from p2pfl.data.tables.personal import detect_personal_data, split_column_name
 from p2pfl.data.tables.preprocessing import is_continuous
+from p2pfl.data.tables.reading import read_with_schema
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MAX_VALUES, MIN_CLASS_ROWS, sort_labels
-from p2pfl.grid.catalog.source import Range
 from p2pfl.printable import pluralize, shell_quote
+from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import join_names
 
 if TYPE_CHECKING:
@@ -114,15 +115,24 @@ class TableAdvice(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]
 
 
-def analyze_table(path: Path) -> TableAdvice:
-    """Read a table file and return advice on each column, raising `DataError` if the file is invalid."""
-    file = files.read_table(path)
-    frame = file.frame
+def analyze_table(path: Path, options: ReadOptions | None = None, *, legacy: bool = False) -> TableAdvice:
+    """Read a table file and return advice on each column that `options` do not exclude.
+
+    Raises:
+        DataError: If the file or an option is invalid.
+    """
+    table = read_with_schema(path, options or {}, legacy=legacy)
+    file, frame = table.file, table.frame
     if not len(frame):
         raise DataError(f"{path.name} has a header but no data rows. Choose a table that contains data.")
-    columns = [analyze_column(str(name), frame[name], file.column_errors.get(str(name), "")) for name in frame.columns]
-    head = [file.rows[row].decode().split(CELL_SEPARATOR) for row in range(min(_PREVIEW_ROWS, len(frame)))]
-    return TableAdvice(columns=columns, rows=len(frame), head=head, notes=list(file.notes))
+    used = {index: column for index, column in enumerate(table.schema.columns) if column.role in ("input", "target")}
+    columns = [
+        analyze_column(column.name, frame[column.name], file.column_errors.get(column.file_name, ""))
+        for column in used.values()
+    ]
+    rows = (file.rows[row].decode().split(CELL_SEPARATOR) for row in frame.index[:_PREVIEW_ROWS])
+    head = [[cells[index] for index in used] for cells in rows]
+    return TableAdvice(columns=columns, rows=len(frame), head=head, notes=list(table.notes))
 
 
 def analyze_column(name: str, column: "pd.Series[Any]", parse_problem: str = "") -> ColumnAdvice:
@@ -140,7 +150,9 @@ def analyze_column(name: str, column: "pd.Series[Any]", parse_problem: str = "")
     if parse_problem:
         return make_advice("text", parse_problem)
     if len(name) > MAX_LABEL_LENGTH:
-        return make_advice("text", f"column name is longer than {MAX_LABEL_LENGTH} characters; shorten it in the file")
+        return make_advice(
+            "text", f"column name is longer than {MAX_LABEL_LENGTH} characters; shorten it with --rename"
+        )
     if not len(cells):
         return make_advice("empty", "all cells are empty")
     if cells.nunique() == 1:
@@ -190,7 +202,7 @@ def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdv
     """Yield advice for the owner of a published table about its columns, ending with the command to apply it."""
     schema, source = published.schema, published.source
     advice_by_name = {column.name: column for column in columns}
-    declared = {*source.ranges, *source.values}
+    declared = {column.name for column in schema.columns if column.low is not None or column.values}
     identifying = [
         advice_by_name[column.name]
         for column in schema.columns
@@ -233,9 +245,7 @@ def publication_hints(published: "PublishedDataset", columns: Iterable[ColumnAdv
     if with_gaps or (source.missing in ("refuse", "mean") and any(column.empty for column in with_values)):
         flags.append("--missing category")
     if identifying:
-        flags.append(
-            f"--ignore {shell_quote(','.join((*source.ignore, join_names(column.name for column in identifying))))}"
-        )
+        flags.append(f"--ignore {shell_quote(join_names([*source.ignore, *(column.name for column in identifying)]))}")
     if flags:
         yield (
             "To change this, check that the following categories and ranges may be made public, then run: p2pfl "

@@ -1,17 +1,50 @@
 """Describes the differences that prevent the datasets of several owners from training the same model."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
+from msgspec.structs import replace
+
 from p2pfl.data.scales import scale_from_range, units_may_differ
-from p2pfl.grid.catalog.schemas import Schema
+from p2pfl.data.schema.spelling import unify_spellings
+from p2pfl.grid.catalog.schemas import Schema, sort_labels
 from p2pfl.printable import MAX_LISTED, format_names, pluralize
+from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:
     from p2pfl.grid.catalog.cards import DatasetCard
 
 _PropertyValue: TypeAlias = "str | tuple[str, ...]"  # tuples are compared in full, but abbreviated in messages
+
+DIFFERENCE_FIXES = (
+    "An owner can remove a difference without editing the file, with p2pfl dataset update NAME and --rename OLD=NEW or "
+    "--ignore COLUMN for a column, --recode COLUMN:OLD=NEW for a category or class, --factor COLUMN=NUMBER for a unit, "
+    "--column or --classes for a declaration, or --image-size for images."
+)
+
+
+def unify_schemas(schemas: Sequence[Schema]) -> list[Schema]:
+    """Return the schemas with the first spelling of each column, category and class name."""
+    names = unify_spellings([(*(column.name for column in schema.columns), schema.target) for schema in schemas])
+    lists: dict[str, list[tuple[str, ...]]] = defaultdict(list)
+    for schema, spelled in zip(schemas, names, strict=True):
+        for name, column in zip(spelled, schema.columns, strict=False):
+            lists[name].append(column.values)
+    values = {name: iter(unify_spellings(categories)) for name, categories in lists.items()}
+    labels = unify_spellings([schema.labels for schema in schemas])
+    return [
+        replace(
+            schema,
+            columns=tuple(
+                replace(column, name=name, values=sort_labels(next(values[name])))
+                for name, column in zip(spelled, schema.columns, strict=False)
+            ),
+            target=spelled[-1],
+            labels=labels[0] if {*classes} == {*labels[0]} else classes,
+        )
+        for schema, spelled, classes in zip(schemas, names, labels, strict=True)
+    ]
 
 
 def schema_differences(entries: "Iterable[DatasetCard]") -> list[str]:
@@ -35,8 +68,9 @@ def describe_range_mismatch(entries: "Iterable[DatasetCard]", name: str) -> str:
     """List the ranges that owners declared for a column if they suggest different units, or else return ""."""
     ranges: dict[tuple[float, float], list[str]] = defaultdict(list)
     for owner, schema in _schemas_by_owner(entries).items():
+        spelled = find_name(name, [column.name for column in schema.columns])
         for column in schema.columns:
-            if column.name == name and column.low is not None and column.high is not None:
+            if column.name == spelled and column.low is not None and column.high is not None:
                 ranges[column.low, column.high].append(owner)
     scales = [scale_from_range(*declared) for declared in ranges]
     if not any(units_may_differ(scale, other) for scale in scales for other in scales):
@@ -105,4 +139,4 @@ def _schemas_by_owner(entries: "Iterable[DatasetCard]") -> dict[str, Schema]:
         label_counts = Counter(label(entry) for entry in cards)
         if len(label_counts) == len(cards):
             break
-    return {label(entry): entry.schema for entry in cards}
+    return dict(zip(map(label, cards), unify_schemas([entry.schema for entry in cards]), strict=True))

@@ -1,17 +1,19 @@
 """Publishes a dataset by reading it once, checking its mock data and saving its description."""
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Unpack
 
 import msgspec
 import torch
 
-from p2pfl.data.examples import Data, Examples, Task
+from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.load import NAMES, load_data
 from p2pfl.data.sources.row_hashes import store_row_hashes
-from p2pfl.data.tables.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.column import ColumnDeclaration
+from p2pfl.data.tables.preprocessing import decode_table_preprocessing, encode_inputs
+from p2pfl.data.tables.schema_file import NO_GROUP
 from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.catalog.cards import MAX_DATASETS, MAX_NAME_LENGTH, MAX_TAG_LENGTH, MAX_TAGS, DatasetCard
 from p2pfl.grid.catalog.mocks import count_copied_rows, encode_mock, encode_mock_sample
@@ -25,16 +27,15 @@ from p2pfl.grid.catalog.published_datasets import (
 )
 from p2pfl.grid.catalog.published_models import check_catalog_size, read_published_models
 from p2pfl.grid.catalog.schema_inference import infer_schema
-from p2pfl.grid.catalog.source import DatasetSource, Range
+from p2pfl.grid.catalog.source import DatasetSource
+from p2pfl.grid.catalog.source_options import with_options
 from p2pfl.grid.policy.policy import parse_policy, policy_text
 from p2pfl.printable import pluralize
+from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.release.log import open_release_log
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, make_private_folder
 from p2pfl.storage.files.json_file import JsonFile
-from p2pfl.types import Missing
-
-ColumnDeclarations: TypeAlias = Mapping[str, Range | tuple[str, ...]]  # (low, high) range or categories, by column name
 
 NAME_PATTERN = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
 
@@ -42,21 +43,17 @@ NAME_PATTERN = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
 def make_dataset_source(
     data: str,
     *,
-    target: str | None = None,
-    missing: Missing = "refuse",
-    task: Task | None = None,
-    ignore: Sequence[str] = (),
     part: tuple[int, int] | None = None,
     alpha: float | None = None,
     seed: int = 0,
-    columns: ColumnDeclarations | None = None,
+    columns: Mapping[str, ColumnDeclaration] | None = None,
     classes: tuple[str, ...] = (),
     image_shape: tuple[int, int, int] | None = None,
-    image_size: str | None = None,
+    **options: Unpack[ReadOptions],
 ) -> DatasetSource:
     """Build a record of a dataset's location and loading options that is valid from any working directory.
 
-    `data`, `target`, `missing`, `task`, `ignore`, `part`, `alpha`, `seed` and `image_size` are as in `load_data`.
+    `data`, `part`, `alpha`, `seed` and the reading `options`, such as `target` and `group`, are as in `load_data`.
 
     Args:
         columns: The declared (low, high) range of numeric table columns, or the categories of text columns.
@@ -65,23 +62,9 @@ def make_dataset_source(
     """
     path = Path(data).expanduser()
     is_path = path.exists() and (len(path.parts) > 1 or path.suffix or data.partition(":")[0] not in NAMES)
-    ranges, values = _split_declarations(columns or {})
-    return DatasetSource(
-        data=str(path.resolve()) if is_path else data,
-        folder=str(Path.cwd()),
-        target=target,
-        missing=missing,
-        task=task,
-        ignore=tuple(ignore),
-        part=part,
-        alpha=alpha,
-        seed=seed,
-        ranges=ranges,
-        values=values,
-        classes=classes,
-        declared_shape=image_shape,
-        image_size=image_size or "",
-    )
+    location = str(path.resolve()) if is_path else data
+    source = DatasetSource(data=location, folder=str(Path.cwd()), reading={}, part=part, alpha=alpha, seed=seed)
+    return with_options(source, options, columns or {}, classes or None, image_shape)
 
 
 def publish_dataset(
@@ -120,67 +103,34 @@ def publish_dataset(
 def update_dataset(
     name: str,
     *,
-    columns: ColumnDeclarations | None = None,
+    columns: Mapping[str, ColumnDeclaration] | None = None,
     classes: tuple[str, ...] | None = None,
     image_shape: tuple[int, int, int] | None = None,
     tags: Iterable[str] | None = None,
     description: str | None = None,
     policy: str | None = None,
     mock: str | None = None,
-    **table_options: Any,
+    on_note: Callable[[str], None] | None = None,
+    **options: Unpack[ReadOptions],
 ) -> PublishedDataset:
     """Reload a published dataset and update its description with the arguments that are not None.
 
     Args:
-        table_options: The options `target`, `task`, `missing`, `ignore` and `image_size`, see `load_data`.
+        options: The reading options to replace, see `load_data`.
 
     Raises:
         UsageError: If the data or an argument is invalid. The published dataset is then unchanged.
     """
     previous = get_published_dataset(name)
-    ranges, values = _split_declarations(columns or {})
-    ignored = table_options.get("ignore") or ()
-    source = msgspec.structs.replace(
-        previous.source,
-        ranges={
-            **{
-                key: declaration
-                for key, declaration in previous.source.ranges.items()
-                if key not in (*values, *ignored)
-            },
-            **ranges,
-        },
-        values={
-            **{
-                key: declaration
-                for key, declaration in previous.source.values.items()
-                if key not in (*ranges, *ignored)
-            },
-            **values,
-        },
-        classes=previous.source.classes if classes is None else classes,
-        declared_shape=image_shape or previous.source.declared_shape,
-        **{key: value for key, value in table_options.items() if value is not None},
-    )
     return _validate_and_save(
         name,
-        source,
+        with_options(previous.source, options, columns or {}, classes, image_shape),
         previous.tags if tags is None else normalize_tags(tags, name),
         previous.description if description is None else description,
         policy,
         mock,
+        on_note,
     )
-
-
-def _split_declarations(columns: ColumnDeclarations) -> tuple[dict[str, Range], dict[str, tuple[str, ...]]]:
-    """Split column declarations into numeric ranges and category lists, each by column name."""
-    ranges, values = {}, {}
-    for name, declaration in columns.items():
-        if isinstance(declaration[0], str):
-            values[name] = tuple(dict.fromkeys(map(str, declaration)))
-        else:
-            ranges[name] = (float(declaration[0]), float(declaration[1]))
-    return ranges, values
 
 
 def _validate_and_save(
@@ -249,10 +199,10 @@ def _validate_and_save(
 
 def _load_mock(mock_name: str, source: DatasetSource, data: Data) -> Examples:
     """Load mock data with the dataset's preprocessing, and check that it matches but contains no real rows."""
-    preprocessing = source.preparation or (
-        source.image_preprocessing if Path(mock_name).expanduser().is_dir() else None
-    )
-    mock = load_data(mock_name, missing=source.missing if source.preparation else "refuse", preparation=preprocessing)
+    encoding = source.preparation or (source.image_preprocessing if Path(mock_name).expanduser().is_dir() else None)
+    unsplit: ReadOptions = {"group": NO_GROUP, "time": "", "task": None, "if_present": True}  # a mock needs no IDs
+    options = source.options | unsplit if source.preparation else ReadOptions()
+    mock = load_data(mock_name, encoding=encoding, legacy=source.reading is None, **options)
     examples = _all_samples(mock)
     _reject_private_rows(examples, data, source, mock_name)
     mock_format, data_format = _describe_format(mock), _describe_format(data)
@@ -276,12 +226,14 @@ def _reject_private_rows(mock: Examples, data: Data, source: DatasetSource, mock
 
     Rows are also detected if their channel dimension was moved or dropped.
     """
+    table = None if source.preparation is None else decode_table_preprocessing(source.preparation)
     rows, private = mock.inputs, _all_samples(data).inputs
+    if table is not None and data.train.rows is not None:  # a split by group and time leaves out some rows
+        private = torch.from_numpy(encode_inputs(data.train.rows.table, table))
     if rows.ndim == 4 and rows.shape[1:] == (*private.shape[2:], *private.shape[1:2]):
         rows = rows.movedim(3, 1)
     if rows[:1].numel() != private[:1].numel():
         return
-    table = None if source.preparation is None else decode_table_preprocessing(source.preparation)
     copied_rows = count_copied_rows(rows.reshape(len(rows), *private.shape[1:]), private, table)
     if copied_rows:
         raise DataError(

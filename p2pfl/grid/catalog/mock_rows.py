@@ -8,9 +8,9 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.scales import scale_from_range
+from p2pfl.data.tables.column import Range
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.schemas import ColumnSchema
-from p2pfl.grid.catalog.source import Range
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import Examples

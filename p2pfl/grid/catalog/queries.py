@@ -11,6 +11,7 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import UsageError
+from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:
     from p2pfl.grid.catalog.cards import DatasetCard, ModelCard
@@ -29,7 +30,7 @@ class CatalogQuery:
     @classmethod
     def parse(cls, text: str) -> "CatalogQuery":
         """Parse a search query, raising `UsageError` if it is malformed. An empty query matches everything."""
-        terms = text.casefold().replace(",", " ").split()
+        terms = match_key(text).replace(",", " ").split()
         if len(terms) > _MAX_TERMS:
             raise UsageError(f"the search query has {len(terms)} terms. Use at most {_MAX_TERMS}.")
         if "#" in terms:
@@ -41,8 +42,8 @@ class CatalogQuery:
         return cls(tags, tuple(term for term in terms if not term.startswith("#")))
 
     def matches(self, entry: "DatasetCard | ModelCard") -> bool:
-        text = f"{entry.name} {entry.description}".casefold()
-        return self.tags <= {tag.casefold() for tag in entry.tags} and all(word in text for word in self.words)
+        text = match_key(f"{entry.name} {entry.description}")
+        return self.tags <= {*map(match_key, entry.tags)} and all(word in text for word in self.words)
 
 
 def explain_no_match(query: CatalogQuery, entries: Iterable["DatasetCard | ModelCard"], kind: str = "dataset") -> str:

@@ -7,6 +7,7 @@ excluded from training, and the owner must explicitly declare the name of a rare
 never determine the task, and a few images never determine the shape.
 """
 
+import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -14,35 +15,41 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 import torch
+from msgspec.structs import replace
 
-from p2pfl.data.examples import Data, Task, hold_back
-from p2pfl.data.images.labels import read_label_table
+from p2pfl.data.examples import Data, Task
 from p2pfl.data.images.loading import majority_shape
+from p2pfl.data.schema.spelling import respell
 from p2pfl.data.sources.load import image_source
-from p2pfl.data.tables.column import Column
+from p2pfl.data.tables.column import Column, ColumnDeclaration
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.files import read_table
-from p2pfl.data.tables.missing_values import check_no_empty_columns, handle_missing_values
+from p2pfl.data.tables.loading import select_rows, split_rows
 from p2pfl.data.tables.preprocessing import (
     MISSING,
     NumericColumn,
     TablePreprocessing,
+    category_indices,
     fit_preprocessing,
     is_continuous,
 )
-from p2pfl.data.tables.schema_file import TableSchema
+from p2pfl.data.tables.reading import Table, read_with_schema
+from p2pfl.data.tables.schema_file import NO_GROUP, TableSchema
+from p2pfl.data.tables.times import format_time
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
 from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.printable import format_names, shell_quote
-from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.specs import did_you_mean_suffix, is_function_reference
+from p2pfl.specs.matching import find_name
+from p2pfl.types import Missing
 
 if TYPE_CHECKING:
+    import numpy as np
+    import numpy.typing as npt
     import pandas as pd
 
 Moments: TypeAlias = tuple[float, float]  # mean and standard deviation
@@ -73,25 +80,28 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
     Raises:
         DataError: If the data cannot be read or used, or does not match the owner's declarations.
     """
+    images = image_source(source.data, source.options, private=True)
     if is_table(source.data, source.target):
-        if read_label_table(Path(source.data), {"target": source.target, "ignore": source.ignore}, private=True):
+        if images is not None:
             raise DataError(f"{source.data} lists image files. Publish the folder that contains it instead.")
-        if source.declared_shape is not None or source.image_size:
-            flag = "--image-size" if source.image_size else "--image-shape"
-            raise DataError(f"{source.data} is a table, but {flag} only applies to a folder of images. Remove {flag}.")
-        schema, table = _infer_table_schema(source)
-        source = msgspec.structs.replace(source, preparation=msgspec.to_builtins(table))
+        if source.declared_shape is not None:
+            raise DataError(
+                f"{source.data} is a table, but --image-shape only applies to a folder of images. Remove --image-shape."
+            )
+        source, schema, notes = _infer_table_schema(source)
         data = source.load(all_partitions=True)
-        if schema.labels and not _declared_classes(source):
+        if schema.labels and not (source.classes or find_name(schema.target, source.values)):
             _check_rare_classes(data)
-        return source, schema, data
-    source = msgspec.structs.replace(source, image_shape=_image_shape(source))
+        return source, schema, dataclasses.replace(data, notes=tuple(dict.fromkeys((*notes, *data.notes))))
+    shape, size = source.declared_shape, source.options.get("image_size")
+    if shape is None and images is not None:
+        shape = majority_shape(images.files)
+        shape = (shape[0], *parse_image_size(str(size))) if size else shape
+    source = replace(source, image_shape=shape)
     data = source.load(all_partitions=True)
     reject_text_data(data)
-    if source.ranges or source.values or (source.target and not source.image_shape) or source.task or source.ignore:
-        raise DataError(
-            f"{source.data} is not a table, so it has no columns. Remove --target, --task, --ignore and --column."
-        )
+    if source.ranges or source.values:
+        raise DataError(f"{source.data} is not a table, so it has no columns. Remove --column.")
     if not source.classes and (source.path is not None or is_function_reference(source.data)):
         _check_rare_classes(data)
     schema = Schema(
@@ -102,15 +112,6 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
         labels=data.labels,
     )
     return source, schema, data
-
-
-def _image_shape(source: DatasetSource) -> tuple[int, int, int] | None:
-    """Return the shape for loading a folder of images: the declared shape, or else the most common shape."""
-    options = read_options({"target": source.target, "missing": source.missing})
-    if source.declared_shape is None and source.path and (images := image_source(source.path, options, private=True)):
-        channels, height, width = majority_shape(images.files)
-        return channels, *(parse_image_size(source.image_size) if source.image_size else (height, width))
-    return source.declared_shape
 
 
 def reject_text_data(data: Data) -> None:
@@ -150,73 +151,89 @@ def build_preprocessing(schema: Schema, moments: Mapping[str, Moments]) -> Table
     return encoding
 
 
-def _infer_table_schema(source: DatasetSource) -> tuple[Schema, TablePreprocessing]:
-    """Read a table file and return its public schema and the preprocessing of its rows."""
-    path = Path(source.data)
-    if not path.exists():
-        raise DataError(f"the file {path.absolute()} does not exist. Check the path.")
-    file = read_table(path).drop_columns(source.ignore)
-    frame = file.frame
-    target, names = source.target, [str(name) for name in frame.columns]
-    if target is None or target not in names:
-        problem = "no target column was specified" if target is None else f"the target column {target!r} does not exist"
-        raise DataError(
-            f"{problem}. Choose the column to predict with --target. The columns of {path.name} are: "
-            f"{format_names(names)}."
-        )
-    if too_long := next((name for name in names if len(name) > MAX_LABEL_LENGTH), ""):
-        raise DataError(
-            f"the column name {too_long!r} is longer than {MAX_LABEL_LENGTH} characters. Shorten it in the file, or "
-            "exclude the column with --ignore."
-        )
-    for name in (*source.ranges, *source.values):
-        if name not in names:
+def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, list[str]]:
+    """Read a table, and return the source with its preprocessing and split fixed, the public schema, and notes."""
+    table = _read_declared_table(source)
+    name, cells = table.schema.target, table.frame
+    target = next((column for column in table.schema.columns if column.role == "target"), Column(name=name))
+    classes = sort_labels(source.classes or target.categories or ())
+    task: Task | None = "classification" if classes else "regression" if target.range else table.schema.task
+    inputs = [column for column in table.schema.columns if column.role == "input"]
+    for column in (*inputs, target):
+        if len(column.name) > MAX_LABEL_LENGTH:
             raise DataError(
-                f"{path.name} has no column {name!r}{did_you_mean_suffix(name, names) or '.'} Its columns are: "
-                f"{format_names(names)}."
+                f"the column name {column.name!r} is longer than {MAX_LABEL_LENGTH} characters. Shorten it with "
+                "--rename, or exclude the column with --ignore."
             )
-    string_columns = {
-        *source.values,
-        *([target] if _declared_classes(source) or source.task == "classification" else []),
-    }
-    file.check_columns(name for name in names if name not in string_columns)
-    columns = tuple(_infer_column_schema(name, frame[name], source) for name in names if name != target)
-    input_names = [column.name for column in columns if column.width]
-    if not input_names:
-        raise DataError(
-            _no_inputs_message(path.name, [analyze_column(name, frame[name]) for name in names if name != target])
-        )
-    check_no_empty_columns(frame[[*input_names, target]])
-    frame = handle_missing_values(frame[[*input_names, target]], target, source.missing, file.rows.file_row_number)
-    train, _ = hold_back(file.rows[row] for row in frame.index.tolist())
-    numeric_names = [column.name for column in columns if column.kind == "number"]
-    if not numeric_names:  # `fit_preprocessing` needs at least one input column
-        frame = frame.assign(**{"": 0.0})
-    task: Task | None = (
-        "classification" if _declared_classes(source) else "regression" if target in source.ranges else source.task
+    table.check_numbers([column.name for column in inputs])
+    described = {column.name: _describe_input(column, cells[column.name], table.schema.missing) for column in inputs}
+    unused = [column.name for column in described.values() if column.role == "ignored"]
+    if name in cells and len(unused) == len(inputs):
+        raise DataError(_no_inputs_message(table.file.name, [analyze_column(text, cells[text]) for text in unused]))
+    columns = tuple(described.get(column.name, column) for column in table.schema.columns)
+    table = dataclasses.replace(
+        table, schema=replace(table.schema, columns=columns, task=task), ignored=table.ignored.union(unused)
     )
-    fitted = fit_preprocessing(frame[[*(numeric_names or [""]), target]], target, train, task)
+    frame, notes = select_rows(table)
+    train, test = split_rows(table, frame, notes, legacy=source.reading is None)
+    # `fit_preprocessing` needs at least one input column.
+    numbers = frame[[*(column.name for column in described.values() if column.kind == "number"), name]].assign(
+        **{"": 0.0}
+    )
+    fitted = fit_preprocessing(numbers, name, train.positions, task)
     if task is None and fitted.task == "regression":
-        _check_task(target, frame[target])
+        _check_task(name, frame[name])
+    if classes and (undeclared := [label for label in respell(fitted.labels, classes) if label not in classes]):
+        raise DataError(
+            f"the target column {name!r} contains the undeclared class {undeclared[0]!r}. List all possible "
+            f"classes, as in --classes {shell_quote(undeclared[0])},…"
+        )
+    public = tuple(map(ColumnSchema.from_column, described.values()))
     schema = Schema(
         task=fitted.task,
-        shape=(sum(column.width for column in columns),),
-        outputs=len(fitted.labels) or 1,
-        labels=fitted.labels,
-        columns=columns,
-        target=target,
-        target_range=source.ranges.get(target),
+        shape=(sum(column.width for column in public),),
+        outputs=len(classes or fitted.labels) or 1,
+        labels=classes or fitted.labels,
+        columns=public,
+        target=name,
+        target_range=target.range,
     )
-    if classes := _declared_classes(source):
-        undeclared = [label for label in fitted.labels if label not in classes]
-        if undeclared:
-            raise DataError(
-                f"the target column {target!r} contains the undeclared class {undeclared[0]!r}. List all possible "
-                f"classes, as in --classes {shell_quote(undeclared[0])},…"
-            )
-        schema = msgspec.structs.replace(schema, outputs=len(classes), labels=classes)
     moments = {column.name: (column.mean, column.std) for column in fitted.columns if isinstance(column, NumericColumn)}
-    return schema, build_preprocessing(schema, {**moments, target: (fitted.target_mean, fitted.target_std)})
+    encoding = build_preprocessing(schema, {**moments, name: (fitted.target_mean, fitted.target_std)})
+    reading = None if source.reading is None else source.reading | _fixed_split(source, table, test.times)
+    return replace(source, preparation=msgspec.to_builtins(encoding), reading=reading), schema, notes
+
+
+def _read_declared_table(source: DatasetSource) -> Table:
+    """Read a table, and add the owner's ranges and categories to its columns."""
+    path, is_legacy = Path(source.data), source.reading is None
+    if not path.exists():
+        raise DataError(f"the file {path.absolute()} does not exist. Check the path.")
+    declarations: dict[str, ColumnDeclaration] = {**source.ranges, **source.values}
+    table = read_with_schema(path, source.options, detect_group=not is_legacy, legacy=is_legacy)
+    if any(find_name(name, declarations) for name in table.schema.names("group")):  # a declared column is an input
+        table = read_with_schema(path, source.options)
+    columns = {column.name: column for column in table.schema.columns}
+    usable = [column for column in columns.values() if column.role in ("input", "target")]
+    known = {column.file_name: column for column in usable} | {column.name: column for column in usable}
+    for name, declaration in declarations.items():
+        if (found := find_name(name, known)) is None:
+            names = [column.name for column in usable]
+            raise DataError(
+                f"{path.name} has no column {name!r}{did_you_mean_suffix(name, names) or '.'} Its input and target "
+                f"columns are: {format_names(names)}."
+            )
+        columns[known[found].name] = known[found].declare(declaration)
+    return dataclasses.replace(table, schema=replace(table.schema, columns=tuple(columns.values())))
+
+
+def _fixed_split(source: DatasetSource, table: Table, test_times: "npt.NDArray[np.float64] | None") -> dict[str, str]:
+    """Return the options that repeat the split of a table without inferring anything from its rows."""
+    options = {"group": next(iter(table.schema.names("group")), NO_GROUP)}
+    if test_times is not None and not str(table.schema.test_from):
+        start = format_time(float(test_times.min()), table.frame[table.schema.names("time")[0]])
+        options["time"] = f"{source.options['time']},from={start}"
+    return options
 
 
 def _check_task(target: str, cells: "pd.Series[Any]") -> None:
@@ -244,30 +261,30 @@ def _no_inputs_message(file: str, columns: Iterable[ColumnAdvice]) -> str:
     )
 
 
-def _infer_column_schema(name: str, cells: "pd.Series[Any]", source: DatasetSource) -> ColumnSchema:
-    """Return the public schema of a column, raising `DataError` if its cells contradict the declaration."""
-    kind = "bool" if source.missing == "category" and is_boolean_column(cells) else column_kind(cells)
+def _describe_input(column: Column, cells: "pd.Series[Any]", missing: Missing) -> Column:
+    """Complete the description of an input column, raising `DataError` if its cells contradict the declaration."""
+    name, kind = column.name, "bool" if missing == "category" and is_boolean_column(cells) else column_kind(cells)
     cells = cells.dropna()
-    if name in source.values:
-        values = sort_labels(source.values[name])
+    if column.categories:
+        values = sort_labels(column.categories)
+        is_declared = category_indices(cells, values) >= 0
         _check_declaration(
-            name, cells.astype(str).isin(values).mean(), f"one of the declared values ({format_names(values)})"
+            name, is_declared.mean() if len(cells) else 1, f"one of the declared values ({format_names(values)})"
         )
-        if source.missing == "category":  # even if no cell is empty here, so that all owners have the same inputs
-            values = sort_labels((*values, MISSING))
-        return ColumnSchema(name=name, kind="category", values=values)
-    if name in source.ranges:
-        if kind not in ("number", "bool"):
+        # The category is added even if no cell is empty here, so that all owners have the same inputs.
+        return column.declare(sort_labels((*values, MISSING)) if missing == "category" else values)
+    if column.range:
+        if kind not in ("number", "bool") and not is_boolean_column(cells):
             raise DataError(
                 f"column {name!r} contains text, so it cannot have a numeric range. Declare its categories instead, "
                 f"as in --column {shell_quote(name)}=a,b,c."
             )
-        low, high = source.ranges[name]
+        low, high = column.range
         _check_declaration(name, cells.between(low, high).mean(), f"in the declared range from {low:g} to {high:g}")
-        return ColumnSchema(name=name, low=low, high=high)
-    return ColumnSchema(
-        name=name, kind="text" if kind in ("text", "category") else "bool" if kind == "bool" else "number"
-    )
+        return column
+    if kind in ("text", "category"):
+        return replace(column, role="ignored", kind=None)
+    return replace(column, kind="bool" if kind == "bool" else "number")
 
 
 def _check_declaration(name: str, matching_fraction: float, declaration: str) -> None:
@@ -282,16 +299,13 @@ def _check_declaration(name: str, matching_fraction: float, declaration: str) ->
         )
 
 
-def _declared_classes(source: DatasetSource) -> tuple[str, ...]:
-    """Return the classes declared with --classes or as the categories of the target column, in sorted order."""
-    return sort_labels(source.classes or source.values.get(source.target or "", ()))
-
-
 def _check_rare_classes(data: Data) -> None:
     """Raise `RareClassesError` if a class has so few samples that its name could reveal an individual row."""
     if data.task != "classification":
         return
     counts = Counter(torch.cat([data.train.targets, data.test.targets]).tolist())
+    if (rows := data.train.rows) is not None:  # a split by group and time leaves out some rows
+        counts = Counter(category_indices(rows.table[rows.schema.target], data.labels).tolist())
     rare = [label for index, label in enumerate(data.labels) if 0 < counts[index] < MIN_CLASS_ROWS]
     if rare:
         raise RareClassesError(data.labels, tuple(rare))

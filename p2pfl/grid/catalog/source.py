@@ -9,14 +9,17 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import msgspec
 
+from p2pfl.data.schema.spelling import respell
+from p2pfl.data.tables.column import Range
 from p2pfl.errors import DataError
+from p2pfl.grid.catalog.schemas import sort_labels
+from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs import is_file_function_reference, is_function_reference
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import JSON, Data
 
-Range: TypeAlias = tuple[float, float]
 FileStats: TypeAlias = tuple[int, int, int]  # file count, total size in bytes, and latest modification time
 
 
@@ -26,6 +29,9 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         data: The dataset name or function, or an absolute path.
         folder: The folder in which to look for data functions and torchvision files.
+        reading: The other `ReadOptions`, with the content of the schema file. A table's group and the start of its
+            test period are fixed here at publication. None marks a dataset that an earlier release published, which
+            is read and split as in that release.
         part: The partition of a random split to use, for experiments. `alpha` and `seed` control the split.
         ranges: The declared ranges of numeric columns.
         values: The declared categories of text columns.
@@ -33,7 +39,6 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         preparation: The preprocessing of table rows. It may contain statistics of the private data.
         declared_shape: The (channels, height, width) that the owner declared for a folder of images.
         image_shape: The shape at which the images are loaded. None uses the shape of the first image.
-        image_size: The --image-size that the owner named for a folder of images.
     """
 
     data: str
@@ -42,6 +47,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     missing: Missing = "refuse"
     task: Literal["classification", "regression"] | None = None
     ignore: tuple[str, ...] = ()
+    reading: dict[str, Any] | None = None
     part: tuple[int, int] | None = None
     alpha: float | None = None
     seed: int = 0
@@ -51,14 +57,19 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     preparation: dict[str, Any] | None = None
     declared_shape: tuple[int, int, int] | None = None
     image_shape: tuple[int, int, int] | None = None
-    image_size: str = ""
+
+    @property
+    def options(self) -> ReadOptions:
+        """All options with which the data is read."""
+        fields = {"target": self.target, "task": self.task, "missing": self.missing, "ignore": self.ignore}
+        return read_options({**fields, **(self.reading or {})})
 
     @property
     def image_preprocessing(self) -> "Mapping[str, JSON] | None":
         """The preprocessing specification for a folder of images, or None for other data."""
         from p2pfl.data.images.loading import image_preprocessing
 
-        return None if self.image_shape is None else image_preprocessing(self.image_shape, bool(self.image_size))
+        return None if self.image_shape is None else image_preprocessing(self.image_shape, "image_size" in self.options)
 
     @property
     def path(self) -> Path | None:
@@ -84,15 +95,13 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             part=None if all_partitions else self.part,
             alpha=None if all_partitions else self.alpha,
             seed=self.seed,
-            missing=self.missing,
-            preparation=preparation or self.preparation or self.image_preprocessing,
+            encoding=preparation or self.preparation or self.image_preprocessing,
             root=Path(self.folder) / "data",
-            legacy=True,
-            image_size=self.image_size,
-            target=self.target if self.image_shape else None,
-            private=self.image_shape is not None,  # the split must not depend on a detected group column
+            private=self.reading is not None,  # any run may use differential privacy, and all runs share one split
+            legacy=self.reading is None,
+            **(self.options | {"task": None} if self.preparation else self.options),  # the encoding defines the task
         )
-        return _relabel(data, self.classes) if self.classes and self.preparation is None else data
+        return relabel(data, sort_labels(self.classes)) if self.classes and self.preparation is None else data
 
     def file_stats(self) -> FileStats | None:
         """Return the count, total size and latest modification time of the data files, for change detection.
@@ -146,7 +155,7 @@ def _read_error(path: Path, error: OSError) -> DataError:
     )
 
 
-def _relabel(data: "Data", classes: tuple[str, ...]) -> "Data":
+def relabel(data: "Data", labels: tuple[str, ...]) -> "Data":
     """Renumber a dataset's classes to match a declared class list, which may contain additional classes.
 
     Raises:
@@ -154,16 +163,13 @@ def _relabel(data: "Data", classes: tuple[str, ...]) -> "Data":
     """
     import torch
 
-    from p2pfl.data.examples import Examples
-    from p2pfl.grid.catalog.schemas import sort_labels
-
-    labels = sort_labels(classes)
-    undeclared = [label for label in data.labels if label not in labels]
+    local_labels = respell(data.labels, labels)
+    undeclared = [label for label in local_labels if label not in labels]
     if data.task != "classification" or undeclared:
         problem = (
             f"contains the undeclared class {undeclared[0]!r}" if undeclared else "is not a classification dataset"
         )
         raise DataError(f"{data.name} {problem}. List all possible classes with --classes, or omit that flag.")
-    new_indices = torch.tensor([labels.index(label) for label in data.labels])
-    train, test = (Examples(part.inputs, new_indices[part.targets]) for part in (data.train, data.test))
+    new_indices = torch.tensor([labels.index(label) for label in local_labels])
+    train, test = (part.with_targets(new_indices[part.targets]) for part in (data.train, data.test))
     return replace(data, train=train, test=test, labels=labels, outputs=len(labels))

@@ -1,15 +1,20 @@
 """Converts column queries into secure sums, and the totals into statistics that hide small groups of rows."""
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import chain
 
 import numpy as np
+from msgspec.structs import replace
 
+from p2pfl.data.schema.spelling import unify_spellings
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema, sort_labels
 from p2pfl.grid.messages.questions import MAX_BINS, ColumnQuery, ColumnStatistics
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, ExactColumnTotals, Values
+from p2pfl.specs.matching import find_name
 
 CLASS_COLUMN = "class"  # column name that selects the class labels of an image dataset
 MIN_ROWS = 10  # minimum size of a bin or category, so that individual rows stay hidden
@@ -26,6 +31,11 @@ def queryable_columns(schema: Schema) -> Mapping[str, tuple[str, ...]]:
     return columns
 
 
+def local_column_name(schema: Schema, name: str) -> str:
+    """Return the name of a queryable column as a schema spells it, or `name` if the schema has no such column."""
+    return find_name(name, queryable_columns(schema)) or name
+
+
 def build_column_query(
     schemas: Sequence[Schema], column: str, bins: tuple[float, float, int] | None = None
 ) -> ColumnQuery:
@@ -35,12 +45,13 @@ def build_column_query(
         UsageError: If no owner has the column, or the bins are not valid for the column.
     """
     owner_columns = [queryable_columns(schema) for schema in schemas]
-    owner_categories = [columns[column] for columns in owner_columns if column in columns]
+    found = [(name, columns[name]) for columns in owner_columns if (name := find_name(column, columns))]
+    spellings, owner_categories = Counter(name for name, _ in found), [categories for _, categories in found]
     if not owner_categories:
         from p2pfl.specs import did_you_mean_suffix
 
         names = list(dict.fromkeys(name for columns in owner_columns for name in columns))
-        if any(column == item.name for schema in schemas for item in schema.columns):
+        if any(find_name(column, [item.name for item in schema.columns]) for schema in schemas):
             raise UsageError(
                 f"column {column!r} contains text, and no owner has declared its values. Available columns: "
                 f"{format_names(names)}."
@@ -58,21 +69,35 @@ def build_column_query(
             )
         if Bins(*bins).count > MAX_BINS:
             raise UsageError(f"a histogram can have at most {MAX_BINS} bins, but {bins[2]} were requested")
-    return ColumnQuery(column=column, bins=bins, values=values)
+    # Owners of earlier releases recognize only their own spelling of the column and of its values.
+    return ColumnQuery(
+        column=column if column in spellings else spellings.most_common(1)[0][0], bins=bins, values=values
+    )
 
 
 def schema_mismatch_reason(schema: Schema, queries: Sequence[ColumnQuery]) -> str:
     """Return why a dataset with the given schema cannot answer the column queries, or "" if it can."""
     columns = queryable_columns(schema)
-    for query in queries:
-        if query.column not in columns:
-            return f"the dataset has no column {query.column!r} that can be queried"
-        if bool(columns[query.column]) != bool(query.values):
+    names = [local_column_name(schema, query.column) for query in queries]
+    for name, query in zip(names, queries, strict=True):
+        if name not in columns:
+            return f"the dataset has no column {name!r} that can be queried"
+        if bool(columns[name]) != bool(query.values):
             return (
-                f"column {query.column!r} is {'categorical' if columns[query.column] else 'numeric'} in this dataset, "
+                f"column {name!r} is {'categorical' if columns[name] else 'numeric'} in this dataset, "
                 "which does not match the query"
             )
-    return "the query contains the same column twice" if len({query.column for query in queries}) < len(queries) else ""
+    return "the query contains the same column twice" if len(set(names)) < len(names) else ""
+
+
+def merge_spelled_counts(statistics: ColumnStatistics, schemas: Sequence[Schema], column: str) -> ColumnStatistics:
+    """Add up the counts of the categories that owners spell differently."""
+    declared = [queryable_columns(schema).get(local_column_name(schema, column), ()) for schema in schemas]
+    spellings = dict(zip(chain(*declared), chain(*unify_spellings(declared)), strict=True))
+    counts = Counter[str]()
+    for value, count in statistics.values.items():
+        counts[spellings.get(value, value)] += count
+    return replace(statistics, values=dict(counts))
 
 
 def build_sum_spec(queries: Sequence[ColumnQuery]) -> ColumnStatisticsQuery:

@@ -12,7 +12,7 @@ from p2pfl.grid.messages.questions import MAX_GROUPS, ColumnQuery, Participation
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy
 from p2pfl.grid.policy.release_counts import count_answers
-from p2pfl.grid.questions.columns import schema_mismatch_reason
+from p2pfl.grid.questions.columns import local_column_name, schema_mismatch_reason
 from p2pfl.grid.questions.grouping import MIN_OWNERS
 from p2pfl.release.log import open_release_log
 from p2pfl.storage.budget import queried_groups
@@ -61,7 +61,8 @@ def review_question(
         raise Denied(
             "not allowed", "the dataset has changed since it was published. Its owner must run p2pfl dataset update."
         )
-    earlier_groups = queried_groups.load_queried_groups(group_history_folder(network), group_history_keys(queries))
+    keys = group_history_keys(published, queries)
+    earlier_groups = queried_groups.load_queried_groups(group_history_folder(network), keys)
     return ParticipationOffer(
         mark=keyed_rows_hash(published, secret),
         owners=min_owners,
@@ -79,9 +80,9 @@ def answer_limit_refusal(published: PublishedDataset, policy: DatasetPolicy, sci
     return f"the owner's limit of {policy.releases} statistics queries per scientist has been reached"
 
 
-def group_history_keys(queries: Sequence[ColumnQuery]) -> list[str]:
+def group_history_keys(published: PublishedDataset, queries: Sequence[ColumnQuery]) -> list[str]:
     """Return the column names under which the group of owners that answers a query is recorded."""
-    return [one.column for one in queries] or [format_column_names(())]
+    return [local_column_name(published.schema, one.column) for one in queries] or [format_column_names(())]
 
 
 def group_history_folder(network: str) -> str:
@@ -92,7 +93,9 @@ def group_history_folder(network: str) -> str:
 def keyed_rows_hash(published: PublishedDataset, secret: bytes) -> str:
     """Return a keyed hash that identifies the current rows of a dataset without revealing anything about them."""
     source = published.source
+    # The split does not affect the rows that a query covers.
+    options = sorted(item for item in (source.reading or {}).items() if item[0] not in ("group", "time"))
     rows = msgspec.json.encode(
-        (source.data, source.part, source.alpha, source.seed, source.missing, published.fingerprint)
+        (source.data, source.part, source.alpha, source.seed, source.missing, published.fingerprint, *options)
     )
     return hashlib.blake2b(rows, digest_size=8, key=secret[:64], person=_HASH_PERSONALIZATION).hexdigest()

@@ -19,7 +19,7 @@ from p2pfl.grid.messages.questions import (
     format_column_names,
 )
 from p2pfl.grid.node.node import GridNode
-from p2pfl.grid.questions.columns import build_column_query
+from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
 from p2pfl.types import PeerId
 
@@ -62,20 +62,23 @@ async def request_statistics(
         UsageError: If a column does not exist, or too few owners participate. The message lists each owner's reason.
         NetworkError: If an owner disconnected before the result was complete.
     """
-    for name in columns:
-        if ranges := describe_range_mismatch(entries, name):
-            raise UsageError(
-                f"the owners declare incompatible ranges for column {name!r} ({ranges}), so they may use different "
-                "units. Query these owners separately, or ask them to publish the column in the same unit."
-            )
-    queries = tuple(
-        build_column_query([entry.schema for entry in entries], name, bins) for name, bins in columns.items()
-    )
+    mismatches = [f"column {name!r} ({text})" for name in columns if (text := describe_range_mismatch(entries, name))]
+    if mismatches:
+        raise UsageError(
+            f"the owners declare incompatible ranges for {' and '.join(mismatches)}, so they may use different "
+            "units. Query these owners separately, or ask them to publish the column in the same unit, with p2pfl "
+            "dataset update NAME --factor COLUMN=NUMBER --column COLUMN=LOW:HIGH."
+        )
+    schemas = [entry.schema for entry in entries]
+    queries = tuple(build_column_query(schemas, name, bins) for name, bins in columns.items())
     state = _QueryState(node, entries, queries)
     for _ in range(_MAX_ATTEMPTS):
         parts = await state.select_group()
         if (statistics := await state.collect_statistics(parts)) is not None:
-            by_column = dict(zip(columns, statistics, strict=False))
+            by_column = {
+                name: merge_spelled_counts(result, schemas, name)
+                for name, result in zip(columns, statistics, strict=False)
+            }
             names = tuple(sorted(state.names[part.owner] for part in parts))
             rows = max(column.count for column in statistics)  # a column with empty cells has a lower count
             return StatisticsAnswer(rows, by_column, names, state.exclusion_reasons)

@@ -1,32 +1,29 @@
 """Adds an owner's local totals to the secure sum of a statistics query, in a child process of the node."""
 
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from msgspec.structs import replace
 
-from p2pfl.data.examples import hold_back
-from p2pfl.data.sources.load import parts_of
-from p2pfl.data.tables.files import read_table
-from p2pfl.data.tables.missing_values import handle_missing_values
+from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.preprocessing import (
     category_indices,
-    decode_table_preprocessing,
 )
 from p2pfl.errors import BudgetError, DataError, NetworkError, UsageError
 from p2pfl.events import Listening, RunEvent
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
+from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.child.commands import CommandListener, make_command_handler
 from p2pfl.grid.child.jobs import StatisticsJob
 from p2pfl.grid.messages.questions import ColumnQuery, ColumnStatistics, format_column_names
 from p2pfl.grid.policy.policy import parse_policy
 from p2pfl.grid.questions.columns import (
-    CLASS_COLUMN,
     MIN_ROWS,
     build_sum_spec,
+    local_column_name,
     local_contributions,
     queryable_columns,
     totals_to_statistics,
@@ -89,7 +86,8 @@ async def answer_query(
             raise BudgetError("the owners that joined the secure sum differ from the agreed group")
         group = {part.history_key: part.name or part.owner[:8] for part in parts}
         try:
-            queried_groups.record_query(group_history_folder(order.network), group_history_keys(queries), group)
+            keys = group_history_keys(published, queries)
+            queried_groups.record_query(group_history_folder(order.network), keys, group)
         except UsageError as error:
             raise BudgetError(  # this message is for the scientist, who does not choose the owners
                 "a nearly identical group of owners has answered before, so the difference between the answers would "
@@ -146,11 +144,12 @@ def load_column_values(published: PublishedDataset, queries: Sequence[ColumnQuer
     if published.schema.columns:
         frame = _load_table(published)
         rows = len(frame)
-        columns = {query.column: _encode_column(frame[query.column], query, published) for query in queries}
+        columns = {query.column: _encode_column(frame, query, published.schema) for query in queries}
     else:
-        labels = _load_labels(published)
-        rows = len(labels)
-        columns = {query.column: _category_indices(labels, query.values) for query in queries}
+        data = published.load_data()
+        targets = data.train.targets if published.source.part else torch.cat([data.train.targets, data.test.targets])
+        rows = len(targets)
+        columns = {query.column: _category_indices(targets.numpy(), data.labels, query.values) for query in queries}
     if min((len(values) for values in columns.values()), default=rows) < MIN_ROWS:
         raise DataError(f"the dataset has fewer than {MIN_ROWS} usable rows, so a total could reveal individual rows")
     return local_contributions(queries, columns, rows)
@@ -158,43 +157,24 @@ def load_column_values(published: PublishedDataset, queries: Sequence[ColumnQuer
 
 def _load_table(published: PublishedDataset) -> "pd.DataFrame":
     """Load the rows of a published table without preprocessing, including both training and test rows."""
-    source, schema = published.source, published.schema
-    text_columns = decode_table_preprocessing(source.preparation).literal_na_columns if source.preparation else ()
-    file = read_table(Path(source.data), keep=queryable_columns(schema), string_columns=text_columns)
-    file.check_columns([column.name for column in schema.columns if column.kind == "number"], required=True)
-    frame = file.frame
-    names = [name for name in queryable_columns(schema) if name in frame]
-    if len(names) < len(queryable_columns(schema)):
+    rows = published.load_data().train.rows
+    assert rows is not None  # the dataset is a table
+    if not queryable_columns(published.schema).keys() <= {*rows.table.columns}:
         raise DataError("the columns of the dataset have changed since it was published")
-    frame = handle_missing_values(frame[names], schema.target, source.missing)
-    if source.part is None:
-        return frame
-    partition_number, partition_count = source.part
-    train, _ = hold_back(file.rows[row] for row in frame.index.tolist())
-    return frame.iloc[
-        train[
-            parts_of(source.load(all_partitions=True), partition_count, source.alpha, source.seed)[partition_number - 1]
-        ]
-    ]
+    return rows.table if published.source.part is None else rows.frame
 
 
-def _encode_column(cells: "pd.Series", query: ColumnQuery, published: PublishedDataset) -> Values:
+def _encode_column(frame: "pd.DataFrame", query: ColumnQuery, schema: Schema) -> Values:
+    name = local_column_name(schema, query.column)
+    cells = frame[name]
     if query.values:
-        declared = queryable_columns(published.schema)[query.column]
-        indices = category_indices(cells, declared)
-        return _category_indices([declared[index] if index >= 0 else "" for index in indices], query.values)
+        declared = queryable_columns(schema)[name]
+        return _category_indices(category_indices(cells, declared), declared, query.values)
     return cells.dropna().to_numpy(dtype=np.float64)  # cells may be empty if missing values are imputed
 
 
-def _load_labels(published: PublishedDataset) -> list[str]:
-    """Return the class label of each sample in a non-tabular dataset."""
-    data = published.load_data()
-    targets = [data.train.targets] if published.source.part else [data.train.targets, data.test.targets]
-    indices = torch.cat(targets)
-    return [data.labels[index] for index in indices.tolist()] if data.labels else [CLASS_COLUMN] * len(indices)
-
-
-def _category_indices(values: Sequence[str], categories: Sequence[str]) -> Values:
-    """Return the index of each value in `categories`, or `len(known)` for values that are not in it."""
-    indices = {value: index for index, value in enumerate(categories)}
-    return np.array([indices.get(value, len(categories)) for value in values], dtype=np.float64)
+def _category_indices(indices: npt.NDArray[np.int64], declared: Sequence[str], queried: Sequence[str]) -> Values:
+    """Convert indices into `declared` to indices into `queried`. All other values get `len(queried)`."""
+    positions = {value: index for index, value in enumerate(queried)}
+    converted = [positions.get(value, len(queried)) for value in respell(declared, queried)]
+    return np.array([*converted, len(queried)], dtype=np.float64)[indices]

@@ -20,7 +20,7 @@ from p2pfl.grid.policy.quantization import quantization_step, quantize
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.training.losses_and_optimizers import parse_optimizer_options
 from p2pfl.grid.training.owner_loop import CheckedTraining, proposal_loss
-from p2pfl.grid.training.table_preprocessing import proposal_preprocessing
+from p2pfl.grid.training.table_preprocessing import load_proposal_data
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.protocol.rounds.neighborhood import why_sums_are_unsafe
@@ -52,7 +52,7 @@ def load_audit_problem(request: TrainingRequest) -> tuple[Problem, TrainingLoop]
             f"cannot audit request {request.id[:8]}: it was denied, and its model weights have been deleted"
         )
     published = get_published_dataset(request.dataset)
-    data = published.load_data(proposal_preprocessing(request.proposal, published.schema))
+    data = load_proposal_data(request.proposal, published)
     return build_audit_problem(request, load(weights_path.read_bytes()), data)
 
 

@@ -1,8 +1,8 @@
 """Merges the schemas of tables that their owners declared differently, and validates the result at each owner.
 
-Owners may differ in column order and ranges, or have only a subset of the categories and classes. In that case, the
-proposal includes the merged schema for which its model was built. If a proposal has no schema, the schemas of all
-owners are equal.
+Owners may differ in column order, ranges and the spelling of names, or have only a subset of the categories and
+classes. In that case, the proposal includes the merged schema for which its model was built. If a proposal has no
+schema, the schemas of all owners are equal.
 """
 
 import hashlib
@@ -11,9 +11,11 @@ from collections.abc import Sequence
 import msgspec
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
+from p2pfl.data.tables.column import Range
 from p2pfl.errors import ProtocolError
+from p2pfl.grid.catalog.cards import DatasetCard
+from p2pfl.grid.catalog.comparison import unify_schemas
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema, sort_labels
-from p2pfl.grid.catalog.source import Range
 from p2pfl.grid.policy.proposal import Proposal
 
 MAX_SCHEMA_LENGTH = 1 << 18  # in characters of JSON
@@ -23,9 +25,23 @@ class _SchemaConflict(Exception):
     """The error raised when the columns or classes of two schemas cannot be merged."""
 
 
+def are_equivalent(schemas: Sequence[Schema]) -> bool:
+    """Return whether the schemas are equal except for their text columns."""
+    return len(set(map(_without_text, schemas))) == 1
+
+
+def compatible_schema(cards: Sequence[DatasetCard]) -> Schema | None:
+    """Return a schema that covers all of the given datasets, or None if no single model fits them."""
+    schemas = [card.schema for card in cards]
+    return schemas[0] if are_equivalent(schemas) else common_schema(schemas)
+
+
 def common_schema(schemas: Sequence[Schema]) -> Schema | None:
-    """Merge table schemas into one that covers all of them, without text columns, or return None on conflict."""
-    first, tables = schemas[0], [_input_columns(schema) for schema in schemas]
+    """Merge schemas into one that covers all of them, without text columns, or return None on conflict."""
+    schemas = unify_schemas([*map(_without_text, schemas)])
+    first, tables = schemas[0], [{column.name: column for column in schema.columns} for schema in schemas]
+    if not any(tables) and are_equivalent(schemas):
+        return first
     if not all(tables) or any(table.keys() != tables[0].keys() for table in tables):
         return None
     if any((other.task, other.target) != (first.task, first.target) for other in schemas):
@@ -82,13 +98,11 @@ def covers_schema(schema: Schema, local_schema: Schema) -> bool:
 
     This check prevents an untrusted schema from singling out rows, for example with a narrow range around one age.
     """
-    return common_schema((schema, local_schema)) == msgspec.structs.replace(
-        schema, columns=tuple(_input_columns(schema).values())
-    )
+    return common_schema((schema, local_schema)) == _without_text(schema)
 
 
-def _input_columns(schema: Schema) -> dict[str, ColumnSchema]:
-    return {column.name: column for column in schema.columns if column.width}
+def _without_text(schema: Schema) -> Schema:
+    return msgspec.structs.replace(schema, columns=tuple(column for column in schema.columns if column.width))
 
 
 def _common_column(columns: Sequence[ColumnSchema]) -> ColumnSchema:

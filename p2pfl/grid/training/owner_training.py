@@ -19,7 +19,7 @@ from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
 from p2pfl.grid.training.common_schema import schema_digest
 from p2pfl.grid.training.contributions import AveragingCounter, uses_pairwise_averaging
 from p2pfl.grid.training.owner_loop import CheckedTraining
-from p2pfl.grid.training.table_preprocessing import proposal_preprocessing
+from p2pfl.grid.training.table_preprocessing import load_proposal_data
 from p2pfl.grid.training.training_records import TrainingRecord, read_training
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -53,7 +53,7 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
     queue = RequestQueue()
     request = queue.get(job.request)
     published = get_approved_dataset(request)
-    data = published.load_data(proposal_preprocessing(request.proposal, published.schema))
+    data = load_proposal_data(request.proposal, published)
     weights = load(queue.weights_path(request.id).read_bytes())
     identity = Identity(job.secret)
     checked = CheckedTraining(request.proposal, weights, data, seat=identity.peer)

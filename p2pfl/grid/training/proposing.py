@@ -13,16 +13,16 @@ import torch
 from safetensors.torch import load_file, save
 from torch import nn
 
+from p2pfl.data.tables.column import Range
 from p2pfl.errors import ModelError, RecipeError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
-from p2pfl.grid.catalog.comparison import schema_differences
+from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
 from p2pfl.grid.catalog.schema_inference import Moments
 from p2pfl.grid.catalog.schemas import Schema
-from p2pfl.grid.catalog.source import Range
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
 from p2pfl.grid.questions.found_datasets import FoundDatasets, any_member_reachable, search
-from p2pfl.grid.training.common_schema import common_schema
+from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
 from p2pfl.grid.training.owner_questions import answer_owner
 from p2pfl.grid.training.participation import describe_averaging, describe_participation, incomplete_report
@@ -238,9 +238,9 @@ def propose(
         purpose=purpose,
         data=data,
         optimizer=optimizer,
-        settings={**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()}
-        if schema_differences(entries)
-        else run_settings,
+        settings=run_settings
+        if are_equivalent([entry.schema for entry in entries])
+        else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
     )
     return ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
 
@@ -338,24 +338,18 @@ def _select_datasets(
         raise UsageError(
             f"the owners of {data!r} are unreachable. Propose the training again once they are running 'p2pfl serve'."
         )
-    schema = _merged_schema(online)
+    schema = compatible_schema(online)
     if schema is None:
         difference_lines = "\n".join(schema_differences(online))
         raise UsageError(
             "the datasets differ, so one model cannot be trained on all of them. Select only some of them, or ask "
-            "their owners to use the same column names and similar ranges (p2pfl dataset update). The differences "
-            f"are:\n{difference_lines}"
+            f"their owners to match them. {DIFFERENCE_FIXES} The differences are:\n{difference_lines}"
         )
     entries = online
     for entry in matches:
-        if entry.owner in matches.away and (merged := _merged_schema([*entries, entry])) is not None:
+        if entry.owner in matches.away and (merged := compatible_schema([*entries, entry])) is not None:
             entries, schema = [*entries, entry], merged
     return online, entries, schema
-
-
-def _merged_schema(entries: list[DatasetCard]) -> Schema | None:
-    """Return a schema that covers all of the given datasets, or None if they are incompatible."""
-    return common_schema([entry.schema for entry in entries]) if schema_differences(entries) else entries[0].schema
 
 
 def _too_few_owners_message(min_owners: int, data: str, owners: list[DatasetCard]) -> str:

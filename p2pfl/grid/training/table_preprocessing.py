@@ -10,19 +10,22 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfl.data.scales import scale_from_range
+from p2pfl.data.tables.column import Range
 from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 from p2pfl.errors import DataError, ProtocolError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
+from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.catalog.schema_inference import Moments, build_preprocessing
 from p2pfl.grid.catalog.schemas import Schema
-from p2pfl.grid.catalog.source import Range
+from p2pfl.grid.catalog.source import relabel
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.questions.scientist import request_statistics
 from p2pfl.grid.training.common_schema import effective_schema
 from p2pfl.printable import format_names, shell_quote
+from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:
-    from p2pfl.data.examples import JSON
+    from p2pfl.data.examples import JSON, Data
     from p2pfl.grid.node.node import GridNode
 
 
@@ -46,6 +49,13 @@ def proposal_preprocessing(proposal: Proposal, schema: Schema) -> "Mapping[str, 
     return preprocessing
 
 
+def load_proposal_data(proposal: Proposal, published: PublishedDataset) -> "Data":
+    """Load an owner's data with the columns and classes for which the model of a proposal was built."""
+    data = published.load_data(proposal_preprocessing(proposal, published.schema))
+    labels = effective_schema(proposal, published.schema).labels
+    return data if data.labels == labels else relabel(data, labels)
+
+
 async def measure_moments(
     node: "GridNode", entries: Sequence[DatasetCard], schema: Schema, ranges: Mapping[str, Range], *, is_private: bool
 ) -> dict[str, Moments]:
@@ -62,6 +72,7 @@ async def measure_moments(
         NetworkError: If an owner disconnects during the query.
     """
     without_range = schema.columns_without_range
+    ranges = {find_name(name, without_range) or name: bounds for name, bounds in ranges.items()}
     if unexpected := [name for name in ranges if name not in without_range]:
         needed = f"ranges are only needed for {format_names(without_range)}" if without_range else "no column needs one"
         raise UsageError(f"a range was specified for column {unexpected[0]!r}, but {needed}. Remove that range.")

@@ -1,0 +1,106 @@
+"""Applies an owner's flags and schema file to the record of a dataset."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfl.data.images.loading import declared_shape
+from p2pfl.data.tables.column import ColumnDeclaration
+from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
+from p2pfl.data.tables.schema_file import column_options, decode_table_schema
+from p2pfl.grid.catalog.source import DatasetSource
+from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
+from p2pfl.specs import split_names
+from p2pfl.specs.matching import find_name
+
+
+def with_options(
+    source: DatasetSource,
+    options: ReadOptions,
+    columns: Mapping[str, ColumnDeclaration],
+    classes: tuple[str, ...] | None,
+    image_shape: tuple[int, int, int] | None,
+) -> DatasetSource:
+    """Return the record with the arguments that are not None. See `make_dataset_source` for their meaning.
+
+    A dataset of an earlier release keeps that release's reading until it gets an option that the release lacks.
+    """
+    if unknown := sorted(options.keys() - set(READ_SETTINGS)):
+        raise TypeError(f"unexpected keyword argument {unknown[0]!r}")
+    given = {name: value for name, value in options.items() if value is not None}
+    preparation = resolve_preparation(options.get("preparation"))
+    if preparation is not None:
+        source, given["preparation"] = _with_preparation(source, preparation)
+    merged: dict[str, Any] = {**read_options({**source.options, **given})}
+    defaults = {"target": None, "task": None, "missing": "refuse", "ignore": ()}
+    fields = {name: merged.pop(name, default) for name, default in defaults.items()}
+    changed = read_options(given)
+    dropped = [name for text in changed.get("ignore", ()) for name in (text, *split_names(text))]
+    dropped += [option.column for option in column_options(changed) if option.flag in ("--group", "--time")]
+    return replace(
+        _with_declarations(source, columns, dropped),
+        **fields,
+        reading=None if source.reading is None and not merged else msgspec.json.decode(msgspec.json.encode(merged)),
+        classes=source.classes if classes is None else classes,
+        declared_shape=image_shape or source.declared_shape,
+    )
+
+
+def _with_declarations(
+    source: DatasetSource, columns: Mapping[str, ColumnDeclaration], dropped: list[str]
+) -> DatasetSource:
+    """Add declared ranges and categories, and remove the earlier ones of these and the `dropped` columns."""
+    replaced = [*columns, *dropped]
+    ranges = {name: bounds for name, bounds in source.ranges.items() if not find_name(name, replaced)}
+    values = {name: names for name, names in source.values.items() if not find_name(name, replaced)}
+    for name, declaration in columns.items():
+        if isinstance(declaration[0], str):
+            values[name] = tuple(dict.fromkeys(map(str, declaration)))
+        else:
+            ranges[name] = (float(declaration[0]), float(declaration[1]))
+    return replace(source, ranges=ranges, values=values)
+
+
+def _with_preparation(source: DatasetSource, content: Mapping[str, Any]) -> tuple[DatasetSource, Any]:
+    """Move what a schema file has in common with the flags into the record, and return the rest of the file.
+
+    Later flags can then replace these entries. A mean and std are dropped, because the grid publishes only ranges.
+    """
+    if content.get("kind") == "image":
+        return replace(source, declared_shape=declared_shape(content)), None
+    if content.get("kind") == "array":
+        return replace(source, classes=declared_classes(content)), None
+    schema = decode_table_schema(content)
+    used = [column for column in schema.columns if column.role in ("input", "target")]
+    declared = {column.name: value for column in used if (value := column.categories or column.range)}
+    roles = {column.role: column.name for column in schema.columns if column.role in ("group", "time")}
+    columns = tuple(
+        replace(
+            column,
+            role="ignored" if column.role in roles else column.role,
+            mean=None,
+            std=None,
+            low=None,
+            high=None,
+            categories=None,
+        )
+        for column in schema.columns
+    )
+    rest = replace(
+        schema,
+        labels=(),
+        task=None,
+        columns=columns,
+        other_columns="ignored" if schema.is_complete else schema.other_columns,
+    )
+    source = replace(
+        _with_declarations(source, declared, [column.name for column in schema.columns if column not in used]),
+        target=schema.target or source.target,
+        task=schema.task or source.task,
+        missing=schema.missing if "missing" in content else source.missing,
+        classes=schema.labels or source.classes,
+        reading={**(source.reading or {}), **roles},
+    )
+    return source, msgspec.to_builtins(replace(rest, missing="refuse"))
