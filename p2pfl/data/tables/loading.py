@@ -101,14 +101,8 @@ def select_rows(
     frame = table.frame[[column.name for column in schema.columns if column.role in ("input", "target")]]
     if encoding is not None:
         table.check_numbers([name for name in encoding.numeric_columns if name in frame], required=True)
-    elif target not in frame:
-        suggestion = did_you_mean_suffix(target, frame.columns)
-        problem = f"there is no column {target!r}{suggestion or '.'}" if target else "no target column was specified."
-        raise DataError(
-            f"{problem} {table.file.name} has the columns {', '.join(frame.columns)}. Choose the column to predict "
-            "with --target COLUMN (target= in Python)."
-        )
     else:
+        check_target(table)
         if one_class:
             frame = frame[[name for name in frame.columns if name == target or frame[name].notna().any()]]
         table.check_numbers([name for name in frame.columns if (name, schema.task) != (target, "classification")])
@@ -122,6 +116,18 @@ def select_rows(
             notes.append(f"dropped {pluralize(int((~known).sum()), 'row')} whose class is not one of {classes}")
             complete = complete[known]
     return complete, notes
+
+
+def check_target(table: Table) -> None:
+    """Raise `DataError` if a table has no target column."""
+    target, names = table.schema.target, table.schema.names("input")
+    if not table.schema.names("target"):
+        suggestion = did_you_mean_suffix(target, names)
+        problem = f"there is no column {target!r}{suggestion or '.'}" if target else "no target column was specified."
+        raise DataError(
+            f"{problem} {table.file.name} has the columns {', '.join(names)}. Choose the column to predict "
+            "with --target COLUMN (target= in Python)."
+        )
 
 
 def split_rows(
@@ -198,7 +204,9 @@ def _split_by_time(
     if unknown := int(np.isinf(times).sum()):
         notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
     train, test = split.split_by_mask(rows.positions, is_test)
-    if private and (later := int((row_times[train] >= start).sum())):  # else one early row would add its whole group
+    if (
+        private and start is not None and (later := int((row_times[train] >= start).sum()))
+    ):  # else one early row would add its whole group
         notes.append(f"left out {pluralize(later, 'row')} of earlier groups from {name} {first} on")
         train = train[row_times[train] < start]
     # Validation on the latest training rows would make the side of a row depend on other rows.

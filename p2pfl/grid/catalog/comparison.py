@@ -41,7 +41,7 @@ def unify_schemas(schemas: Sequence[Schema]) -> list[Schema]:
                 for name, column in zip(spelled, schema.columns, strict=False)
             ),
             target=spelled[-1],
-            labels=labels[0] if {*classes} == {*labels[0]} else classes,
+            labels=labels[0] if classes != schema.labels and {*classes} == {*labels[0]} else classes,
         )
         for schema, spelled, classes in zip(schemas, names, labels, strict=True)
     ]

@@ -24,7 +24,7 @@ from p2pfl.data.sources.load import image_source
 from p2pfl.data.tables.column import Column, ColumnDeclaration
 from p2pfl.data.tables.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.loading import select_rows, split_rows
+from p2pfl.data.tables.loading import check_target, select_rows, split_rows
 from p2pfl.data.tables.preprocessing import (
     MISSING,
     NumericColumn,
@@ -155,7 +155,8 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     """Read a table, and return the source with its preprocessing and split fixed, the public schema, and notes."""
     table = _read_declared_table(source)
     name, cells = table.schema.target, table.frame
-    target = next((column for column in table.schema.columns if column.role == "target"), Column(name=name))
+    check_target(table)
+    target = next(column for column in table.schema.columns if column.role == "target")
     classes = sort_labels(source.classes or target.categories or ())
     task: Task | None = "classification" if classes else "regression" if target.range else table.schema.task
     inputs = [column for column in table.schema.columns if column.role == "input"]
@@ -168,7 +169,7 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     table.check_numbers([column.name for column in inputs])
     described = {column.name: _describe_input(column, cells[column.name], table.schema.missing) for column in inputs}
     unused = [column.name for column in described.values() if column.role == "ignored"]
-    if name in cells and len(unused) == len(inputs):
+    if len(unused) == len(inputs):
         raise DataError(_no_inputs_message(table.file.name, [analyze_column(text, cells[text]) for text in unused]))
     columns = tuple(described.get(column.name, column) for column in table.schema.columns)
     table = dataclasses.replace(
