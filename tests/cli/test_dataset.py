@@ -76,12 +76,12 @@ def test_add_publishes_table_and_prints_public_description(run: Run, home: Path)
 def test_patient_ids_are_flagged_and_never_suggested(run: Run) -> None:
     rows = (f"{7000 + row},P{row:03},Zoe {chr(65 + row)}.,{row % 7},{('no', 'yes')[row % 2]}\n" for row in range(40))
     Path("ward.csv").write_text("case_id,patient,name,days,ill\n" + "".join(rows))
-    text = text_output(run, "add", "ward", "ward.csv", "--target", "ill")
+    text = " ".join(run("add", "ward", "ward.csv", "--target", "ill")[1].split())
     assert line_mentions(text, "patient (an ID", "name (names")
     assert line_mentions(text, "could identify a person: case_id", "case_id (an ID")
     assert "P001" not in text
     assert "--ignore case_id" in text
-    assert "case_id" not in text_output(run, "update", "ward", "--ignore", "case_id")
+    assert "case_id" not in run("update", "ward", "--ignore", "case_id")[1]
     Path("names.csv").write_text("patient,name,ill\n" + "".join(f"P{row},Zoe {row},{row % 2}\n" for row in range(40)))
     status, _, err = run("add", "names", "names.csv", "--target", "ill")
     assert (status, mentions(err, "no columns usable", "names", "IDs"), "--column" in err) == (2, True, False)
@@ -143,13 +143,22 @@ def test_dataset_is_updated_listed_and_removed(run: Run) -> None:
         status, _, err = run(*command)
         assert (status, mentions(err, "changed", "published")) == (0, True)
     assert "--missing drop" in run("update", "patients")[2]  # the suggested option exists
-    assert mentions(text_output(run, "update", "patients", "--missing", "drop"), "patients", "Reloaded")
+    _, out, err = run("update", "patients", "--missing", "drop")
+    assert (mentions(out, "patients", "Reloaded"), mentions(err, "dropped 1 row")) == (True, True)
     assert mentions(
         text_output(run, "update", "patients", "--missing", "refuse", "--ignore", "city"), "patients", "Reloaded"
     )
     assert mentions(text_output(run, "remove", "patients"), "no longer published")
     assert json_output(run, "list") == {"datasets": []}
     assert Path("patients.csv").exists()
+
+
+def test_reading_flags_reach_suggested_command_and_update(run: Run) -> None:
+    text = text_output(run, "columns", "patients.csv", "--rename", "city=town", "--recode", "ill:no=well")
+    schema = json_output(run, *shlex.split(text.partition("p2pfl dataset ")[2]))["schema"]
+    assert ([column["name"] for column in schema["columns"]], schema["labels"]) == (["age", "town"], ["well", "yes"])
+    schema = json_output(run, "update", "patients", "--recode", "ill:yes=sick")["schema"]
+    assert (schema["columns"][1]["name"], schema["labels"]) == ("town", ["no", "sick"])
 
 
 def test_add_publishes_partition_of_mnist(run: Run) -> None:
@@ -162,7 +171,7 @@ def test_add_publishes_partition_of_mnist(run: Run) -> None:
     [
         (["add", "x", "patients.csv"], ("--target", "patients.csv", "age, city, ill")),
         (["add", "x", "patient.csv", "--target", "ill"], ("does not exist",)),
-        (["add", "x", "mnist10k", "--target", "ill"], ("--target", "--task", "--ignore", "--column")),
+        (["add", "x", "mnist10k", "--target", "ill"], ("target", "only to tables", "mnist10k")),
         (["add", "x", "mnist10k", "--part", "3/2"], ("part", "1 to 2")),
         ([*ADD, "--column", "age"], ("NAME=LOW:HIGH",)),
         ([*ADD, "--column", "age=12"], ("NAME=LOW:HIGH",)),

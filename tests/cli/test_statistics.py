@@ -37,6 +37,8 @@ def run_rejected(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[
         (["--column", "agee"], ("'agee'", "patients.csv", "name, age, weight", "'age'")),
         (["--column", "weight"], ("'weight'", "1 cell is empty", "--missing drop")),
         (["--column", "age"], ("no network key",)),
+        (["--column", "AGE", "--missing-code", "age=5"], ("'AGE'", "1 cell is empty")),
+        (["--column", "years", "--rename", "age=years"], ("no network key",)),
     ],
 )
 def test_invalid_query_error_states_problem_and_fix(

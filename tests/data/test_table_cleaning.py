@@ -38,7 +38,6 @@ def test_numbers_stay_numbers(tmp_path: Path, cell: str, value: float | None) ->
     assert values(table)[:2] == [value, 30]
     assert mentions(table.column_notes["x"][0], repr(cell), "--recode")
     assert not table.column_errors
-    assert not table.drop_columns(["x"]).column_notes
 
 
 @pytest.mark.parametrize("levels", ["0 1 2 3+", "<30 30-50 >50", "1 2 3 >3", "<5 >=5", "(1) (2)", "a . b"])

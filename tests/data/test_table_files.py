@@ -126,7 +126,6 @@ def test_ambiguous_column_error_names_cell(tmp_path: Path, content: str, facts: 
     with pytest.raises(DataError) as caught:
         table.check_columns([name])
     assert mentions(caught.value, "people.csv", *facts)
-    assert not table.drop_columns([name]).column_errors
 
 
 @pytest.mark.parametrize(
@@ -160,15 +159,6 @@ def test_column_and_size_limits_are_enforced(tmp_path: Path, monkeypatch: pytest
     for content in (CLEAN.encode(), gzip.compress(b"a,b\n" * 999)):
         with pytest.raises(DataError, match=naming("size limit", "Split")):
             write_and_read(tmp_path, content)
-
-
-def test_columns_are_dropped_by_name(tmp_path: Path) -> None:
-    table = write_and_read(tmp_path, 'id,"a, b",c\n1,2,3\n')
-    assert [*table.drop_columns(["id"]).frame] == ["a, b", "c"]
-    assert [*table.drop_columns(["a, b"]).frame] == ["id", "c"]
-    assert [*table.drop_columns("id,c").frame] == ["a, b"]
-    with pytest.raises(DataError, match=naming("'idd'", "ignore", "mean 'id'")):
-        table.drop_columns(["idd"])
 
 
 def people_frame() -> pd.DataFrame:

@@ -112,7 +112,7 @@ def test_non_numeric_cell_is_reported_with_row_number(tmp_path):
     path.write_text("age,ill\n" + "".join(f"{'4o' if row == 5 else 40 + row},{row % 2}\n" for row in range(100)))
     advice = analyze_table(path)
     assert not advice.columns[0].proposed
-    assert mentions(advice.columns[0].why, "'4o'", "row 7", "Correct")
+    assert mentions(advice.columns[0].why, "'4o'", "row 7", "--recode")
 
 
 def test_table_without_rows_is_rejected(tmp_path):

@@ -56,3 +56,17 @@ def test_owner_rejects_narrower_or_malformed_schema() -> None:
     for schema in (msgspec.json.encode(narrow).decode(), "{}", "x" * (1 << 20)):
         with pytest.raises(ProtocolError):
             effective_schema(proposal(schema=schema), local)
+
+
+def test_spellings_of_columns_categories_and_classes_are_matched() -> None:
+    first = table_schema(AGE, SEX)
+    columns = ColumnSchema(name="Sex", kind="category", values=("M", "f")), ColumnSchema(name="AGE", low=0, high=120)
+    second = msgspec.structs.replace(table_schema(*columns, labels=("YES", "no")), target="Ill")
+    assert common_schema((first, second)) == first
+    assert covers_schema(first, second)
+
+
+def test_categories_that_one_owner_distinguishes_by_case_stay_distinct() -> None:
+    genes = ColumnSchema(name="gene", kind="category", values=("AA", "Aa", "aa"))
+    fewer = ColumnSchema(name="gene", kind="category", values=("aa",))
+    assert common_schema((table_schema(fewer), table_schema(genes))) == table_schema(genes)

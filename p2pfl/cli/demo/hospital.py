@@ -14,7 +14,7 @@ from p2pfl.errors import UsageError
 from p2pfl.telemetry.run_folder.folder import RunFolder
 
 if TYPE_CHECKING:
-    from p2pfl.data.tables.declared_preprocessing import ColumnDeclaration
+    from p2pfl.data.tables.column import ColumnDeclaration
 
 Answer: TypeAlias = "float | str | None"  # None means unknown
 

@@ -28,7 +28,6 @@ from p2pfl.data.tables.numbers import (
 from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED, NormalizedRows, normalize_rows, transform_columns
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, shell_quote
-from p2pfl.specs import did_you_mean_suffix, split_names
 from p2pfl.specs.matching import find_name
 
 if TYPE_CHECKING:  # importing pandas is slow, and `--help` does not need it
@@ -75,29 +74,6 @@ class TableFile:
         options = {**_read_csv_options([NA_MARKER]), "keep_default_na": True}
         with pd.read_csv(io.BytesIO(self.rows.text), dtype=str, chunksize=rows, **options) as chunks:
             yield from chunks
-
-    def drop_columns(self, ignore: Sequence[str]) -> "TableFile":
-        """Return the table without the columns in `ignore`.
-
-        Each entry is a column name or a comma-separated list of names.
-
-        Raises:
-            DataError: If a column does not exist.
-        """
-        names = [str(name) for name in self.frame.columns]
-        dropped = set()
-        for text in (ignore,) if isinstance(ignore, str) else ignore:
-            for name in (text,) if text in names else split_names(text):
-                if name not in names:
-                    raise DataError(
-                        f"{self.name} has no column {name!r} to ignore{did_you_mean_suffix(name, names) or '.'} "
-                        f"Available columns: {format_names(names, 20)}."
-                    )
-                dropped.add(name)
-        column_errors = {name: message for name, message in self.column_errors.items() if name not in dropped}
-        column_notes = {name: notes for name, notes in self.column_notes.items() if name not in dropped}
-        frame = self.frame.drop(columns=[*dropped]) if dropped else self.frame
-        return replace(self, frame=frame, column_errors=column_errors, column_notes=column_notes)
 
     def check_columns(self, names: Iterable[str], *, required: bool = False) -> None:
         """Raise `DataError` if any of the named columns has invalid or ambiguous numbers.

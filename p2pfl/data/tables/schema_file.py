@@ -58,11 +58,10 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 
     @property
     def is_complete(self) -> bool:
-        """Whether the encoding of every input column is declared."""
+        """Whether the encoding of the target and of every listed input column is declared."""
         inputs = [column for column in self.columns if column.role == "input"]
-        return any(column.is_declared for column in inputs) and all(
-            column.is_declared or column.range for column in inputs
-        )
+        has_target = self.labels or self.task or any(c.is_declared for c in self.columns if c.role == "target")
+        return bool(has_target and inputs) and all(column.is_declared or column.range for column in inputs)
 
     def encoding(self) -> TablePreprocessing | None:
         """Return the declared scales, categories and classes, or None if they are to be fitted to the rows.
@@ -75,8 +74,9 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         if not (self.labels or any(column.is_declared for column in (*inputs, target))):
             return None
         undeclared = [column.name for column in inputs if not (column.is_declared or column.range)]
-        if undeclared or not inputs:
-            problem = f"column {undeclared[0]!r} has no mean and std or categories" if inputs else "no input is listed"
+        if not self.is_complete:
+            problem = "the target has no labels or range" if inputs else "no input is listed"
+            problem = f"column {undeclared[0]!r} has no mean and std or categories" if undeclared else problem
             raise DataError(
                 f"invalid table preprocessing settings: {problem}. Declare the labels and the range (low and high), "
                 "the mean and std, or the categories of every input column, or none of them."

@@ -1,0 +1,142 @@
+"""Tests that a dataset's reading options are stored, and apply to its training, queries and mock data."""
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+
+from p2pfl.data.sources.load import load_data
+from p2pfl.errors import DataError
+from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset, update_dataset
+from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
+from p2pfl.grid.messages.questions import ColumnQuery, ColumnStatistics
+from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts, schema_mismatch_reason
+from p2pfl.grid.questions.review import group_history_keys
+from p2pfl.grid.questions.worker import load_column_values
+from p2pfl.grid.training.table_preprocessing import load_proposal_data
+from tests.support.messages import mentions, naming
+from tests.support.proposals import proposal
+
+
+@pytest.fixture
+def visits(tmp_path: Path) -> Path:
+    """A table of 40 patients with 3 visits each. Patient p comes on the days p, p + 5 and p + 10 of the year."""
+    rows = (
+        f"{patient},{np.datetime64('2024-01-01') + patient + 5 * visit},"
+        f"{-999 if patient == 3 else 100 + patient + visit},{'BM'[patient % 2]}\n"
+        for patient in range(40)
+        for visit in range(3)
+    )
+    path = tmp_path / "visits.csv"
+    path.write_text("patient_id,date,lb,ill\n" + "".join(rows))
+    return path
+
+
+def publish(path: Path, name: str = "visits", **options: Any) -> PublishedDataset:
+    publish_dataset(name, make_dataset_source(str(path), **{"target": "ill", **options}))
+    return get_published_dataset(name)
+
+
+def split_cells(dataset: PublishedDataset, column: str) -> list[set[Any]]:
+    data = dataset.load_data()
+    return [{*part.rows.table[column].iloc[part.rows.positions]} for part in (data.train, data.test) if part.rows]
+
+
+def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
+    notes: list[str] = []
+    dataset = publish_dataset("visits", make_dataset_source(str(visits), target="ill"), on_note=notes.append)
+    assert mentions(" ".join(notes), "patient_id", "group", "--missing-code lb=-999")
+    assert dataset.source.reading == {"group": "patient_id"}
+    assert [column.name for column in dataset.schema.columns] == ["date", "lb"]
+    train, test = split_cells(dataset, "patient_id")
+    assert (len(train | test), train & test) == (40, set())
+
+
+def test_declared_id_column_stays_an_input(visits: Path) -> None:
+    dataset = publish(visits, columns={"patient_id": (0, 50)})
+    assert (dataset.source.reading, dataset.schema.shape) == ({"group": "none"}, (2,))
+
+
+def test_start_of_test_period_is_fixed_at_publication(visits: Path) -> None:
+    dataset = publish(visits, time="date", ignore=["patient_id"])
+    assert [column.name for column in dataset.schema.columns] == ["lb"]
+    train, test = split_cells(dataset, "date")
+    assert max(train) < min(test)
+    assert dataset.source.options["time"] == f"date,from={min(test)}"
+    visits.write_text(visits.read_text() + "".join(f"{row},2025-01-01,150,B\n" for row in range(50, 99)))
+    assert split_cells(update_dataset("visits"), "date") == [train, test | {"2025-01-01"}]
+
+
+def test_training_rows_do_not_depend_on_other_rows_of_their_group(visits: Path) -> None:
+    dataset = publish(visits, time="date:from=2024-02-01", group="patient_id")
+    assert max(split_cells(dataset, "date")[0]) == "2024-01-31"
+    assert split_cells(dataset, "patient_id") == [{*range(31)}, {*range(31, 40)}]
+
+
+def test_schema_file_is_copied_and_applies_to_queries_and_mocks(visits: Path, tmp_path: Path) -> None:
+    file, mock = tmp_path / "site.toml", tmp_path / "mock.csv"
+    file.write_text(
+        """missing = "drop"
+        other_columns = "ignored"
+        columns = [
+          { name = "patient_id", role = "group" },
+          { name = "weight", source = "lb", factor = 0.5, missing_codes = [-999], low = 0, high = 200 },
+          { name = "ill", role = "target", recode = { B = "no", M = "yes" } },
+        ]"""
+    )
+    mock.write_text("lb,ill\n" + "300,B\n" * 6)
+    publish(visits, target=None, preparation=file)
+    file.unlink()
+    dataset = update_dataset("visits", mock=str(mock))
+    assert [(column.name, column.range) for column in dataset.schema.columns] == [("weight", (0, 200))]
+    assert dataset.schema.labels == ("no", "yes")
+    weights = load_column_values(dataset, [ColumnQuery(column="weight")])["weight"]
+    assert (len(weights), weights.min()) == (117, 50)
+    assert dataset.load_mock().inputs.unique().tolist() == [1]
+    with pytest.raises(DataError, match=naming("117 of the 117")):
+        update_dataset("visits", mock=str(visits))
+
+
+def test_range_in_schema_file_equals_column_flag(visits: Path) -> None:
+    columns = [{"name": "lb", "low": 0, "high": 200}, {"name": "ill", "role": "target", "categories": ["B", "M"]}]
+    preparation = {"columns": columns}
+    by_flags = publish(visits, columns={"lb": (0, 200)}, ignore=["patient_id", "date"]).source.preparation
+    assert publish(visits, "file", preparation=preparation).source.preparation == by_flags
+    assert msgspec.json.encode(load_data(visits, preparation=preparation).preparation) == msgspec.json.encode(by_flags)
+
+
+def test_dataset_of_earlier_release_keeps_its_split(visits: Path) -> None:
+    source = msgspec.structs.replace(make_dataset_source(str(visits), target="ill", ignore=["date"]), reading=None)
+    publish_dataset("visits", source)
+    dataset = update_dataset("visits", missing="drop")
+    assert (dataset.source.reading, dataset.schema.shape) == (None, (2,))
+    expected = load_data(visits, target="ill", ignore=["date"], legacy=True)
+    assert dataset.load_data().test.inputs.equal(expected.test.inputs)
+    assert update_dataset("visits", group="patient_id").schema.shape == (1,)
+
+
+def test_other_spellings_are_matched_in_proposals_and_queries(visits: Path) -> None:
+    ours = publish(visits, columns={"lb": (0, 200)})
+    theirs = publish(visits, "other", columns={"LB": (0, 200)}, rename={"lb": "LB"}, recode={"ill": {"B": "b"}})
+    assert theirs.schema.labels == ("M", "b")
+    data = load_proposal_data(proposal(schema=msgspec.json.encode(ours.schema).decode()), theirs)
+    assert data.train.targets.sum() == ours.load_data().train.targets.sum()
+    schemas = [ours.schema, theirs.schema]
+    queries = [build_column_query(schemas, "Lb"), ColumnQuery(column="ILL", values=("B", "M"))]
+    assert schema_mismatch_reason(theirs.schema, queries) == ""
+    assert group_history_keys(theirs, queries) == ["LB", "ill"]  # another spelling cannot evade the history
+    assert load_column_values(theirs, queries)["ILL"][:6].tolist() == [0, 0, 0, 1, 1, 1]
+    counts = ColumnStatistics(count=90, values={"B": 20, "M": 40, "b": 30})
+    assert merge_spelled_counts(counts, schemas, "ill").values == {"B": 50, "M": 40}
+
+
+def test_classes_of_arrays_are_renumbered_for_a_proposal(tmp_path: Path) -> None:
+    inputs = np.arange(40, dtype=np.float32)[:, None]
+    for name, classes in (("a", ["cat", "dog"]), ("b", ["cat", "Dog"])):
+        np.savez(tmp_path / f"{name}.npz", x=inputs, y=np.array(classes * 20))
+    ours, theirs = (publish(tmp_path / f"{name}.npz", name, target=None) for name in "ab")
+    data = load_proposal_data(proposal(schema=msgspec.json.encode(ours.schema).decode()), theirs)
+    assert data.labels == ("cat", "dog")
+    assert data.train.targets.tolist() == (data.train.inputs[:, 0] % 2).tolist()
