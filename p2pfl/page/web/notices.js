@@ -40,7 +40,7 @@ export function DataWarnings({ run }) {
   return html`
     <div class="data-warnings" role="status">
       <strong>Check the data</strong>
-      ${lines.map((line) => html`<p class="wide"><bdi>${line}</bdi></p>`)}
+      ${lines.map((line) => html`<p><bdi>${line}</bdi></p>`)}
     </div>
   `;
 }
