@@ -6,8 +6,6 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.data.scales import Scale, scale_from_range
-
 Role: TypeAlias = Literal["input", "target", "ignored", "group", "time"]
 Cell: TypeAlias = str | int | float
 Range: TypeAlias = tuple[float, float]
@@ -79,8 +77,10 @@ class Column(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return replace(self, kind="category", categories=tuple(map(str, declaration)))
         return replace(self, kind="number", low=float(declaration[0]), high=float(declaration[1]))
 
-    def scaled(self, measured: Scale | None = None) -> "Column":
+    def scaled(self, measured: tuple[float, float] | None = None) -> "Column":
         """Return the column as a model encodes it: by its categories, or by its own scale or else `measured`."""
+        from p2pfl.data.scales import scale_from_range  # imports NumPy, which listing datasets does not need
+
         if self.categories is not None:
             return replace(self, kind=self.kind or "category")
         scale = measured if self.range is None else scale_from_range(*self.range)
