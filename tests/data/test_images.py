@@ -86,10 +86,22 @@ def test_transparent_areas_contrast_with_content(tmp_path: Path, pixels: Any, ex
 
 
 @pytest.mark.parametrize(("white", "dtype"), [(65535, "u2"), (4095, "u2"), (255, "i4"), (1, "f4")])
-def test_high_bit_depth_is_scaled_from_its_range(tmp_path: Path, white: int, dtype: str) -> None:
-    values, remark = decode(save(tmp_path / "1.tif", np.array([[0, white / 5, white * 0.8]]).astype(dtype)))
-    assert values == [0, 51, 204]
-    assert mentions(remark, f"{white:,}")
+def test_deep_images_share_one_range_in_training_and_prediction(tmp_path: Path, white: int, dtype: str) -> None:
+    for name, fraction in (("dark", 0.02), ("bright", 0.8)):
+        (tmp_path / name).mkdir()
+        for number in range(3):
+            file = save(tmp_path / name / f"{number}.tif", np.full((2, 2), white * fraction).astype(dtype))
+    data = load_data(tmp_path)
+    assert data.train.followed_by(data.test).inputs.unique().tolist() == [5, 204]
+    assert mentions(" ".join(data.notes), f"{white:,}")
+    assert read_images([("", file)], msgspec.convert(data.preparation, InputImageShape), print)[0].max() == 204
+    assert torch.equal(load_data(tmp_path, encoding=data.preparation).test.inputs, data.test.inputs)
+
+
+def test_range_of_deep_images_is_not_inferred_with_declared_shape(tmp_path: Path) -> None:
+    values, remarks = decode(save(tmp_path / "1.tif", np.array([[0, 2570]]).astype("u2")))
+    assert values == [0, 10]
+    assert mentions(remarks, "white = 4095")
 
 
 @pytest.mark.parametrize("value", [-1000, np.nan])

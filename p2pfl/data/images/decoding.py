@@ -1,5 +1,6 @@
 """Decodes image files, so that a file gives the same pixels in training, evaluation and prediction."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,6 +24,8 @@ _GRAY_MODES = ("1", "L", "LA", *_HIGH_BIT_DEPTH_MODES)
 _ORIENTATION_TAG = 0x0112
 # The `PIL.Image.Transpose` value for each EXIF orientation. Orientations 5 to 8 swap the height and the width.
 _TRANSPOSITIONS = {2: 0, 3: 3, 4: 1, 5: 5, 6: 4, 7: 6, 8: 2}
+_WHITE_LEVELS = (1, 255, 1023, 4095, 16383, 65535)
+_WHITE_FIX = "declare the brightest value in a --preparation file, as in white = 4095"
 _NEARLY_BLACK, _NEARLY_WHITE = 16, 240
 
 
@@ -50,18 +53,30 @@ def read_shape(file: Path) -> Shape:
         return 1 if image.mode in _GRAY_MODES else 3, *(image.size if is_sideways else image.size[::-1])
 
 
-def read_pixels(file: Path | BinaryIO, shape: Shape, draft: bool = False, remark: Remark = lambda _: None) -> Pixels:
+def white_level(file: Path) -> int:
+    """Return the smallest usual maximum that covers a grayscale image with more than 8 bits, or 0 for other images."""
+    with open_image(file) as image:
+        if image.mode not in _HIGH_BIT_DEPTH_MODES:
+            return 0
+        high = np.nanmax(np.asarray(image))
+        return next((level for level in _WHITE_LEVELS if high <= level), None) or math.ceil(high)
+
+
+def read_pixels(
+    file: Path | BinaryIO, shape: Shape, draft: bool = False, remark: Remark = lambda _: None, white: float = 0
+) -> Pixels:
     """Decode an image file to an array of `shape`, or raise `DataError` with the cause.
 
     Args:
         draft: Whether to decode a large JPEG file at a reduced scale, which is faster but gives slightly other pixels.
+        white: The value that becomes 255 in a grayscale image with more than 8 bits, or 0 for its full range.
     """
     with open_image(file) as image:
         if draft:
             image.draft(None, (2 * max(shape[1:]),) * 2)
         has_pages = image.format != "MPO" and getattr(image, "is_animated", False)  # MPO: a photo and its previews
         has_deep_color = image.mode not in _HIGH_BIT_DEPTH_MODES and ";16" in str(getattr(image, "tile", ""))
-        pixels = prepare_image(_flatten(_to_8_bits(upright(image), remark), remark), *shape)
+        pixels = prepare_image(_flatten(_to_8_bits(upright(image), white, remark), remark), *shape)
         if has_pages and pixels.min() == pixels.max():
             raise DataError("it has several pages or frames, and the first is blank; save the one to use as a file")
         if has_pages:
@@ -99,19 +114,20 @@ def _orientation(image: "Image") -> int:
     return 0
 
 
-def _to_8_bits(image: "Image", remark: Remark) -> "Image":
-    """Scale a 16-bit, 32-bit or float image from the smallest usual range that contains its own values."""
+def _to_8_bits(image: "Image", white: float, remark: Remark) -> "Image":
+    """Scale a 16-bit, 32-bit or float image to 8 bits. See `read_pixels`."""
     from PIL.Image import fromarray
 
     if image.mode not in _HIGH_BIT_DEPTH_MODES:
         return image
-    values = np.asarray(image, dtype=np.float32)
+    values, limit = np.asarray(image, dtype=np.float32), white or (1 if image.mode == "F" else _WHITE_LEVELS[-1])
     low, high = values.min(), values.max()
-    white = next((limit for limit in (1, 255, 4095, 65535) if 0 <= low <= high <= limit), None)
-    if white is None:
-        raise DataError(f"its values range from {low:g} to {high:g}, but must be from 0 to 65,535")
-    remark(f"values from 0 to {white:,} are scaled to 8 bits (for another range, convert all images to 8 bits)")
-    return fromarray(np.rint(values * (255 / white)).astype(np.uint8))
+    if not 0 <= low <= high <= (np.inf if white else limit):
+        raise DataError(f"its values range from {low:g} to {high:g}, but must be from 0 to {limit:,g}; {_WHITE_FIX}")
+    remark(f"values from 0 to {limit:,g} are scaled to 8 bits{', and higher ones are clipped' * bool(high > limit)}")
+    if not white and high * 255 < limit * _NEARLY_BLACK:
+        remark(f"the image is nearly black; {_WHITE_FIX}")
+    return fromarray(np.rint(values.clip(max=limit) * (255 / limit)).astype(np.uint8))
 
 
 def _flatten(image: "Image", remark: Remark) -> "Image":

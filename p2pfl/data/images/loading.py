@@ -14,7 +14,16 @@ import torch
 from torch.utils.data import Dataset
 
 from p2pfl.data.examples import JSON, Data, Examples, Measured, assemble, hold_back
-from p2pfl.data.images.decoding import Pixels, Shape, open_image, prepare_image, read_pixels, read_shape, upright
+from p2pfl.data.images.decoding import (
+    Pixels,
+    Shape,
+    open_image,
+    prepare_image,
+    read_pixels,
+    read_shape,
+    upright,
+    white_level,
+)
 from p2pfl.data.images.folders import MAX_FILES_LISTED, LabeledImages
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError
@@ -27,6 +36,7 @@ if TYPE_CHECKING:
 
 DEFAULT_SHAPE = (3, 32, 32)  # (channels, height, width) when the shape must not be inferred from the images
 DRAFT = "draft"  # key in `Data.preparation`: whether JPEG files are decoded at a reduced scale, see `read_pixels`
+WHITE = "white"  # key in `Data.preparation`: the brightest value of images with more than 8 bits, see `read_pixels`
 
 _MAX_DEFAULT_MODEL_BYTES = 10**8
 _MODEL_BYTES_PER_INPUT = 128 * 4  # the float32 weights in the first layer of the default `mlp`
@@ -37,12 +47,13 @@ class _DeclaredShape(msgspec.Struct, frozen=True, tag_field="kind", tag="image")
     channels: Literal[1, 3]
     height: Annotated[int, msgspec.Meta(ge=1)]
     width: Annotated[int, msgspec.Meta(ge=1)]
+    white: Annotated[float, msgspec.Meta(ge=0, le=1e38)] = 0
 
 
-def image_preprocessing(shape: Sequence[int], draft: bool = False) -> Mapping[str, JSON]:
+def image_preprocessing(shape: Sequence[int], draft: bool = False, white: float = 0) -> Mapping[str, JSON]:
     """Return the preprocessing specification for images of shape (channels, height, width)."""
     sizes = dict(zip(("channels", "height", "width"), shape, strict=True))
-    return {"kind": "image", **sizes, **({DRAFT: True} if draft else {})}
+    return {"kind": "image", **sizes, **({DRAFT: True} if draft else {}), **({WHITE: white} if white else {})}
 
 
 def declared_shape(preprocessing: Mapping[str, JSON]) -> tuple[int, int, int]:
@@ -91,6 +102,7 @@ def load_images(
     shape: Shape | None = None,
     size: tuple[int, int] | None = None,
     whole: bool = False,
+    white: float = 0,
 ) -> Data:
     """Load images as a dataset. If they include no test set, about 20% are held out.
 
@@ -99,6 +111,7 @@ def load_images(
             grayscale only if all of them are.
         size: The (height, width) that the user named. It applies unless `shape` is given, and enables `DRAFT`.
         whole: See `load_data`.
+        white: See `read_pixels`. If `shape` is inferred, so is one value for all images, which keeps their contrast.
 
     Raises:
         DataError: If some files are not readable images. The message lists the first few.
@@ -110,6 +123,8 @@ def load_images(
         # The EXIF orientation of a PNG file may follow its pixels.
         height, width = size or _read_each(files[:1], "", lambda _: _decoded_size(files[0]))[0]
         shape = max(channels for channels, _, _ in shapes), height, width
+        gray = [file for file, (channels, _, _) in zip(files, shapes, strict=True) if channels == 1]
+        white = max(_read_each(gray, "measuring brightness", lambda index: white_level(gray[index])), default=0)
         if size is None and (sizes := len({image_shape[1:] for image_shape in shapes})) > 1:
             notes.insert(
                 0,
@@ -130,7 +145,7 @@ def load_images(
     else:
         train, test = hold_back(contents, whole=whole)
     data = assemble(name, (train, images.targets[train]), (test, images.targets[test]), images.classes)
-    samples = _ImageFiles([files[index] for index in (*train, *test)], shape, draft)
+    samples = _ImageFiles([files[index] for index in (*train, *test)], shape, draft, white)
     needed_bytes = len(files) * math.prod(shape)
     if needed_bytes > min(MAX_IMAGE_BYTES, machine_memory_bytes() // 2):
         reason = f"the images need {needed_bytes / 1e9:.1f} GB at {shape[2]}×{shape[1]} pixels (see --image-size)"
@@ -149,7 +164,7 @@ def load_images(
         train=parts[0],
         test=parts[1],
         input_shape=shape,
-        preparation=image_preprocessing(shape, draft),
+        preparation=image_preprocessing(shape, draft, white),
         notes=tuple(notes),
         measured=data.measured | measured,
     )
@@ -162,13 +177,14 @@ class _ImageFiles(Dataset[torch.Tensor]):
     files: Sequence[Path]
     shape: Shape
     draft: bool
+    white: float
 
     def __len__(self) -> int:
         return len(self.files)
 
     def __getitem__(self, index: int) -> torch.Tensor:
         file = self.files[index]
-        (pixels,) = _read_each([file], "", lambda _: read_pixels(file, self.shape, self.draft))
+        (pixels,) = _read_each([file], "", lambda _: read_pixels(file, self.shape, self.draft, white=self.white))
         return torch.from_numpy(pixels.astype(np.float32, order="C")).div_(255)
 
     def read_all(self, notes: list[str]) -> Pixels:
@@ -179,7 +195,9 @@ class _ImageFiles(Dataset[torch.Tensor]):
         def read(index: int) -> None:
             file = self.files[index]
             name = printable(f"{file.parent.name}/{file.name}")
-            pixels[index] = read_pixels(file, self.shape, self.draft, lambda text: remarks[text].append(name))
+            pixels[index] = read_pixels(
+                file, self.shape, self.draft, lambda text: remarks[text].append(name), self.white
+            )
 
         _read_each(self.files, "reading images", read)
         notes += [f"{format_names(sorted(names), 2)}: {text}" for text, names in sorted(remarks.items())]

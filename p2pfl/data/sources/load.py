@@ -7,7 +7,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, cast, get_args
 
 import numpy as np
 import torch
@@ -17,7 +17,7 @@ from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.folders import LabeledImages
 from p2pfl.data.images.labels import find_images
-from p2pfl.data.images.loading import DEFAULT_SHAPE, DRAFT, check_default_model_size, declared_shape, load_images
+from p2pfl.data.images.loading import DEFAULT_SHAPE, DRAFT, WHITE, check_default_model_size, declared_shape, load_images
 from p2pfl.data.partition import Indices, split_samples
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.chats import NAME as CHATS
@@ -158,10 +158,10 @@ def load_data(
     if text_source is not None:
         form, preparation = None if preparation is None else decode_text_preprocessing(preparation), None
         target = None if target == text_source.target else target
-    shape, classes = None, None
+    shape, classes, white = None, None, 0.0
     if preparation is not None:
         if preparation.get("kind") == "image":
-            shape = declared_shape(preparation)
+            shape, white = declared_shape(preparation), cast("float", preparation.get(WHITE, 0))
             if size and size != shape[1:] and encoding is None:
                 raise DataError("--image-size and --image-shape (or --preparation) name different sizes. Remove one.")
             size, preparation = shape[1:] if images and preparation.get(DRAFT) else size, None
@@ -198,7 +198,7 @@ def load_data(
     elif images is not None:
         path = Path(name).expanduser()
         shape = shape or ((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])) if private else None)
-        data = _with_origin(path, load_images(path.name, images, shape, size, whole))
+        data = _with_origin(path, load_images(path.name, images, shape, size, whole, white))
         data = replace(data, public_classes=classes) if classes else data
     else:
         root = Path("data") if root is None else root.expanduser()

@@ -41,6 +41,7 @@ class InputImageShape(msgspec.Struct, frozen=True):
     height: Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE_PIXELS)]
     width: Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE_PIXELS)]
     draft: bool = False  # see `read_pixels`
+    white: Annotated[float, msgspec.Meta(ge=0, le=1e38)] = 0
 
 
 @dataclass(frozen=True)
@@ -82,7 +83,8 @@ def read_images(
     for name, file in files:
         remarks: list[str] = []
         try:
-            images.append(read_pixels(file, (shape.channels, shape.height, shape.width), shape.draft, remarks.append))
+            size = shape.channels, shape.height, shape.width
+            images.append(read_pixels(file, size, shape.draft, remarks.append, shape.white))
         except DataError as error:
             unreadable.append(f"{name} ({error})")
         for remark in remarks:

@@ -152,7 +152,8 @@ class LearnerBuilder:
         common = decode_agreed_schema(self.local_schema.common) if self.local_schema is not None else None
         shape = common.shape if isinstance(common, TensorSchema) else ()
         if self._has_fixed_shape and shape not in ((), full_dataset.input_shape):
-            full_dataset = self._load_dataset(self.name, image_preprocessing(shape))  # resizing twice would lose detail
+            # Resizing twice would lose detail.
+            full_dataset = self._load_dataset(self.name, {**full_dataset.preparation, **image_preprocessing(shape)})
         self.notes = ()
         if not is_builtin_data(full_dataset):
             train, test = self._keep_sides(full_dataset.train, full_dataset.test, "test")
