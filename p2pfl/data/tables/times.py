@@ -43,7 +43,7 @@ def parse_times(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDAr
             f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. Use "
             f"--time {shell_quote(f'{name}:order=dmy')} or --time {shell_quote(f'{name}:order=mdy')}."
         )
-    return np.append(readings[0], -np.inf)[np.asarray(codes)]  # an empty cell has the code -1
+    return np.append(readings[0], -np.inf).take(codes)  # an empty cell has the code -1
 
 
 def format_time(time: float, cells: "pd.Series[Any]") -> str:
