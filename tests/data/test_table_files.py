@@ -212,7 +212,7 @@ def test_delimited_text_file_is_read_like_csv(tmp_path: Path, name: str, separat
         ("a.csv", b'[{"age": 1}]', ("JSON", "Export")),
         ("a.csv", b"PAR1\x15\x04", ("Parquet", "Rename")),
         ("a.sas7bdat", bytes(40), ("SAS", "Export")),
-        ("a.csv.gz", gzip.compress(CLEAN.encode())[:50], ("incomplete",)),
+        ("a.csv.gz", gzip.compress(CLEAN.encode(), mtime=0)[:50], ("incomplete",)),
         ("a.txt", b"a b c\n1 2 3\n4   6\n", ("row 3", "too few")),
     ],
 )
