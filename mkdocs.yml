@@ -122,6 +122,7 @@ nav:
           - reference/commands/bench.md
           - reference/commands/dataset.md
           - reference/commands/demo.md
+          - reference/commands/describe.md
           - reference/commands/doctor.md
           - reference/commands/evaluate.md
           - reference/commands/log.md

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Callable, Collection
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
+from p2pfl.data.schema.compare import compare_scales
 from p2pfl.errors import RecipeError, SchemaMismatch, UsageError
 from p2pfl.events import INCOMPATIBLE, RunEvent, Sink, Started, Warned
 from p2pfl.learning.learner import DatasetLike
@@ -145,7 +146,10 @@ class LocalNetwork:
                     tasks = {name: group.create_task(self._run_peer(name, rounds)) for name in self.peers}
                     await self._raise_if_stalled(tasks.values())
         except BaseExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+            error = errors.exceptions[0]
+            if isinstance(error, RecipeError | SchemaMismatch) and not self._has_started:
+                error.args = ("\n".join([str(error), *self._unreported_scale_differences(str(error))]),)
+            raise error from None
         finally:
             self._display = None
         return Results({name: task.result() for name, task in tasks.items()})
@@ -167,6 +171,13 @@ class LocalNetwork:
                     self._conflicts or [*self._warnings] or ["Check that no peer was stopped or excludes another."]
                 )
                 raise RecipeError("\n".join(["the peers cannot start training together.", *reasons]), "others differ")
+
+    def _unreported_scale_differences(self, reported: str) -> list[str]:
+        """Compare the units of the peers' columns, which the peers only do once their columns and classes match."""
+        with suppress(UsageError):  # the error that is being raised may be that the data cannot be read
+            datasets = {name: data for name in sorted(self.peers) if (data := self.peers[name].read_data())}
+            return [f"{name}: {each.text}" for name, each in compare_scales(datasets) if each.text not in reported]
+        return []
 
     @property
     def _conflicts(self) -> list[str]:

@@ -453,6 +453,11 @@ class Peer:
         """Whether the peer has been started and is not reading data, building its model or training at the moment."""
         return self._run is not None and self._run.driver.is_idle
 
+    def read_data(self) -> Data | None:
+        """Return the peer's data before it is converted to the network's schema, or None if `model` is not a name."""
+        builder = self._config.training.model
+        return builder.read() if isinstance(builder, LearnerBuilder) else None
+
     def request_settings(self, **settings: Setting | CustomComponent) -> None:
         """Request additional recipe settings, such as `rounds=10`, before running the peer."""
         self._requested_settings = RequestedSettings(self._requested_settings).with_overrides(**settings).settings

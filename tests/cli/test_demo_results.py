@@ -163,7 +163,7 @@ def test_gains_are_kept_if_privacy_cost_measurement_fails(failure, stopped, fact
             raise failure
 
     console = Console(file=io.StringIO(), width=100)
-    demo = FailingDemo({}, ["north"], "heart", None, {}, None, console, False, (), None)
+    demo = FailingDemo({}, ["north"], "heart", {}, None, console, False, (), None)
     assert demo._measure_gains_and_privacy(None) == ([{"name": "north"}], None, stopped)
     assert console.file.getvalue().count("\n") == (0 if stopped else 1)
     assert mentions(console.file.getvalue(), *facts)

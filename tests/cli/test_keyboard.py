@@ -96,7 +96,7 @@ def test_large_demo_trains_local_baseline_for_first_writer_only(tmp_path, monkey
     monkeypatch.setattr(pool, "run_jobs", run_jobs)
     console, page = Console(file=io.StringIO()), SimpleNamespace(show_baseline_progress=lambda done, total: None)
     scenario = SCENARIOS["keyboard"].with_peers(30)
-    demo = Demo({}, names, scenario.data, None, {}, tmp_path, console, False, (), page, scenario)
+    demo = Demo({}, names, scenario.data, {}, tmp_path, console, False, (), page, scenario)
     specs = [PeerSpec(name=name, seat="0", network="home", data="", part=(1, 30), settings={}) for name in names]
     assert demo._train_baselines(None, specs) == ([], [])  # one writer's accuracy does not represent all
     assert trained == [("writer-1", False)]

@@ -99,7 +99,7 @@ def test_custom_vocabulary_supports_other_languages(tmp_path):
     ("name", "facts"),
     [
         ("tea.txt:colour=red", ("option 'colour'",)),
-        ("tea.txt:text=review", ("option text", "column", "not a table")),
+        ("tea.txt:writer=who", ("option writer", "column", "not a table")),
         ("tea.txt:length=many", ("length", "'many'")),
         ("tea.txt:predict=classes", ("no classes", "subfolder")),
         ("tea.csv:target=a", ("no text column", "tea.csv")),

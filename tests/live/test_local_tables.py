@@ -124,6 +124,16 @@ def test_local_network_raises_if_no_majority_is_compatible(tmp_path: Path, monke
         network.run()
 
 
+def test_local_network_reports_units_together_with_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
+    network = p2pfl.LocalNetwork(rounds=1)
+    for name, columns, factor in (("a", "age,bp", 1), ("b", "age,weight", 365)):
+        file = write_patients(tmp_path / f"{name}.csv", columns, "low mid", (20, 61), 1)
+        network.add(name, "logistic", str(file), target="ill", factor={"age": factor})
+    with pytest.raises(RecipeError, match=naming("--rename weight=bp", "--factor age=")):
+        network.run()
+
+
 def test_local_network_raises_if_models_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
     network = p2pfl.LocalNetwork(rounds=1)

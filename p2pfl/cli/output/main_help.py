@@ -63,7 +63,6 @@ _SUMMARIES = {name: summary for commands in TOPICS.values() for name, summary in
 _INDENT = max(map(len, _SUMMARIES)) + 4
 _INTRODUCTION = "Peers find each other, train on their own data, and average their models."
 _FOOTER = (
-    "",
     "Get started: p2pfl demo         Options and examples: p2pfl COMMAND --help",
     "Options before COMMAND: --version, --debug, --install-completion, --help",
 )
@@ -98,5 +97,5 @@ class TopicGroup(TyperGroup):
                 lines.append(f"  {typer.style(name, fg='cyan')}{' ' * (_INDENT - 2 - len(name))}{first}")
                 lines += [" " * _INDENT + text for text in continuation]
         for line in _FOOTER:
-            lines += textwrap.wrap(line, width) or [""]
+            lines += textwrap.wrap(line, width)
         print_help("\n".join(lines))

@@ -1,13 +1,13 @@
 """Compares datasets on one machine, as peers with these datasets would before training."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from p2pfl.data.examples import Data
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
-from p2pfl.data.schema.scale_check import check_scales
+from p2pfl.data.schema.scale_check import ScaleFinding, check_scales
 from p2pfl.data.schema.schema import build_peer_schema, decode_agreed_schema, encode_schema, numeric_column_names
-from p2pfl.data.tables.preprocessing import TablePreprocessing
+from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 from p2pfl.errors import DataError
 
 
@@ -21,15 +21,23 @@ def compare_datasets(datasets: Mapping[str, Data]) -> tuple[tuple[str, ...], tup
     )
     agreement = merge_schemas(reports)
     errors, warnings = [*agreement.differences], [*agreement.remarks]
-    encoded = agreement.common or merge_schemas(reports[:1]).common
-    common = decode_agreed_schema(encoded) if encoded else None
+    common = decode_agreed_schema(agreement.common) if agreement.common else None
     for index, (name, data) in enumerate(datasets.items()):
         if common is not None and index not in agreement.refused:
             try:
                 warnings += (f"{name}: {note}" for note in convert_to_schema(data, common).notes)
             except DataError as error:
                 errors.append(f"{name}: {error}")
-        elif isinstance(common, TablePreprocessing) and numeric_column_names(data):
-            for finding in check_scales(data, common):
-                (errors if finding.is_error else warnings).append(f"{name}: {finding.text}")
+    refused = {reports[index][0] for index in agreement.refused}
+    for name, finding in compare_scales(datasets):
+        if name in refused:  # conversion has checked the others
+            (errors if finding.is_error else warnings).append(f"{name}: {finding.text}")
     return tuple(errors), tuple(warnings)
+
+
+def compare_scales(datasets: Mapping[str, Data]) -> Iterator[tuple[str, ScaleFinding]]:
+    """Yield each table's columns whose unit or codes differ from the first table's, even if other columns differ."""
+    tables = [(name, data) for name, data in datasets.items() if numeric_column_names(data)]
+    for name, data in tables[1:]:
+        for finding in check_scales(data, decode_table_preprocessing(tables[0][1].preparation)):
+            yield name, finding

@@ -124,6 +124,7 @@ def check_target(table: Table) -> None:
     if not table.schema.names("target"):
         suggestion = did_you_mean_suffix(target, names)
         problem = f"there is no column {target!r}{suggestion or '.'}" if target else "no target column was specified."
+        problem = f"the target column {target!r} is ignored." if target in table.frame else problem
         raise DataError(
             f"{problem} {table.file.name} has the columns {', '.join(names)}. Choose the column to predict "
             "with --target COLUMN (target= in Python)."
