@@ -509,6 +509,7 @@ def test_invalid_predict_input_gives_one_line_error(
     assert mentions(usage_error(run, "predict", digits.file, "rows.csv"), "table", "image files")
     assert "columns rooms, age" in usage_error(run, "predict", houses.file, mnist)
     assert mentions(usage_error(run, "predict", digits.file, mnist, "--invert", "perhaps"), "auto", "yes", "no")
+    assert "--factor" in usage_error(run, "predict", houses.file, "rooms=3", "--factor", "rooms=2")
     short = tmp_path / "short.csv"
     short.write_text("rooms\n1\n")
     assert "'age'" in usage_error(run, "predict", houses.file, short)

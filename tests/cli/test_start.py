@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.cli.options.suggested_commands import join_command, shared_read_options
+from p2pfl.cli.options.suggested_commands import join_command, predict_command, shared_read_options
 from p2pfl.data.sources.load import load_data
 from p2pfl.network.addresses.interfaces import insecure_warning
 from p2pfl.recipe.read_options import read_arguments
@@ -146,6 +146,11 @@ def test_join_command_omits_options_of_one_site(tmp_path, monkeypatch, options, 
         'target = "Krank"\ntask = "regression"\ncolumns = [{kind = "number", name = "age", mean = 3, std = 2}]'
     )
     assert " ".join(read_arguments(shared_read_options(load_data("a.csv", **options), options))) == expected
+
+
+def test_predict_command_repeats_the_conversions_of_a_table() -> None:
+    options = {"target": "ill", "ignore": ("id",), "factor": ("weight=0.5",)}
+    assert predict_command("m", "table", "", options) == "p2pfl predict m NEW.csv --factor weight=0.5 --if-present"
 
 
 SINGLE_PEER = ("--min-peers", "1", "--steps", "1", "--device", "cpu", "--out", "run", "--part", "1/40")

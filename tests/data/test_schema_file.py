@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from p2pfl.data.schema.scale_check import fitting_scales
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import DataError
 from tests.support.messages import mentions, naming
@@ -85,6 +86,19 @@ def test_match_case_keeps_genotypes_apart(tmp_path):
 def test_rows_without_target_are_dropped_when_inputs_are_filled_in(tmp_path):
     data = load_data(write(tmp_path, "a.csv", "x,y\n,0\n1,\n" + "2,0\n3,1\n" * 4), target="y", missing="mean")
     assert (len(data.train) + len(data.test), data.labels) == (9, ("0", "1"))
+
+
+def test_names_and_values_may_contain_separators(tmp_path):
+    rows = "".join(f'{["low", "high"][row % 2]},"{["not done, refused", row][row > 0]}"\n' for row in range(30))
+    file = write(tmp_path, "a.csv", "Q1: pay,sex (1=m)\n" + rows)
+    options = {"recode": ["Q1: pay:low=<=50K"], "missing_code": ["sex (1=m)=not done, refused"], "missing": "mean"}
+    data = load_data(file, target="Q1: pay", **options)
+    assert (data.labels, data.input_shape) == (("<=50K", "high"), (1,))
+
+
+def test_stored_scale_is_dropped_after_a_change_of_unit(export):
+    scales = {"age": (50.0, 10.0), "weight": (140.0, 20.0), "height": (170.0, 9.0)}
+    assert fitting_scales(load_data(export, **OPTIONS), scales).keys() == {"age", "height"}
 
 
 def test_option_that_changes_no_cell_is_reported(export):

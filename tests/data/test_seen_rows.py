@@ -26,6 +26,7 @@ EXPORTS = {
     "dropped": lambda frame: frame.drop(columns="bp"),
     "target": lambda frame: frame.assign(ill=np.roll(frame.ill, 1)),
     "rounded": lambda frame: frame.round(1),
+    "aged": lambda frame: frame.assign(age=frame.age + 1),
     "unit": lambda frame: frame.assign(weight=frame.weight * 2.2),
 }
 
@@ -68,6 +69,33 @@ def test_new_visits_of_a_trained_patient_are_found(tmp_path):
     file = write(tmp_path / "new.csv", patients(200, seed=1).assign(person=ids))
     matches = match_rows(record, load_data(file, target="ill", group="person", whole=True).test)
     assert np.flatnonzero(matches.same_group).tolist() == sorted(old.train.rows.positions)
+
+
+def test_groups_of_the_record_apply_to_data_without_groups(tmp_path):
+    record, old = recorded(tmp_path, patients(200).assign(tumor=np.arange(200) // 4), group="tumor")
+    file = write(tmp_path / "new.csv", patients(50, seed=1).assign(tumor=np.arange(50)))
+    matches = match_rows(record, load_data(file, encoding=old.preparation, whole=True).test)
+    assert set(np.flatnonzero(matches.same_group)) == set(old.train.rows.positions // 4)
+    assert not match_rows(record, load_data(file, target="ill", group="none", whole=True).test).same_group.any()
+    without_column = load_data(write(file, patients(50, seed=1)), target="ill", whole=True)
+    assert "no group column" in match_rows(record, without_column.test).warnings[0]
+
+
+def test_ids_identify_changed_rows_but_row_numbers_do_not(tmp_path):
+    def trained(frame):
+        data = load_data(write(tmp_path / "new.csv", frame.assign(id=range(200))), encoding=old.preparation, whole=True)
+        return np.flatnonzero(match_rows(record, data.test).trained).tolist()
+
+    record, old = recorded(tmp_path, patients(200).assign(id=range(200)), ignore=["id"])
+    changed = patients(200).assign(age=lambda frame: frame.age + 1, bp=lambda frame: frame.bp / 7.5)
+    assert trained(changed) == sorted(old.train.rows.positions)
+    assert trained(patients(200, seed=1)) == []
+
+
+def test_export_without_known_rows_is_reported(tmp_path):
+    record, _ = recorded(tmp_path, patients(200))
+    new = load_data(write(tmp_path / "new.csv", patients(200, seed=1)), target="ill")
+    assert "0 of 200" in keep_sides(record, new.train, new.test, "test", False)[2][0]
 
 
 def test_record_is_private_and_stored_once(tmp_path, home):

@@ -84,7 +84,9 @@ def test_repeated_id_becomes_the_group(table, name):
     assert cells(single_rows.train, name) & cells(single_rows.test, name)
 
 
-@pytest.mark.parametrize(("name", "count"), [("ward_id", 6), ("patient_age", 40), ("patient_id", 200), ("code", 40)])
+@pytest.mark.parametrize(
+    ("name", "count"), [("ward_id", 6), ("patient_age", 40), ("patient_id", 200), ("code", 40), ("store_id", 30)]
+)
 def test_other_columns_are_not_groups(table, name, count):
     assert load_data(table(**{name: [row % count for row in range(200)]}), target="y").train.rows.groups is None
 
@@ -123,6 +125,31 @@ def test_ambiguous_dates_need_an_order(table):
     assert cells(load_data(file, target="y", time="day:order=mdy").test) == {4.5}
 
 
+def test_start_of_test_period_needs_unambiguous_dates(table):
+    file = table(day=[f"{month:02}/01/2024" for month in range(1, 13)])
+    assert len(load_data(file, target="y", time="day").test) == 2  # both readings give the same order
+    with pytest.raises(DataError, match=naming("order=")):
+        load_data(file, target="y", time="day:from=2024-01-07")
+    assert len(load_data(file, target="y", time="day:from=2024-07-01,order=mdy").test) == 6
+
+
+def test_one_row_never_changes_the_side_of_other_rows_in_a_private_split(table):
+    def training_rows(who, day, time="day:from=2024-12-01"):
+        data = load_data(table(who=who, day=day), target="y", group="who", time=time, private=True)
+        return cells(data.train) - {53.5}
+
+    who, days = [*map(str, range(50)), "new", "new", "new"], [*DAYS, "", "", DAYS[-1]]
+    before = training_rows(who, days)
+    assert before == training_rows([*who, "new"], [*days, DAYS[0]]) == training_rows([*who, "0"], [*days, DAYS[-1]])
+    with pytest.raises(DataError, match=naming("order=")):
+        training_rows(who[:50], [day.strftime("%m/%d/%Y") for day in DAYS])
+
+
+def test_split_of_an_earlier_release_reports_its_weaknesses(table):
+    data = load_data(table(patient=visits()), target="y", ignore=["patient"], legacy=True)
+    assert mentions(" ".join(data.notes), "--group patient", "earlier release")
+
+
 def test_groups_that_begin_last_are_held_out(table):
     data = load_data(table(who=visits(10, 5), day=DAYS), target="y", group="who", time="day")
     assert cells(data.test, "who") == {"P8", "P9"}
@@ -141,6 +168,7 @@ def test_sorted_dates_prompt_a_warning(table, days, warns):
         ({"group": "y"}, "target"),
         ({"time": "who"}, "P0"),
         ({"time": "day:from=2030-01-01"}, "2030-01-01"),
+        ({"time": "day:from=09/02/2024"}, "2025-01-31"),
         ({"time": "day", "fold": Fold(1, 2)}, "--fold"),
         ({"group": "who", "fold": Fold(1, 2, "site", whole=True)}, "by=site"),
     ],

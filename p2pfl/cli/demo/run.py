@@ -329,7 +329,7 @@ class Demo:
         model_spec = str(self.settings.get("model", ""))
         arguments += ["--model", model_spec] if is_function_reference(model_spec) else []
         kind = read_model_metadata(model).preparation.get("kind") if model.exists() else None
-        asking = predict_command(str(model), kind, model_spec) if kind in ("table", "text") else ""
+        asking = predict_command(str(model), kind, model_spec, self.read_settings) if kind in ("table", "text") else ""
         return [
             (f"p2pfl analyze {shell_quote(self.folder)}", "plots the results"),
             *([(shell_join(arguments), "")] if model.exists() else []),

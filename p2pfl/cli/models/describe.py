@@ -35,6 +35,10 @@ p2pfl describe export.xlsx --target ill --rename Alter=age --missing-code -999 -
 p2pfl describe north.csv south.csv --target ill"""
 
 _MAX_COLUMNS_SHOWN = 200
+_SCHEMA_HEADER = """\
+# Pass this file to --preparation. A column's role is input, target, ignored, group or time. Optional keys of a column:
+#   source = "name in this file"   missing_codes = [-999]   recode = { B = "benign" }   factor = 0.4536   unit = "kg"
+"""
 
 
 @dataclass(frozen=True)
@@ -148,7 +152,7 @@ def _write_schema(out: Path, description: _Description) -> None:
 
     comments = {column.name: column.values for column in description.columns if column.role in ("input", "target")}
     try:
-        out.write_text(schema_to_toml(description.schema, comments), encoding="utf-8")
+        out.write_text(_SCHEMA_HEADER + schema_to_toml(description.schema, comments), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {out}: {error.strerror}") from error
 

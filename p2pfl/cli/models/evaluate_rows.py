@@ -48,6 +48,8 @@ def select_evaluation_rows(
             f"this machine has no record of the rows that {file} was trained on, so the model may have seen the rows "
             "that are evaluated, and the scores may be too high. Use only rows that were not in its training data."
         )
+    for warning in matches.warnings:
+        _warn(warning)
     if count := int((matches.ambiguous & ~is_seen).sum()):
         _warn(
             f"{count} of {len(data.test)} rows equal a training row. They are used, because the data has so few "
@@ -62,9 +64,15 @@ def select_evaluation_rows(
             f"{pluralize(len(is_seen), noun)}{detail}. Use new data, or add --all to evaluate on them anyway."
         )
     entries = {"selection": "unseen" if record.ids else "all", "left_out": int(is_seen.sum())}
-    if is_seen.any():
+    if record.ids:
         _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
+    if is_seen.any():
         data = replace(data, test=select(data.test, ~is_seen))
+    if data.test.rows is not None and (groups := data.test.rows.groups) is not None and len({*groups}) < len(groups):
+        _warn(
+            f"the {len(groups)} {noun}s belong to {pluralize(len({*groups}), 'group')}. The scores are less certain "
+            f"than the number of {noun}s and any confidence intervals suggest."
+        )
     return data, {**entries, "left_out_by_group": by_group}
 
 

@@ -17,7 +17,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.errors import DataError, ModelError, UsageError
 from p2pfl.printable import printable, shell_quote
-from p2pfl.recipe.read_options import read_options
+from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name
 from p2pfl.types import Missing
@@ -39,6 +39,7 @@ p2pfl predict alice.safetensors "how are"
 
 p2pfl predict alice.safetensors letter.txt"""
 
+_HARMLESS_SETTINGS = ("target", "task", "missing", "ignore", "image_size")  # these never change an input value
 _MAX_PRINTED_ROWS = 1000  # maximum number of predictions that are printed as a table
 
 
@@ -82,13 +83,19 @@ def command(
     saved = SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, model))
     kind = metadata.preparation.get("kind")
     files = [Path(name) for name in inputs]
+    cells = [text for text, path in zip(inputs, files, strict=True) if "=" in text and not path.exists()]
+    is_typed_row = len(cells) == len(inputs)
+    file_flags = read_arguments({key: value for key, value in read_settings.items() if key not in _HARMLESS_SETTINGS})
+    if file_flags and (kind != "table" or is_typed_row):
+        raise UsageError(
+            f"{file_flags[0]} applies only to table files. Remove it, and give any typed values in the model's units."
+        )
     if kind in ("text", "next word"):
         predictions = _predict_texts(saved, inputs, top)
     elif kind == "image":
         predictions = _predict_images(saved, files, invert, top or 1)
     elif kind == "table":
-        cells = [text for text, path in zip(inputs, files, strict=True) if "=" in text and not path.exists()]
-        if cells and len(cells) == len(inputs):
+        if is_typed_row:
             predictions = [_predict_single_row(saved, cells, top or 1)]
         else:
             predictions = _predict_tables(saved, files, top or 1, read_settings)
@@ -145,6 +152,8 @@ def _predict_images(model: "SavedModel", paths: Sequence[Path], invert: str, top
 
     image_format = input_image_shape(model)
     tables = [path for path in paths if is_table(path)]
+    if folder := next(filter(Path.is_dir, paths), None):
+        raise UsageError(f"{folder} is a folder. Pass the image files in it, as in {shell_quote(folder)}/*.jpg.")
     if tables:
         raise ModelError(f"{model.name} expects images, but {tables[0]} is a table. Pass image files instead.")
     prepared = read_images([(str(path), path) for path in paths], image_format, _print_note)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from p2pfl.printable import shell_join
-from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.recipe.read_options import ReadOptions, read_arguments
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
 from p2pfl.recipe.settings import PRIVACY, settings_in_group
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from p2pfl.data.examples import Data
 
 _SHARED_TEXT_OPTIONS = ("text", "predict", "vocabulary")  # text options that all peers need, see `data.text.reading`
+_CONVERSION_SETTINGS = ("preparation", "sheet", "header_row", "missing_code", "rename", "recode", "factor")
 _PRIVACY_SETTINGS = (*settings_in_group(PRIVACY), "topology", "min_peers", "classes")
 
 
@@ -27,7 +28,7 @@ def join_command(
     part: tuple[int, int] | None,
     warning: str,
     settings: Mapping[str, Setting] | None = None,
-    read_arguments: Sequence[str] = (),
+    data_arguments: Sequence[str] = (),
     *,
     project: Path | None = None,
 ) -> str:
@@ -48,10 +49,10 @@ def join_command(
     if project is None or not (is_partitioned or is_function_reference(data)):
         spec = f"ITS-OWN-DATA{_shared_text_options(data) if project is None else ''}"  # a project already sets them
         arguments += ["--data", data if is_partitioned or data == "mnist10k" else spec]
-    arguments += read_arguments
+    arguments += data_arguments
     if is_partitioned and part is not None:
         arguments += ["--part", f"{part[0] % part[1] + 1}/{part[1]}"]
-    for key in _PRIVACY_SETTINGS if settings and settings.keys() & {"epsilon", "noise", "secure"} else ():
+    for key in _PRIVACY_SETTINGS if settings and settings.keys() & {"epsilon", "noise", "secure"} else ("min_peers",):
         if settings and key in settings:
             value = settings[key]
             arguments += [f"--{key.replace('_', '-')}", *([] if value is True else [str(value)])]
@@ -100,19 +101,22 @@ def _shared_text_options(data: str) -> str:
     return f":{shared}" if shared else ""
 
 
-def predict_command(model: str, kind: object, model_spec: str) -> str:
+def predict_command(model: str, kind: object, model_spec: str, options: Mapping[str, object]) -> str:
     """Return an example `p2pfl predict` command for a saved model, or an empty string if none applies.
 
     Args:
         model: The path of the model file.
         kind: The kind of preprocessing, such as "table", "image" or "text". See `Data`.
         model_spec: The local value of --model, which is repeated if it names custom code.
+        options: The options that the training data was read with. A new export of a table needs the same conversions.
     """
     example_input = {"table": "NEW.csv", "image": "NEW.png", "text": "SOME WORDS"}.get(str(kind))
     if not model or example_input is None:
         return ""
     model_arguments = ["--model", model_spec] if is_function_reference(model_spec) else []
-    return shell_join(["p2pfl", "predict", model, example_input, *model_arguments])
+    conversions = read_arguments({name: options.get(name) for name in _CONVERSION_SETTINGS if kind == "table"})
+    conversions += ["--if-present"] * bool({"--rename", "--recode", "--factor", "--missing-code"} & {*conversions})
+    return shell_join(["p2pfl", "predict", model, example_input, *model_arguments, *conversions])
 
 
 def resume_command(context: typer.Context, network: str, folder: Path) -> str:

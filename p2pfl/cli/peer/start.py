@@ -378,7 +378,7 @@ def command(
         if result.history:
             print_summary(console, run.summary, attack_notice)
             kind = builder.read().preparation.get("kind")
-            if predict_hint := predict_command(run.summary["model"] or "", kind, str(model or "")):
+            if predict_hint := predict_command(run.summary["model"] or "", kind, str(model or ""), reading):
                 print_line(console, f"to make predictions:  {predict_hint}")
         else:
             checkpoint_notice = (

@@ -40,7 +40,8 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
         if _has_drifted(values, observed, trained):
             messages.append(
                 f"column {column.name!r} has mean {observed[0]:.3g}, but the training data had mean {trained[0]:.3g} "
-                f"(std {trained[1]:.3g}). If the units differ, convert the column, or the predictions will be wrong."
+                f"(std {trained[1]:.3g}). If the units differ, the predictions will be wrong. Convert the column "
+                "with --factor, or pass the --preparation file that the training data was read with."
             )
     return tuple(messages)
 

@@ -1,6 +1,6 @@
 """Detects numeric columns whose unit or codes differ from the network's. It runs locally, and needs only the scales."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from math import log
 from typing import NamedTuple
 
@@ -10,7 +10,7 @@ import numpy.typing as npt
 from p2pfl.data.examples import Data
 from p2pfl.data.scales import Scale, scale_mismatch
 from p2pfl.data.schema.differences import recode_advice
-from p2pfl.data.schema.schema import column_scales, declared_units, numeric_column_values
+from p2pfl.data.schema.schema import column_scales, declared_units, numeric_column_names, numeric_column_values
 from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.preprocessing import TablePreprocessing, decode_table_preprocessing
 from p2pfl.printable import printable, shell_quote
@@ -31,6 +31,7 @@ def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFindin
     """Compare each numeric column of a table with the agreed scale, unless both declare the same unit for it."""
     scales, agreed_scales = column_scales(decode_table_preprocessing(data.preparation)), column_scales(common)
     columns, units, agreed_units = numeric_column_values(data, scales), declared_units(data), dict(common.units or ())
+    factors = {column.name: column.factor for column in data.train.rows.schema.columns} if data.train.rows else {}
     for own_name, name in zip(scales, respell([*scales], [*agreed_scales]), strict=True):
         if name not in agreed_scales or (name in agreed_units and own_name in units):
             continue  # `find_differences` compares the declared units
@@ -38,12 +39,28 @@ def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFindin
         if (values != local[0]).any():
             values = values[values != local[0]]  # empty cells were filled with the mean
         mismatch = scale_mismatch(values, local, agreed, is_declared="columns" not in data.measured)
-        if advice := _coding_advice(name, values, agreed) or (mismatch and _unit_advice(name, local, agreed)):
+        factor = factors.get(own_name, 1.0)
+        if advice := _coding_advice(name, values, agreed) or (
+            mismatch and _unit_advice(name, local[0], agreed, factor)
+        ):
             text = (
                 f"column {name!r} has mean {local[0]:.3g} (std {values.std():.3g}) on this peer, but mean "
                 f"{agreed[0]:.3g} (std {agreed[1]:.3g}) in the network. {advice}"
             )
             yield ScaleFinding(name, printable(text), mismatch == "error")
+
+
+def fitting_scales(data: Data, scales: Mapping[str, Scale]) -> dict[str, Scale]:
+    """Return the scales from an earlier run, except for columns whose values no longer fit, as after a new unit."""
+    names = numeric_column_names(data) & scales.keys()
+    if not names:
+        return dict(scales)
+    own, values = column_scales(decode_table_preprocessing(data.preparation)), numeric_column_values(data, names)
+    return {
+        name: scale
+        for name, scale in scales.items()
+        if name not in names or not scale_mismatch(values[name], own[name], scale)
+    }
 
 
 def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) -> str:
@@ -65,13 +82,14 @@ def _coding_advice(name: str, values: npt.NDArray[np.float64], agreed: Scale) ->
     return ""
 
 
-def _unit_advice(name: str, local: Scale, agreed: Scale) -> str:
+def _unit_advice(name: str, mean: float, agreed: Scale, current: float) -> str:
     """Return advice on converting a column, with the usual factor that is closest to the ratio of the means."""
     factors = _CONVERSIONS | {f"a factor of {10.0**power:g}": 10.0**power for power in (-3, -2, -1, 1, 2, 3)}
-    ratio = agreed[0] / local[0] if agreed[0] * local[0] > 0 else 1.0
+    ratio = agreed[0] / mean if agreed[0] * mean > 0 else 1.0
     conversion = min(factors, key=lambda key: abs(log(factors[key] / ratio)))
     is_close = abs(log(factors[conversion] / ratio)) < 0.15
-    option = shell_quote(f"{name}={factors[conversion]:g}" if is_close else f"{name}=NUMBER")
+    # --factor replaces the current factor.
+    option = shell_quote(f"{name}={factors[conversion] * current:g}" if is_close else f"{name}=NUMBER")
     option += f" ({conversion})" * (is_close and conversion in _CONVERSIONS)
     return (
         f"If the units differ, convert the column with --factor {option}. "

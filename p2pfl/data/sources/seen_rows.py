@@ -7,6 +7,7 @@ in another file format, and by its file, which is the same at another input size
 
 from dataclasses import dataclass
 from functools import reduce
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -15,9 +16,12 @@ import torch
 
 from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.sources.row_hashes import hash_column
 from p2pfl.data.sources.row_values import round_at_precisions, round_half_up
-from p2pfl.printable import pluralize
+from p2pfl.data.tables.personal import find_group_column
+from p2pfl.data.tables.split import group_keys
+from p2pfl.printable import pluralize, shell_quote
 from p2pfl.privacy.row_sketch import CellHasher, Words
 from p2pfl.specs.matching import match_key
 from p2pfl.storage.models.training_records import HashedSplit, TrainingRecord
@@ -33,6 +37,7 @@ _MAX_ROUNDED_CELLS = 1 << 18  # a larger table is recorded at its finest precisi
 _MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the columns with the most distinct values
 # Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
 _MAX_TWINS, _MAX_NEAR_TWINS = 0.2, 1e-4
+_MIN_KNOWN_IDS = 10
 
 
 @dataclass(frozen=True)
@@ -44,12 +49,14 @@ class RowMatches:
         held_out: The rows that were held out.
         same_group: The rows of a group that was trained on.
         ambiguous: The rows that equal a trained row, in data with so few distinct rows that new rows would, too.
+        warnings: Messages for the user about what could not be compared.
     """
 
     trained: Mask
     held_out: Mask
     same_group: Mask
     ambiguous: Mask
+    warnings: tuple[str, ...]
 
 
 def record_split(
@@ -75,18 +82,20 @@ def match_rows(record: TrainingRecord, examples: Examples, stage: str = "test", 
     Args:
         per_row: Whether a sample's result must not depend on other samples, as differential privacy requires.
     """
-    masks = np.zeros((4, len(examples)), dtype=np.bool_)
+    masks, warnings = np.zeros((4, len(examples)), dtype=np.bool_), set()
     with record.guarded():
         for own in (True, False):
             # Another peer's rows and group IDs may equal this peer's held-out ones by chance.
             is_open = np.True_ if own else ~masks[1]
             for split in (split for split in record.splits(own=own) if stage in split.stages):
                 masks |= _match_split(split, examples, record.hasher, per_row) & is_open
+                if own and split.groups and _lacks_groups(examples):
+                    warnings.add(_ungrouped_warning(_find_column(examples, split.group_column, record.hasher)))
     trained, held_out, same_group, ambiguous = masks
     if (groups := _groups(examples)) is not None and not per_row:
         same_group |= np.isin(groups, groups[trained & ~ambiguous])
         held_out = np.isin(groups, groups[held_out])
-    return RowMatches(trained, held_out & ~trained & ~same_group, same_group & ~trained, ambiguous)
+    return RowMatches(trained, held_out & ~trained & ~same_group, same_group & ~trained, ambiguous, tuple(warnings))
 
 
 def keep_sides(
@@ -102,14 +111,20 @@ def keep_sides(
     is_by_time = examples.rows is not None and bool(examples.rows.schema.names("time"))
     if not is_by_time and not (after | matches.held_out).all():  # with --time, the held-out period moves on
         after |= matches.held_out
+    notes = matches.warnings if stage == "test" else ()
+    if stage == "test" and (known := int((matches.trained | matches.same_group).sum())) < len(examples) / 4:
+        notes += (
+            f"{known} of {len(examples)} rows are known to have been trained on. If others were too, and their values "
+            "have changed since, they may now be test rows.",
+        )
     if (before == after).all():
-        return train, held_out, ()
+        return train, held_out, notes
     to_train, back = (pluralize(int(moved.sum()), "row") for moved in (before & ~after, after & ~before))
     note = (
         f"to keep trained rows and their groups out of the {stage} set, {to_train} moved to the training set, and "
         f"{back} held out earlier moved back. The {stage} set now has {pluralize(int(after.sum()), 'row')}."
     )
-    return select(examples, ~after), select(examples, after), (note,)
+    return select(examples, ~after), select(examples, after), (*notes, note)
 
 
 def select(examples: Examples, mask: Mask) -> Examples:
@@ -141,7 +156,12 @@ def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, h
     for column, cells in _columns_by_id(inputs, hasher).items():
         levels = _precision_levels(cells)[0 if frame.size <= _MAX_ROUNDED_CELLS else -1 :]
         columns[column] = {level: _hash_cells(cells, column, level, hasher).tobytes() for level in levels}
-    return HashedSplit(stages, len(parts[0]), columns, targets, groups)
+    group_column = next((hasher.column_id(match_key(name)) for name in rows.schema.names("group")), 0)
+    id_name = find_group_column(rows.table, rows.schema.names("ignored"), repeated=False)
+    ids = {
+        hasher.column_id(match_key(name)): _hash_ids(rows, name, hasher).tobytes() for name in filter(None, [id_name])
+    }
+    return HashedSplit(stages, len(parts[0]), columns, targets, groups, group_column, ids)
 
 
 def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per_row: bool) -> Mask:
@@ -149,6 +169,8 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     masks, n = np.zeros((4, len(examples)), dtype=np.bool_), split.trained
     pairs = _comparable_columns(split, examples, hasher, per_row)
     groups = _hash_integers(_groups(examples), hasher)
+    if examples.rows and _lacks_groups(examples) and (name := _find_column(examples, split.group_column, hasher)):
+        groups = _hash_ids(examples.rows, name, hasher)
     if len(groups):
         masks[2] = np.isin(groups, _words(split.groups)[:n])
     if not pairs:
@@ -170,13 +192,65 @@ def _match_split(split: HashedSplit, examples: Examples, hasher: CellHasher, per
     log_fractions = np.log(counts / n)
     log_twins = np.log(n) + log_fractions.sum(axis=0)
     for (old_cells, new_cells), log_fraction in zip(pairs, log_fractions, strict=True):
+        old_rest, new_rest = (old_inputs - old_cells)[:n], new_inputs - new_cells
         is_rare = log_twins - log_fraction < np.log(_MAX_NEAR_TWINS)
-        similar |= np.isin(new_inputs - new_cells, (old_inputs - old_cells)[:n][is_rare])
+        is_alone = _count(old_rest, old_rest) == 1
+        if (
+            not per_row
+            and is_alone.mean() > 1 - _MAX_TWINS
+            and np.isin(old_rest, new_rest).mean() > 0.5 > trained.sum() / n
+        ):
+            is_rare[:] = True  # the column has changed in most rows, as an age does from year to year
+        similar |= np.isin(new_rest, old_rest[is_rare])
+    if not per_row and (positions := _positions_by_id(split, examples, pairs, hasher)) is not None:
+        similar |= (positions >= 0) & (positions < n)
+        held_out |= (positions >= n) & ~trained
     similar &= (in_held_out == 0) if per_row else ~held_out
     has_most_rows = trained.sum() >= 0.9 * n
     masks[0], masks[1] = trained | similar, held_out
     masks[3] = trained & ~similar & (is_distinctive.mean() < 0.5 and not has_most_rows and not is_grouped)
     return masks
+
+
+def _positions_by_id(
+    split: HashedSplit, examples: Examples, pairs: list[tuple[Words, Words]], hasher: CellHasher
+) -> npt.NDArray[np.int64] | None:
+    """Return the position of each row's ID in a split or -1, if equal IDs mean the same person in both exports.
+
+    Row numbers also look like IDs. The IDs therefore count only if a column agrees far more often than by chance.
+    """
+    for column, stored in split.ids.items():
+        if examples.rows is not None and (name := _find_column(examples, column, hasher)):
+            by_id = {key: position for position, key in enumerate(_words(stored).tolist()) if key}
+            positions = np.array([by_id.get(key, -1) for key in _hash_ids(examples.rows, name, hasher).tolist()])
+            known = np.flatnonzero(positions >= 0)
+            for old, new in pairs if len(known) >= _MIN_KNOWN_IDS else ():
+                chance = _count(new[known], old).mean() / len(old)
+                if (old[positions[known]] == new[known]).mean() > 0.5 + chance:
+                    return positions
+    return None
+
+
+def _find_column(examples: Examples, column: int, hasher: CellHasher) -> str:
+    """Return the name of the table column that has a recorded column ID, or "" if there is none."""
+    names = examples.rows.table.columns if column and examples.rows is not None else ()
+    return next((name for name in names if hasher.column_id(match_key(name)) == column), "")
+
+
+def _hash_ids(rows: SourceRows, name: str, hasher: CellHasher) -> Words:
+    """Hash a column as the groups are hashed, except that empty cells become 0."""
+    cells = rows.table[name].iloc[rows.positions]
+    hashes = _hash_integers(group_keys(cells, repeat(b"", len(cells))), hasher)
+    return np.where(cells.isna(), np.uint64(0), hashes)
+
+
+def _ungrouped_warning(name: str) -> str:
+    if name:
+        return f"the model was trained with --group {shell_quote(name)}, so all rows of its groups count as trained on"
+    return (
+        "the model was trained with --group, but this data has no group column. If it has other rows of the same "
+        "groups, the test scores may be too high."
+    )
 
 
 def _comparable_columns(
@@ -249,6 +323,11 @@ def _hash_integers(keys: npt.NDArray[np.int64] | None, hasher: CellHasher) -> Wo
 
 def _groups(examples: Examples) -> npt.NDArray[np.int64] | None:
     return None if examples.rows is None else examples.rows.groups
+
+
+def _lacks_groups(examples: Examples) -> bool:
+    """Return whether table rows have no groups, although the user has not asked for that with --group none."""
+    return examples.rows is not None and examples.rows.groups is None and examples.rows.schema.detect_group
 
 
 def _words(stored: bytes) -> Words:

@@ -25,7 +25,7 @@ from p2pfl.data.tables.preprocessing import (
 )
 from p2pfl.data.tables.reading import Table, read_with_schema
 from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
-from p2pfl.data.tables.times import parse_times, time_order_warnings
+from p2pfl.data.tables.times import parse_start, parse_times, time_order_warnings
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
@@ -120,7 +120,7 @@ def select_rows(
 
 def check_target(table: Table) -> None:
     """Raise `DataError` if a table has no target column."""
-    target, names = table.schema.target, table.schema.names("input")
+    target, names = table.schema.target, [*table.frame.columns]
     if not table.schema.names("target"):
         suggestion = did_you_mean_suffix(target, names)
         problem = f"there is no column {target!r}{suggestion or '.'}" if target else "no target column was specified."
@@ -165,12 +165,18 @@ def split_rows(
         train, test = _split_fold(table.file.name, rows, fold, group)
     elif groups is not None:
         train, test = split.split_by_mask(order, split.is_test_group(group, groups))
-    if not (time or legacy):
-        notes += time_order_warnings(cells)
-    if private and not group and table.schema.detect_group and (name := find_group_column(cells, cells.columns)):
+    notes += [] if time else time_order_warnings(cells)
+    may_have_group = (private or legacy) and not group and table.schema.detect_group
+    if may_have_group and (name := find_group_column(cells, cells.columns)):
         notes.append(
             f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows of "
-            f"each ID together, add --group {shell_quote(name)}."
+            f"each ID together, start a new run with --group {shell_quote(name)}."
+        )
+    if legacy and table.ignored:
+        notes.append(
+            "the test rows are those of an earlier release, and also depend on the unused columns "
+            f"{format_names(sorted(table.ignored), MAX_COLUMNS_LISTED)}. If these have changed, the model may have "
+            "been trained on some of the test rows."
         )
     return replace(rows, positions=train), replace(rows, positions=test)
 
@@ -179,20 +185,14 @@ def _split_by_time(
     rows: SourceRows, name: str, notes: list[str], private: bool
 ) -> tuple[SourceRows, tuple[Indices, Indices]]:
     """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
-    import pandas as pd
-
     cells, first = rows.table[name], str(rows.schema.test_from)
     if private and not first:
         raise DataError(
             "with differential privacy, the start of the test period must not be computed from the rows. Name it, for "
             f"example with --time {shell_quote(f'{name}:from=2025-01-01')}."
         )
-    times = row_times = parse_times(name, cells, rows.schema.date_order)
-    start = None
-    if first:
-        is_number = pd.api.types.is_numeric_dtype(cells)
-        bound = pd.to_numeric(pd.Series([first]), errors="coerce") if is_number else pd.Series([first])
-        start = float(parse_times(name, bound, rows.schema.date_order or "dmy" * ("." in first))[0])
+    times = row_times = parse_times(name, cells, rows.schema.date_order, exact=bool(first), per_row=private)
+    start = parse_start(first, cells) if first else None
     if rows.table_groups is not None:
         times = split.earliest_in_group(times, rows.table_groups)
     is_test = split.is_test_time(times, start)
@@ -202,14 +202,14 @@ def _split_by_time(
         raise DataError(f"column {name!r} has {problem}. Change --time{' or remove --group' * (subject != 'rows')}.")
     earliest = cells[is_test].iloc[int(np.where(np.isinf(row_times), np.inf, row_times)[is_test].argmin())]
     notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
-    if unknown := int(np.isinf(times).sum()):
-        notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
     train, test = split.split_by_mask(rows.positions, is_test)
-    if (
-        private and start is not None and (later := int((row_times[train] >= start).sum()))
-    ):  # else one early row would add its whole group
-        notes.append(f"left out {pluralize(later, 'row')} of earlier groups from {name} {first} on")
-        train = train[row_times[train] < start]
+    if private and start is not None and rows.table_groups is not None:
+        # Otherwise, one early row would move its whole group into the training set.
+        is_early = np.isfinite(row_times[train]) & (row_times[train] < start)
+        notes.append(f"left out {pluralize(int((~is_early).sum()), 'later or undated row')} of the training groups")
+        train = train[is_early]
+    elif unknown := int(np.isinf(times).sum()):
+        notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
     # Validation on the latest training rows would make the side of a row depend on other rows.
     return replace(rows, table_times=None if private else times), (train, test)
 

@@ -101,23 +101,28 @@ def person_names_warning(name: str, column: "pd.Series[Any]") -> str:
     )
 
 
-def find_group_column(frame: "pd.DataFrame", names: Iterable[str]) -> str | None:
-    """Return the name of an ID column with repeated values, or None if there is none among `names`.
+def is_person_id(name: str) -> bool:
+    """Return whether a column name, such as "patient", "subject_id" or "id", says that the column identifies people."""
+    words = split_column_name(name)
+    subject = words - _ID_KEYWORDS - _NUMBER_KEYWORDS - _GENERIC_NAME_KEYWORDS
+    is_person = all(word in _GROUP_KEYWORDS or _JOINED_ID.fullmatch(word) for word in subject)
+    return is_person and bool(subject or words & _ID_KEYWORDS)
+
+
+def find_group_column(frame: "pd.DataFrame", names: Iterable[str], *, repeated: bool = True) -> str | None:
+    """Return the name of an ID column among `names` whose values are `repeated` or else unique, if there is one.
 
     The ID of a person is preferred to other IDs, and an ID with more values to one with fewer.
     """
     candidates = []
     for name in names:
-        words = split_column_name(name)
-        subject = words - _ID_KEYWORDS - _NUMBER_KEYWORDS - _GENERIC_NAME_KEYWORDS
-        is_person = all(word in _GROUP_KEYWORDS or _JOINED_ID.fullmatch(word) for word in subject) and bool(
-            subject or words & _ID_KEYWORDS
-        )
-        if not (is_person or words & _ID_KEYWORDS):
+        is_person = is_person_id(name)
+        if not (is_person or split_column_name(name) & _ID_KEYWORDS):
             continue
         cells = frame[name].dropna()
         is_measurement = column_kind(cells) == "number" and (cells % 1 != 0).any()
-        if not is_measurement and (_MIN_PERSONS if is_person else _MIN_DISTINCT_IDS) <= cells.nunique() < len(cells):
+        has_enough = cells.nunique() >= (_MIN_PERSONS if is_person else _MIN_DISTINCT_IDS)
+        if not is_measurement and has_enough and cells.is_unique != repeated:
             candidates.append((is_person, cells.nunique(), name))
     return max(candidates)[2] if candidates else None
 

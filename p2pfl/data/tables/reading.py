@@ -3,18 +3,19 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from p2pfl.data.tables.column import Column
-from p2pfl.data.tables.column_types import column_kind, is_boolean_column, merge_spellings
+from p2pfl.data.tables.column_types import MAX_CATEGORIES, column_kind, is_boolean_column, merge_spellings
 from p2pfl.data.tables.declared_preprocessing import resolve_preparation
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import TableFile, read_table
 from p2pfl.data.tables.numbers import is_number
-from p2pfl.data.tables.personal import find_group_column
+from p2pfl.data.tables.personal import find_group_column, is_person_id
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.data.tables.schema_file import (
     ColumnOption,
@@ -98,7 +99,12 @@ def read_with_schema(
     required = [ColumnOption("--preparation", each.file_name, {}) for each in schema.columns if each.role in roles]
     encoding = encoding or schema.encoding()
     schema = with_file_options(schema, options)
-    flags = list(column_options({**options, "target": options.get("target") or schema.target}))
+
+    @cache
+    def column_names() -> list[str]:
+        return [*_read_file(path, schema, None, legacy).frame.columns, *(column.name for column in schema.columns)]
+
+    flags = list(column_options({**options, "target": options.get("target") or schema.target}, column_names))
     for flag in flags:
         schema = with_column_option(schema, flag)
     if encoding is not None:
@@ -234,12 +240,14 @@ def _with_detected_group(
     if name is None:
         return columns
     finding = f"column {name!r} is an ID with repeated values ({frame[name].nunique():,} IDs in {len(frame):,} rows)"
-    if any(column.role == "time" for column in columns):
-        notes.append(f"{finding}. To test only on new IDs, add --group {shell_quote(name)}.")
+    is_input = any(column.name == name and column.role == "input" for column in columns)
+    may_be_category = is_input and not is_person_id(name) and frame[name].nunique() <= MAX_CATEGORIES
+    if may_be_category or any(column.role == "time" for column in columns):
+        notes.append(f"{finding}. If the model is to work for new IDs, add --group {shell_quote(name)}.")
         return columns
     notes.append(
-        f"{finding}, so it is used as the group: rows with the same ID stay together in the training or the test set. "
-        "To split single rows instead, add --group none."
+        f"{finding}, so it is used as the group and not as an input: rows with the same ID stay together in the "
+        "training or the test set. To split single rows instead, add --group none."
     )
     return [replace(column, role="group") if column.name == name else column for column in columns]
 
@@ -264,7 +272,7 @@ def _convert_column(frame: "pd.DataFrame", column: Column, notes: list[str], *, 
     if column_kind(cells) in ("number", "bool") or is_boolean_column(cells):
         if column.factor != 1:
             frame[column.name] = cells * column.factor
-    elif column.kind in ("number", "bool") or column.factor != 1:
+    elif (column.kind in ("number", "bool") or column.factor != 1) and cells.notna().any():
         text = next((cell for cell in cells.dropna().unique() if not is_number(str(cell))), cells.dropna().iloc[0])
         raise DataError(
             f"column {column.file_name!r} must be numeric, but it contains text such as {text!r}. If that means "

@@ -22,6 +22,7 @@ from p2pfl.types import Missing
 NO_GROUP = "none"  # the value of --group that turns off the detection of a group column
 
 _TIME_OPTION = re.compile(r"[:,](from|order)=([^,]*)")
+_PAIR = re.compile(r"(.*[^<>])=(.*)", re.DOTALL)  # <= and >= are part of a value
 _FORMS = {"rename": "OLD=NEW", "recode": "COLUMN:OLD=NEW", "factor": "COLUMN=NUMBER, such as weight=0.4536"}
 
 
@@ -139,12 +140,23 @@ def with_file_options(schema: TableSchema, options: ReadOptions) -> TableSchema:
     )
 
 
-def column_options(options: ReadOptions) -> Iterator[ColumnOption]:
-    """Parse the options that name a column. Renames come first, so that the others may use either name."""
-    for entry in option_entries(options.get("rename", ())):
-        yield from (ColumnOption("--rename", old, {"name": new}) for old, new in _pairs("rename", entry, entry))
+def column_options(options: ReadOptions, column_names: Callable[[], list[str]] = list) -> Iterator[ColumnOption]:
+    """Parse the options that name a column. Renames come first, so that the others may use either name.
+
+    Args:
+        column_names: A function that lists the columns. It is called if a name may contain a separator.
+    """
+    renames = [pair for entry in option_entries(options.get("rename", ())) for pair in _pairs("rename", entry, entry)]
+    yield from (ColumnOption("--rename", old, {"name": new}) for old, new in renames)
+
+    def split_column(entry: str, separator: str) -> tuple[str, str]:
+        ends = [match.start() for match in re.finditer(separator, entry)] or [len(entry)]
+        names = [*column_names(), *(new for _, new in renames)] if len(ends) > 1 else []
+        end = next((end for end in ends if find_name(entry[:end], names)), ends[0])
+        return entry[:end], entry[end + 1 :]
+
     for entry in option_entries(options.get("recode", ())):
-        name, _, pairs = entry.partition(":")
+        name, pairs = split_column(entry, ":")
         yield ColumnOption("--recode", name, {"recode": dict(_pairs("recode", entry, pairs))})
     for entry in option_entries(options.get("factor", ())):
         for name, text in _pairs("factor", entry, entry):
@@ -153,8 +165,8 @@ def column_options(options: ReadOptions) -> Iterator[ColumnOption]:
             except ValueError as error:
                 raise _malformed_error("factor", entry) from error
     for entry in option_entries(options.get("missing_code", ())):
-        name, equals, codes = entry.partition("=")
-        if equals:
+        if "=" in entry:
+            name, codes = split_column(entry, "=")
             yield ColumnOption("--missing-code", name, {"missing_codes": _split_codes(codes)})
     if time := _TIME_OPTION.sub("", options.get("time", "")):
         yield ColumnOption("--time", time, {"role": "time"})
@@ -219,15 +231,16 @@ def _toml_value(value: object) -> str:
 def _pairs(option: str, entry: str, text: str) -> list[tuple[str, str]]:
     """Parse OLD=NEW, or several such pairs that are separated by commas."""
     pieces = split_names(text)
-    parts = [piece.rpartition("=") for piece in (pieces if all("=" in piece for piece in pieces) else [text])]
-    if not parts or not all(old.strip() and (new or option == "recode") for old, _, new in parts):
+    matches = [_PAIR.fullmatch(piece) for piece in (pieces if all(map(_PAIR.fullmatch, pieces)) else [text])]
+    pairs = [(match[1].strip(), match[2].strip()) for match in matches if match and (match[2] or option == "recode")]
+    if not pairs or len(pairs) < len(matches):
         raise _malformed_error(option, entry)
-    return [(old.strip(), new.strip()) for old, _, new in parts]
+    return pairs
 
 
 def _split_codes(text: str) -> tuple[str, ...]:
     has_decimal_comma = re.fullmatch(r"-?\d+,0+", text.strip())
-    return (text.strip(),) if has_decimal_comma else tuple(split_names(text))
+    return (text.strip(),) if has_decimal_comma else tuple(dict.fromkeys((*split_names(text), text.strip())))
 
 
 def _malformed_error(option: str, entry: str) -> DataError:

@@ -1,11 +1,13 @@
 """Summarizes how the columns of a table were interpreted, and which flags change that."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from p2pfl.data.examples import Data, Task
+from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.column import Column, Role
 from p2pfl.data.tables.column_types import column_kind, is_date_column
@@ -81,6 +83,13 @@ def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
     return ColumnSummary(column.name, column.source, column.role, kind, len(cells) - len(known), values, categories)
 
 
+def _split_lines(test: SourceRows | None) -> Iterator[tuple[str, str]]:
+    if test is not None and test.groups is not None:
+        yield "group", f"{test.schema.names('group')[0]} ({pluralize(len({*test.groups}), 'group')} in the test set)"
+    if test is not None:
+        yield "time", "".join(test.schema.names("time"))
+
+
 def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
     """Return `(label, text)` lines that summarize a table's target, input columns and loading notes.
 
@@ -108,7 +117,7 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
         ("target", f"{table.target}: {target_description}"),
         ("numeric", format_names(numbers, _MAX_COLUMNS_SHOWN)),
         ("categorical", format_names(categories, _MAX_COLUMNS_SHOWN)),
-        *((role, "".join(rows.schema.names(role))) for role in ("group", "time") if (rows := data.train.rows)),
+        *_split_lines(data.test.rows),
         *(("note", note) for note in data.notes[:_MAX_NOTES_SHOWN]),
         (
             "",

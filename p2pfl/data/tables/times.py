@@ -23,27 +23,47 @@ _SAMPLE_ROWS = 200  # number of evenly spaced rows that are inspected for their 
 _MIN_DISTINCT_TIMES = 5
 
 
-def parse_times(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDArray[np.float64]:
+def parse_times(
+    name: str, cells: "pd.Series[Any]", order: str = "", *, exact: bool = False, per_row: bool = False
+) -> npt.NDArray[np.float64]:
     """Convert a column of dates or numbers to numbers that increase with time. Empty cells become -inf.
 
     Args:
         order: "dmy" or "mdy" for dates such as 01/02/2024, or "" to detect the order.
+        exact: Whether the times themselves matter, and not only their order.
+        per_row: Whether a cell must be read independently of the other cells, as differential privacy requires.
 
     Raises:
-        DataError: If a cell is not a date, or the order of the dates depends on whether the day or month comes first.
+        DataError: If a cell is not a date, or the result depends on whether the day or month comes first.
     """
     if column_kind(cells) == "number":
         return np.nan_to_num(cells.to_numpy(dtype=np.float64), nan=-np.inf)
     codes, distinct = cells.factorize()
     texts = [str(cell) for cell in distinct]
-    readings = [_to_seconds(name, texts, is_day_first) for is_day_first in _possible_orders(name, texts, order)]
-    if not np.array_equal(readings[0].argsort(), readings[-1].argsort()):
-        example = texts[int((readings[0] != readings[-1]).argmax())]
+    orders = _possible_orders(name, texts, order, per_row)
+    readings = [_to_seconds(name, texts, is_day_first) for is_day_first in orders]
+    first, last = (readings[end] if exact else readings[end].argsort() for end in (0, -1))
+    if not np.array_equal(first, last) or (per_row and len(orders) > 1):
+        example = next(text for text in texts if _DAY_AND_MONTH.match(text))
         raise DataError(
-            f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. Use "
-            f"--time {shell_quote(f'{name}:order=dmy')} or --time {shell_quote(f'{name}:order=mdy')}."
+            f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. Add "
+            f":order=dmy or :order=mdy to --time, as in --time {shell_quote(f'{name}:order=dmy')}."
         )
     return np.append(readings[0], -np.inf).take(codes)  # an empty cell has the code -1
+
+
+def parse_start(text: str, cells: "pd.Series[Any]") -> float:
+    """Convert the start of the test period to the scale of `parse_times` for a column, or raise `DataError`."""
+    import pandas as pd
+
+    is_number = column_kind(cells) == "number"
+    try:
+        return float(text) if is_number else pd.to_datetime(text, format="ISO8601", utc=True).timestamp()
+    except ValueError as error:
+        expected = "a number, like the values of the time column" if is_number else "a date in the form 2025-01-31"
+        raise DataError(
+            f"the start of the test period, {text!r}, must be {expected}. Correct from= in --time."
+        ) from error
 
 
 def format_time(time: float, cells: "pd.Series[Any]") -> str:
@@ -80,9 +100,13 @@ def _is_sorted(name: str, cells: "pd.Series[Any]") -> bool:
     return False
 
 
-def _possible_orders(name: str, texts: list[str], order: str) -> list[bool]:
+def _possible_orders(name: str, texts: list[str], order: str, per_row: bool) -> list[bool]:
     """Return whether the day comes before the month, or both answers if the dates do not show it."""
     matches = [match for text in texts if (match := _DAY_AND_MONTH.match(text))]
+    if per_row and not order:
+        if any(match[2] != "." for match in matches):
+            return [True, False]
+        order = "dmy"
     is_day_first, is_month_first = (any(int(match[part]) > 12 for match in matches) for part in (1, 3))
     if (is_day_first or order == "dmy") and (is_month_first or order == "mdy"):
         raise DataError(f"column {name!r} has dates in which day and month are swapped. Write all dates in one format.")

@@ -21,6 +21,7 @@ from p2pfl.data.scales import Scale
 from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
+from p2pfl.data.schema.scale_check import fitting_scales
 from p2pfl.data.schema.schema import (
     MAX_SCHEMA_BYTES,
     TensorSchema,
@@ -272,7 +273,7 @@ class LearnerBuilder:
             schema = build_peer_schema(
                 full_dataset,
                 columns,
-                kept={} if is_fixed else self.kept,
+                kept={} if is_fixed else fitting_scales(full_dataset, self.kept),
                 summed=dict(summed),
                 decided=is_fixed,
                 dealt=self.part is not None,

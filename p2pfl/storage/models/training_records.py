@@ -32,6 +32,8 @@ class HashedSplit(msgspec.Struct, frozen=True):
         columns: The cell hashes of each input column, by column ID and number of decimal places.
         targets: The hash of each row's target.
         groups: The hash of each row's group. Empty if the rows are not grouped.
+        group_column: The column ID of the groups.
+        ids: The hash of each row's value in an ID column with unique values, by column ID, if there is such a column.
     """
 
     stages: tuple[str, ...]
@@ -39,6 +41,8 @@ class HashedSplit(msgspec.Struct, frozen=True):
     columns: dict[int, dict[int, bytes]]
     targets: bytes
     groups: bytes
+    group_column: int = 0
+    ids: dict[int, bytes] = {}
 
 
 class TrainingRecord:
