@@ -197,8 +197,8 @@ def test_join_command_includes_vocabulary() -> None:
     ],
 )
 def test_predict_command_matches_input_kind(kind: str, model_spec: str, expected: str) -> None:
-    assert predict_command("a.safetensors", kind, model_spec) == f"p2pfl predict {expected}"
-    assert predict_command("", kind, model_spec) == predict_command("a.safetensors", None, model_spec) == ""
+    assert predict_command("a.safetensors", kind, model_spec, {}) == f"p2pfl predict {expected}"
+    assert predict_command("", kind, model_spec, {}) == predict_command("a.safetensors", None, model_spec, {}) == ""
 
 
 def test_peers_train_with_same_code_in_different_folders(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ def test_repeated_rows_are_counted_and_new_ones_are_ambiguous(tmp_path):
     record, old = recorded(tmp_path, coarse(200, 0))
     same = match_rows(record, load_data(tmp_path / "old.csv", target="ill", whole=True).test)
     assert (same.trained.sum(), same.ambiguous.sum()) == (len(old.train), 0)
-    assert keep_sides(record, old.train, old.test, "test", True)[2] == ()
+    assert keep_sides(record, old.train, old.test, "test", True)[:2] == (old.train, old.test)
     new = match_rows(record, load_data(write(tmp_path / "new.csv", coarse(50, 1)), target="ill", whole=True).test)
     assert new.ambiguous.sum() == new.trained.sum() > 40
 

@@ -83,7 +83,7 @@ class SchemaNegotiation:
             )
         agreement = _merge_schemas(local_schema, members, allow_sums=legacy_peer_name is None)
         refused = agreement.refused.keys()
-        if len(members) > 1:  # when this peer is the only one left, keep the earlier reasons for the error message
+        if agreement.differences or has_enough_peers:  # otherwise, keep the reasons of peers that left for the timeout
             self.refusals = agreement.differences
         has_majority = len(refused) < sum(ready.meaning not in (b"", UNSPECIFIED_SCHEMA) for _, ready in members)
         own_reason = agreement.refused.get(local_index, "") if has_majority else ""
