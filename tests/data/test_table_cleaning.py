@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
+from p2pfl import load_data
 from p2pfl.data.tables.files import TableFile, read_table
-from tests.support.messages import mentions
+from p2pfl.errors import DataError
+from tests.support.messages import mentions, naming
 
 AGES = [str(age) for age in range(30, 60)]
 
@@ -80,14 +82,20 @@ def test_string_columns_stay_as_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("classes", "is_missing"),
     [
-        *((f"{marker} yes no", True) for marker in ("NA", "#N/A", "NULL", "?", "None", "#REF!")),
-        *((classes, False) for classes in ("None Mild Severe", "NA EU AS", "- + ++")),
+        *(
+            (f"{marker} yes no", True)
+            for marker in ("NA", "#N/A", "NULL", "?", "None", "#REF!", "n.a.", "na", "Null", "—")
+        ),
+        *(
+            (classes, False)
+            for classes in ("None Mild Severe", "NA EU AS", "- + ++", "- 1+ 2+", "None Yes", ".c .py .cpp", "Na K Cl")
+        ),
     ],
 )
 def test_missing_target_is_not_a_class(tmp_path: Path, classes: str, is_missing: bool) -> None:
     cells = classes.split()
     table = read_column(tmp_path, cells * 5, target="X")
-    assert values(table)[:3] == [None if is_missing else cells[0], *cells[1:]]
+    assert values(table)[: len(cells)] == [None if is_missing else cells[0], *cells[1:]]
     assert mentions(table.column_notes["x"][0], repr(cells[0]))
     assert values(read_column(tmp_path, cells * 5, target="x", string_columns=["x"])) == values(table)
     assert values(read_column(tmp_path, cells, target="x", classes=cells)) == cells
@@ -96,7 +104,7 @@ def test_missing_target_is_not_a_class(tmp_path: Path, classes: str, is_missing:
 @pytest.mark.parametrize(
     ("code", "others", "is_reported"),
     [
-        *((code, AGES, True) for code in ("-999", "-1", "99", "9999", "99999.9")),
+        *((code, AGES, True) for code in ("-999", "-1", "99", "9999", "99999.9", "-666", "5555", "-997")),
         ("9", ["0", "1"] * 10, True),
         ("-1", ["0", "1"] * 10, False),
         ("9", [*"12345678"] * 3, False),
@@ -106,3 +114,63 @@ def test_missing_target_is_not_a_class(tmp_path: Path, classes: str, is_missing:
 def test_far_missing_code_is_reported(tmp_path: Path, code: str, others: list[str], is_reported: bool) -> None:
     notes = read_column(tmp_path, [*others, code, code, code]).column_notes.get("x", ())
     assert [mentions(note, "3 cells", f"--missing-code x={code}") for note in notes] == [True] * is_reported
+
+
+@pytest.mark.parametrize("second", ["-888", "-997", "-998"])
+def test_each_missing_code_is_reported(tmp_path: Path, second: str) -> None:
+    notes = read_column(tmp_path, [*AGES, "-999", second]).column_notes["x"]
+    assert mentions(" ".join(notes), "x=-999", f"x={second}")
+
+
+@pytest.mark.parametrize(
+    ("cells", "numbers"),
+    [
+        (["$85,000"], [85000]),
+        (["47.901 €", "509 €", "1.200.000 €"], [47901, 509, 1200000]),
+        (["$1,200", "$3.50"], [1200, 3.5]),
+        (["1,659 €", "1,7 €"], [1.659, 1.7]),
+    ],
+)
+def test_three_digits_in_money_are_thousands(tmp_path: Path, cells: list[str], numbers: list[float]) -> None:
+    table = read_column(tmp_path, cells)
+    assert values(table) == numbers
+    assert any(f"{cell!r} as {n}," in table.column_notes["x"][0] for cell, n in zip(cells, numbers, strict=True))
+
+
+def test_prices_with_three_decimals_are_ambiguous(tmp_path: Path) -> None:
+    assert mentions(read_column(tmp_path, ["$3.459", "$3.599"]).column_errors["x"], "'$3.459'", "ambiguous")
+
+
+@pytest.mark.parametrize("unit", [" kg", "kg", " mg/dL", " °C", " kg/m2"])
+def test_measurements_with_one_unit_are_numbers(tmp_path: Path, unit: str) -> None:
+    cells = [age + unit for age in AGES]
+    assert values(read_column(tmp_path, [*cells, "NA"])) == [*range(30, 60), None]
+    assert values(read_column(tmp_path, cells[:1], number_columns=["x"])) == [30]
+    assert values(read_column(tmp_path, cells[:3] * 9)) == cells[:3] * 9
+    assert mentions(read_column(tmp_path, [*cells, "150 lb"]).column_notes["x"][0], "'150 lb'")
+
+
+@pytest.mark.parametrize("classes", ["A a", "AA Aa aa", "AA Aa BB Bb"])
+def test_case_coded_values_stay_apart(tmp_path: Path, classes: str) -> None:
+    read_column(tmp_path, classes.split() * 10)
+    data = load_data(tmp_path / "a.csv", target="x")
+    assert sorted(data.labels) == classes.split()
+    assert mentions(" ".join(data.notes), "--recode")
+
+
+@pytest.mark.parametrize("cells", [["yes", "no", "n.a."], ["1", "2", "?"]])
+def test_error_about_empty_cells_names_marker(tmp_path: Path, cells: list[str]) -> None:
+    read_column(tmp_path, cells * 5)
+    with pytest.raises(DataError, match=naming("5 empty cells", repr(cells[2]))):
+        load_data(tmp_path / "a.csv", target="x")
+
+
+def test_excel_percentage_is_reported(tmp_path: Path) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    for row in (["x", "literal"], [0.95, 95]):
+        book.active.append(row)
+    book.active["A2"].number_format, book.active["B2"].number_format = "0%", '0"%"'
+    book.save(tmp_path / "a.xlsx")
+    table = read_table(tmp_path / "a.xlsx")
+    assert (values(table), [*table.column_notes]) == ([0.95], ["x"])
+    assert mentions(table.column_notes["x"][0], "--factor x=100")

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 
 from p2pfl.data.tables.files import TableFile, read_table
@@ -74,3 +75,39 @@ def test_header_row_selects_among_two_headers(tmp_path: Path) -> None:
 
 def test_duplicate_column_name_is_reported(tmp_path: Path) -> None:
     assert mentions(read_lines(tmp_path, ["ward,days,days", *ROWS]).column_notes["days.1"][0], "'days'")
+
+
+def test_totals_may_include_missing_codes(tmp_path: Path) -> None:
+    lines = [HEADER, *ROWS, "a,999,999", "Razem,1077,4185"]
+    assert len(read_lines(tmp_path, lines, replacements=lambda _: {"999": ""}).frame) == 13
+
+
+def test_subtotals_and_stale_totals_are_skipped(tmp_path: Path) -> None:
+    table = read_lines(
+        tmp_path, [HEADER, *ROWS[:6], "Subtotal,39,1053", *ROWS[6:], "Subtotal,39,2133", "Summe,70,3000"]
+    )
+    assert len(table.frame) == 12
+    assert mentions(" ".join(table.notes), "'Subtotal'", "'Summe'", "row 16")
+
+
+@pytest.mark.parametrize("row", ["Total,5,200", "Total ward a,39,1053", "Median,6,265"])
+def test_possible_summary_row_is_reported(tmp_path: Path, row: str) -> None:
+    table = read_lines(tmp_path, [HEADER, *ROWS[:6], row, *ROWS[6:]])
+    assert len(table.frame) == 13
+    assert mentions(table.notes[0], "row 8", "delete")
+
+
+@pytest.mark.parametrize("category", ["Total", "Medium"])
+def test_frequent_category_is_not_a_summary(tmp_path: Path, category: str) -> None:
+    table = read_lines(tmp_path, [HEADER, *(row.replace("b", category) for row in ROWS)])
+    assert (len(table.frame), table.notes) == (12, ())
+
+
+def test_sheet_of_csv_file_is_reported(tmp_path: Path) -> None:
+    assert mentions(read_lines(tmp_path, [HEADER, *ROWS], sheet="Data").notes[0], "--sheet", "'Data'")
+
+
+def test_parquet_index_may_repeat_column(tmp_path: Path) -> None:
+    pytest.importorskip("pyarrow")
+    pd.DataFrame({"age": [30, 45, 41], "y": [0, 1, 0]}).set_index("age", drop=False).to_parquet(tmp_path / "a.parquet")
+    assert read_table(tmp_path / "a.parquet").frame.to_dict("list") == {"age": [30, 45, 41], "y": [0, 1, 0]}

@@ -215,7 +215,7 @@ def _predict_tables(
         read.check_numbers([name for name in table.numeric_columns if name != table.target], required=True)
         frame = read.frame[[*read.schema.names("input")]]
         if missing != "mean":
-            frame = handle_missing_values(frame, "", missing)
+            frame = handle_missing_values(frame, "", missing, read)
         if not len(frame):
             raise DataError(f"{path} has no data rows. Add at least one row below the header line.")
         notes = [printable(note) for note in read.notes]

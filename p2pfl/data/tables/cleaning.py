@@ -24,12 +24,18 @@ _SAMPLE_CELLS = 1000  # number of cells inspected to decide whether a column is 
 _ERROR_CELL = re.compile(r"#[^\d\s]\S*[!?]|#N/?[ADV]|#{3,}|Err:\d+|\.[a-z]?|\\N")
 _NO_NUMBER = {*map(str.casefold, MISSING_MARKERS), "", "–", "—", "--", "..", "...", "n.a."}
 _CURRENCY = r"[A-Z]{0,2}[$€£¥₹₩₽₺₪]|USD|EUR|GBP|CHF"
-_AMOUNT = re.compile(
-    rf"(?P<bound>[<>≤≥]=?)?\s*(?P<open>\()?(?P<sign>[-−])?(?P<currency>{_CURRENCY})?\s*"
-    rf"(?P<number>[-+−]?[\d.,](?:[\d.,'’\s]*\d)?(?:[eE][-+]?\d+)?)\s*(?P<unit>%|{_CURRENCY})?(?(open)\))"
+_AMOUNT, _QUANTITY = (
+    re.compile(
+        rf"(?P<bound>[<>≤≥]=?)?\s*(?P<open>\()?(?P<sign>[-−])?(?P<currency>{_CURRENCY})?\s*"
+        rf"(?P<number>[-+−]?[\d.,](?:[\d.,'’\s]*\d)?(?:[eE][-+]?\d+)?)\s*(?P<unit>{unit})?(?(open)\))"
+    )
+    for unit in (f"%|{_CURRENCY}", r"%|(?:°|[^\W\d_])(?:[^\W\d_]|/\w+)*")  # a quantity has a unit such as kg or mg/dL
 )
+_ONE_GROUP = re.compile(r"[-+−]?[1-9]\d{0,2}[.,]\d{3}")
 _NINES = [float("9" * digits + tail) for digits in range(1, 10) for tail in ("", ".9", ".99") if digits > 1 or not tail]
-_CODES = [*_NINES, *(-code for code in _NINES), -1, -7, -8, -77, -88, -98, 77, 88, 97, 98, 777, 888, 997, 998, 8888]
+_REPEATED = [int(digit * count) for digit in "12345678" for count in range(2 if digit > "5" else 3, 10)]
+_LARGE_CODES = [*_NINES, *_REPEATED, *(10**digits - below for digits in range(2, 10) for below in range(2, 6))]
+_CODES = [*_LARGE_CODES, *(-code for code in _LARGE_CODES), -1, -7, -8]
 
 
 class ColumnRoles(NamedTuple):
@@ -51,12 +57,14 @@ class Cleaning:
         notes: Messages for the user.
         invalid_cell: A cell that makes the column unusable, as explained by the first note.
         is_text: Whether the cells stay text although they look like numbers.
+        examples: Edited cells whose parsed values are reported to the user.
     """
 
     edits: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     invalid_cell: str = ""
     is_text: bool = False
+    examples: tuple[str, ...] = ()
 
 
 def is_missing_marker(cell: str) -> bool:
@@ -93,9 +101,18 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     """Return how to read the text of a column."""
     is_text, is_target = name in roles.text, name == roles.target
     sample = [cell for cell in cells.iloc[:: 1 + len(cells) // _SAMPLE_CELLS].unique() if not is_missing_marker(cell)]
-    is_numeric = not is_text and 2 * sum(map(is_amount, sample)) >= len(sample)
+    others = [cell for cell in sample if not is_amount(cell)]
+    quantities = [match for match in map(_QUANTITY.fullmatch, others) if match and is_number(match["number"])]
+    units = {match_key(match["unit"]): repr(match[0]) for match in quantities}
+    is_measured = not is_text and len({match["number"] for match in quantities}) > _MAX_LEVELS
+    if is_measured and 1 < len(units) <= _MAX_CELLS_LISTED and name not in roles.numeric and not is_target:
+        note = f"column {name!r} is read as text. If {' and '.join(units.values())} are measurements, use one unit."
+        return Cleaning(notes=(note,))
+    has_unit = name in roles.numeric or (is_measured and len(units) == 1)
+    is_numeric = not is_text and 2 * (len(others) - has_unit * len(quantities)) <= len(sample)
     counts = Counter(cells.tolist() if is_numeric or is_target else ())
-    cleaning = _clean_numbers(name, counts, name in roles.numeric) if is_numeric else None
+    pattern = _QUANTITY if has_unit and quantities else _AMOUNT
+    cleaning = _clean_numbers(name, counts, pattern, name in roles.numeric) if is_numeric else None
     if is_target and (cleaning is None or (cleaning.notes and not cleaning.edits and not cleaning.invalid_cell)):
         classes = _clean_classes(name, counts, roles.classes)
         return replace(classes, notes=classes.notes + (cleaning or Cleaning()).notes, is_text=is_text)
@@ -104,11 +121,13 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     return cleaning or Cleaning(is_text=is_text)
 
 
-def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> Cleaning | None:
+def _clean_numbers(
+    name: str, counts: Mapping[str, int], pattern: re.Pattern[str], is_declared: bool
+) -> Cleaning | None:
     """Return how to read a text column as numbers, or None if it contains categories, such as 1, 2 and >2."""
     rows = sum(counts.values())
     others = [cell for cell in counts if not is_number(cell)]
-    amounts = {cell: match for cell in others if (match := _AMOUNT.fullmatch(cell)) and is_number(match["number"])}
+    amounts = {cell: match for cell in others if (match := pattern.fullmatch(cell)) and is_number(match["number"])}
     markers = [cell for cell in others if cell and is_missing_marker(cell)]
     words = [cell for cell in others if cell not in amounts and not is_missing_marker(cell)]
     levels = [match for match in amounts.values() if match["bound"] or match["open"]]
@@ -130,8 +149,7 @@ def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> C
     if (levels and is_ordinal and not has_fractions) or not (distinct or is_declared):
         return None
     edits = {cell: ("-" if match["open"] or match["sign"] else "") + match["number"] for cell, match in amounts.items()}
-    units = {match["currency"] or match["unit"]: cell for cell, match in amounts.items()}
-    units.pop(None, None)
+    units = {match_key(unit): cell for cell, match in amounts.items() if (unit := match["currency"] or match["unit"])}
     plain = {cell: abs(parse_number(cell) or 0) for cell in counts} if "%" in units else {}
     if 0 < max(plain.values(), default=0) <= 1:
         units["fraction"] = max(plain, key=plain.__getitem__)
@@ -140,41 +158,58 @@ def _clean_numbers(name: str, counts: Mapping[str, int], is_declared: bool) -> C
         return Cleaning(
             {}, (f"column {name!r} mixes units, as in {examples}. Convert it to one unit.",), [*units.values()][-1]
         )
+    if money := next((match for cell in units.values() if re.search(_CURRENCY, (match := amounts[cell])[0])), None):
+        numbers = {cell: edits.get(cell, cell) for cell in counts if not is_missing_marker(cell)}
+        grouped = _find_thousands(numbers)
+        unusual = [cell for cell in grouped if ("." if money["currency"] else ",") in cell]
+        if unusual and all(re.match(r"\D?\d\b", number) for number in numbers.values()):  # as in fuel prices
+            note = f"column {name!r} contains {unusual[0]!r}, which is ambiguous. Remove the currency from its cells."
+            return Cleaning({}, (note,), unusual[0])
+        edits |= {cell: re.sub("[.,]", "", numbers[cell]) for cell in grouped}
+    readings = {(match["bound"], match["open"], match["number"].isdigit()): cell for cell, match in amounts.items()}
     notes = []
-    if amounts:
-        readings = {(match["bound"], match["open"]): f"{cell!r} as {edits[cell]}" for cell, match in amounts.items()}
-        notes.append(
-            f"column {name!r}: read {format_names([*readings.values()], _MAX_CELLS_LISTED)}, and so on."
-            " To change that, use --recode, --missing-code or --factor."
-        )
     if {*markers} - MISSING_MARKERS:
         notes.append(f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode.")
-    return Cleaning(edits | dict.fromkeys(markers if notes else (), ""), tuple(notes))
+    edits |= dict.fromkeys(markers if notes or amounts else (), "")
+    return Cleaning(edits, tuple(notes), examples=(*readings.values(),)[:_MAX_CELLS_LISTED])
+
+
+def _find_thousands(numbers: Mapping[str, str]) -> list[str]:
+    """Return the cells with a number such as 1,234 or 1.234, unless another number has decimals after that mark."""
+    others = (number for number in numbers.values() if not _ONE_GROUP.fullmatch(number))
+    decimals = {
+        mark[1] for number in others if (mark := re.search(r"([.,])\d*$", number)) and number.count(mark[1]) < 2
+    }
+    return [cell for cell, number in numbers.items() if _ONE_GROUP.fullmatch(number) and number[-4] not in decimals]
 
 
 def _clean_classes(name: str, counts: Mapping[str, int], known: Collection[str]) -> Cleaning:
     """Return how to read a target column of text, in which a missing-value marker is not a class."""
-    markers = [
-        cell for cell in counts if (cell in MISSING_MARKERS or _ERROR_CELL.fullmatch(cell)) and cell not in known
-    ]
+    markers = [cell for cell in counts if cell and is_missing_marker(cell) and cell not in known]
     classes = {*counts} - {*markers, ""}
-    is_class = {
-        "None": not {*map(match_key, classes)} <= {"yes", "no"},  # as in None, Mild, Severe
-        "-": any(cell.startswith("+") for cell in classes),
-        "NA": bool(classes) and all(re.fullmatch("[A-Z]{2}", cell) for cell in classes),  # as in EU, AS, NA
-    }
+    is_class = {cell: (len(classes) < 2 and not known) or _belongs_to_series(cell, classes) for cell in markers}
     notes = [
         f"the target column {name!r} has the class {cell!r}. If that means 'missing', add --missing-code "
         f"{shell_quote(f'{name}={cell}')}."
         for cell in markers
-        if is_class.get(cell)
+        if is_class[cell]
     ]
-    if markers := [cell for cell in markers if not is_class.get(cell)]:
+    if markers := [cell for cell in markers if not is_class[cell]]:
         notes.append(
             f"the target column {name!r}: read {_list_cells(markers, counts)} as missing. To keep such a value as a "
             "class, give it another name with --recode."
         )
     return Cleaning(dict.fromkeys(markers, ""), tuple(notes))
+
+
+def _belongs_to_series(marker: str, classes: Collection[str]) -> bool:
+    """Return whether a marker looks like one more of the classes: None and Mild, - and 1+, .c and .py, NA and EU."""
+    if match_key(marker) == "none":
+        return not {*map(match_key, classes)} <= {"yes", "no"}
+    if code := {"NA": "[A-Z]{2}", "Na": "[A-Z][a-z]?"}.get(marker):
+        return bool(classes) and all(re.fullmatch(code, cell) for cell in classes)
+    sibling = r"^\+|\+$" if marker[0] in "-–—" else r"^\.\w" if marker[0] == "." else None
+    return sibling is not None and any(re.search(sibling, cell) for cell in classes)
 
 
 def _keep_stored_text(name: str, counts: Mapping[str, int], extension: str) -> Cleaning:

@@ -20,6 +20,7 @@ _DATE = re.compile(
     re.IGNORECASE,
 )
 _ID = re.compile(r"(.*[_\W])?(id|nr|no|index|key|uuid|row|rownum)|.*[a-z]I[dD]", re.DOTALL)
+_GENOTYPE = re.compile(r"(([a-z])[/|]?\2 ?)+")  # the match key of Aa, A/a or AaBb
 _MIN_SPACES_IN_FREE_TEXT = 3  # mean number of spaces per cell in free text; names and addresses have fewer
 _MAX_CHARS_SHOWN = 40  # maximum number of characters of a cell quoted in a message
 _MAX_PAIRS_SHOWN = 3
@@ -67,7 +68,7 @@ def id_or_date_warning(name: str, column: "pd.Series[Any]") -> str:
 def merge_spellings(name: str, column: "pd.Series[Any]") -> tuple["pd.Series[Any]", str]:
     """Give the values that differ only in letter case or spacing their most frequent spelling.
 
-    Returns the column, and a note for the user if any value has changed.
+    Returns the column, and a note for the user if it has such values. They stay apart if the case carries the meaning.
     """
     spellings: dict[str, list[str]] = {}
     for value, _ in sorted(column.value_counts().items(), key=lambda item: (-item[1], str(item[0]))):
@@ -75,6 +76,12 @@ def merge_spellings(name: str, column: "pd.Series[Any]") -> tuple["pd.Series[Any
     merged = {value: values[0] for values in spellings.values() for value in values[1:]}
     if not merged:
         return column, ""
+    if len(spellings) == 1 or all(_GENOTYPE.fullmatch(match_key(value)) for value in merged):
+        old, new = next(iter(merged.items()))
+        return column, (
+            f"column {name!r} has values that differ only in case or spacing, such as {new!r} and {old!r}. If they "
+            f"mean the same, add --recode {shell_quote(f'{name}:{old}={new}')}."
+        )
     changes = format_names([f"{old!r} as {new!r}" for old, new in merged.items()], _MAX_PAIRS_SHOWN)
     return column.map(lambda value: merged.get(value, value)), (
         f"column {name!r}: read {changes}. If these are different values, set match_case = true for the column in a "

@@ -7,11 +7,11 @@ import io
 import re
 import zipfile
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, time
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
 from xml.etree import ElementTree
@@ -51,6 +51,7 @@ _OTHER_FORMATS = (
 )
 _HEAD_BYTES = 1 << 16
 _ENCODING_SAMPLE_BYTES = 1 << 24  # number of bytes inspected to find the predominant encoding
+_FORMAT_SAMPLE_ROWS = 100  # number of Excel rows whose number formats are inspected
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
 _CHUNK_BYTES = 1 << 20
 
@@ -59,13 +60,13 @@ _CHUNK_BYTES = 1 << 20
 class TableText:
     """The raw content of a table file, its detected encoding, and notes for the user about how it was read.
 
-    `text_columns` contains the indices of the columns that an Excel or Parquet file stores as text.
+    `stored_types` contains the indices of the columns that an Excel or Parquet file stores as "text" or "percent".
     """
 
     data: bytes
     encoding: str
     notes: tuple[str, ...] = ()
-    text_columns: Collection[int] = ()
+    stored_types: Mapping[int, str] = field(default_factory=dict)
 
     def lines(self) -> Iterator[str]:
         """Yield the decoded lines, including their line endings."""
@@ -118,14 +119,16 @@ def read_text(path: Path, sheet: str = "", wanted: Collection[str] | None = None
         DataError: If the file cannot be read, is too large, or is not text.
     """
     notes: list[str] = []
-    data, text_columns = _read_uncompressed(path, notes, sheet, wanted)
-    return TableText(data, _detect_encoding(path.name, data, notes), tuple(notes), text_columns)
+    data, stored_types = _read_uncompressed(path, notes, sheet, wanted)
+    return TableText(data, _detect_encoding(path.name, data, notes), tuple(notes), stored_types)
 
 
 def _read_uncompressed(
     path: Path, notes: list[str], sheet: str, wanted: Collection[str] | None
-) -> tuple[bytes, Collection[int]]:
+) -> tuple[bytes, Mapping[int, str]]:
     extension = path.suffix.lower()
+    if sheet and extension not in (".xlsx", ".xlsm"):
+        notes.append(f"the sheet {sheet!r} (--sheet) has no effect, because the file is not an Excel workbook")
     try:
         if path.stat().st_size > MAX_BYTES:
             raise _too_large_error(path.name)
@@ -151,7 +154,7 @@ def _read_uncompressed(
             f"{path.name} is a ZIP archive or an Excel workbook, not a text file. Save it as .csv or, if it is an "
             ".xlsx workbook, rename it to end in .xlsx."
         )
-    return data, ()
+    return data, {}
 
 
 def _too_large_error(name: str) -> DataError:
@@ -160,8 +163,8 @@ def _too_large_error(name: str) -> DataError:
 
 def _excel_to_csv(
     path: Path, notes: list[str], name: str, wanted: Collection[str] | None
-) -> tuple[bytes, Collection[int]]:
-    """Convert the best Excel worksheet that contains a table to CSV, and also return its text columns."""
+) -> tuple[bytes, Mapping[int, str]]:
+    """Convert the best Excel worksheet that contains a table to CSV, and also return its stored types."""
     try:
         from openpyxl import load_workbook
     except ImportError as error:
@@ -169,14 +172,14 @@ def _excel_to_csv(
     with zipfile.ZipFile(path) as archive:
         if sum(entry.file_size for entry in archive.infolist()) > MAX_BYTES:
             raise _too_large_error(path.name)
-    text, sheet_title, text_columns = b"", "", set[int]()
+    text, sheet_title, stored_types = b"", "", dict[int, str]()
     try:
         with suppress_warnings():  # openpyxl warns about styles and extensions, which are not used here
             book = load_workbook(path, read_only=True, data_only=True)
             for sheet in _candidate_sheets(path, book.worksheets, name, wanted):
-                sheet_csv, has_table, sheet_text_columns = _sheet_to_csv(sheet)
+                sheet_csv, has_table, sheet_stored_types = _sheet_to_csv(sheet)
                 if has_table or not text.strip(b',"\n'):
-                    text, sheet_title, text_columns = sheet_csv, sheet.title, sheet_text_columns
+                    text, sheet_title, stored_types = sheet_csv, sheet.title, sheet_stored_types
                 if has_table:
                     break
             if not name and (others := [repr(sheet.title) for sheet in book.worksheets if sheet.title != sheet_title]):
@@ -185,11 +188,11 @@ def _excel_to_csv(
                     f"read {format_names(others, conjunction='or')} instead, add --sheet NAME."
                 )
             book.close()
-    except (ValueError, KeyError, TypeError, AttributeError, SyntaxError) as error:  # corrupt XML raises SyntaxError
+    except (ValueError, LookupError, TypeError, AttributeError, SyntaxError) as error:  # corrupt XML raises SyntaxError
         raise DataError(
             f"cannot read {path} as an Excel workbook: {without_period(error)}. Save the table as .csv."
         ) from error
-    return text, text_columns
+    return text, stored_types
 
 
 def sheet_names(path: Path) -> list[str]:
@@ -221,8 +224,8 @@ def _candidate_sheets(path: Path, sheets: list[Any], name: str, wanted: Collecti
     return sorted((sheet for sheet in sheets if sheet.sheet_state == "visible"), key=count_wanted, reverse=True)
 
 
-def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool, set[int]]:
-    """Return a worksheet as CSV, whether it has two rows with multiple non-empty cells, and its text columns."""
+def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool, dict[int, str]]:
+    """Return a worksheet as CSV, whether it has two rows with multiple non-empty cells, and its stored types."""
     multi_cell_rows = 0
     cell_types: set[tuple[int, type]] = set()
     out = io.StringIO(newline="")
@@ -232,15 +235,19 @@ def _sheet_to_csv(sheet: Any) -> tuple[bytes, bool, set[int]]:
         multi_cell_rows += multi_cell_rows < 2 and len(row) - row.count(None) > 1
         cell_types.update(enumerate(map(type, row)))
     typed = {column for column, kind in cell_types if kind not in (str, type(None))}
-    return out.getvalue().encode(), multi_cell_rows > 1, {column for column, _ in cell_types} - typed
+    stored_types = {column: "text" for column, _ in cell_types if column not in typed}
+    for cell in chain.from_iterable(islice(sheet.iter_rows(), _FORMAT_SAMPLE_ROWS)):
+        if isinstance(cell.value, (int, float)) and "%" in re.sub(r'".*?"|\\.', "", cell.number_format):
+            stored_types[cell.column - 1] = "percent"
+    return out.getvalue().encode(), multi_cell_rows > 1, stored_types
 
 
 def _is_midnight(cell: object) -> bool:
     return isinstance(cell, datetime) and cell.time() == time()
 
 
-def _parquet_to_csv(path: Path) -> tuple[bytes, Collection[int]]:
-    """Convert a Parquet file to CSV, including the index if it is named, and also return its text columns."""
+def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
+    """Convert a Parquet file to CSV, including the index if it is named, and also return its stored types."""
     try:
         from pyarrow import ArrowException
         from pyarrow.parquet import read_metadata
@@ -256,16 +263,18 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Collection[int]]:
     except (ArrowException, ValueError) as error:
         reason = without_period(str(error).splitlines()[0])
         raise DataError(f"cannot read {path} as a Parquet file: {reason}. Copy or export it again.") from error
+    if copies := [name for name in frame.index.names if name in frame.columns]:
+        frame = frame.reset_index(copies, drop=True)
     if any(name is not None for name in frame.index.names):
         frame = frame.reset_index()
     stored = (meta.schema.to_arrow_schema().pandas_metadata or {}).get("columns", [])
     categories = {column["name"] for column in stored if column["pandas_type"] == "categorical"}
-    text_columns = [
-        index
+    stored_types = {
+        index: "text"
         for index, (name, dtype) in enumerate(frame.dtypes.items())
         if name in categories or dtype in ("string", "category")
-    ]
-    return frame.to_csv(index=False, lineterminator="\n").encode(), text_columns
+    }
+    return frame.to_csv(index=False, lineterminator="\n").encode(), stored_types
 
 
 def _missing_dependency_error(path: Path, error: ImportError) -> DataError:

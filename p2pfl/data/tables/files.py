@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from p2pfl.data.tables.cleaning import ColumnRoles, clean_column, match_replacements, missing_code_notes
 from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, check_format, read_text
-from p2pfl.data.tables.layout import find_summary_rows, find_text_rows
+from p2pfl.data.tables.layout import find_labeled_rows, find_summary_rows, find_text_rows
 from p2pfl.data.tables.numbers import (
     MISSING_MARKERS,
     DecimalSeparator,
@@ -129,21 +129,36 @@ def read_table(
     roles = ColumnRoles(
         numeric=_find_columns(number_columns, names),
         text=_find_columns(string_columns, names),
-        stored_as=dict.fromkeys(rows.text_columns, path.suffix.lower()),
+        stored_as={name: path.suffix.lower() for name, kind in rows.stored_types.items() if kind == "text"},
         target=find_name(target, names),
         classes=classes,
     )
     skipped = find_text_rows(path.name, rows, check_header=header_row is None)
     cleaned = _clean_table(table, rows, skipped, roles, replacements)
-    if summary_rows := find_summary_rows(cleaned.frame):
+    summary_rows = find_summary_rows(cleaned.frame)
+    if replacements and not summary_rows:  # a spreadsheet includes missing-value codes in its sums
+        summary_rows = find_summary_rows(_clean_table(table, rows, skipped, roles, None).frame)
+    labeled = [*find_labeled_rows(cleaned.frame.drop(index=[*summary_rows]))]
+    if summary_rows := summary_rows | {row: f"the {label!r}" for row, label, is_certain in labeled if is_certain}:
         skipped |= summary_rows
         cleaned = _clean_table(table, rows, skipped, roles, replacements)
     notes = list(cleaned.notes)
+    if doubtful := [f"{rows.file_row_number(row)} ({label!r})" for row, label, _ in labeled if row not in skipped]:
+        listed = format_names(doubtful, MAX_COLUMNS_LISTED)
+        notes.append(
+            f"row {listed} may summarize other rows. If so, delete it from the file, or it is used as a sample."
+        )
     for kind in dict.fromkeys(skipped.values()):
         numbers = [str(rows.file_row_number(row)) for row in skipped if skipped[row] == kind]
         notes.append(f"skipped {kind} in row {format_names(numbers, MAX_COLUMNS_LISTED)}")
     column_notes = dict(cleaned.column_notes)
     found = [*missing_code_notes(cleaned.frame)]
+    for name in (name for name, kind in rows.stored_types.items() if kind == "percent"):
+        note = (
+            f"column {name!r} is formatted as a percentage, so 95% is read as 0.95. If the model or other peers use "
+            f"95, as for '95%' in a CSV file, add --factor {shell_quote(f'{name}=100')}."
+        )
+        found.append((name, note))
     for written, name in zip(rows.header.decode().lstrip("\ufeff").split(CELL_SEPARATOR), names, strict=True):
         if written != name:
             found.append((name, f"several columns are named {written!r}, so one of them was renamed to {name!r}"))
@@ -179,7 +194,7 @@ def _clean_table(
     edits: dict[int, Mapping[str, str]] = {}
     notes: dict[str, tuple[str, ...]] = {}
     errors: dict[str, str] = {}
-    texts = {}
+    texts, examples = {}, {}
     for index, cells in _read_cells(rows, frame, inspected):
         name = frame.columns[index]
         new = match_replacements(cells, frame[name], wanted[name]) if name in wanted else {}
@@ -192,6 +207,8 @@ def _clean_table(
             errors[name] = f"row {row}: {cleaning.notes[0]}"
         elif cleaning.notes:
             notes[name] = cleaning.notes
+        if cleaning.examples:
+            examples[name] = {cell: cells.index[cells == cell][0] for cell in cleaning.examples}
         new = {**cleaning.edits, **{old: cleaning.edits.get(cell, cell) for old, cell in new.items()}}
         if cleaning.is_text:
             texts[name] = cells.mask(cells.isin(["", *cleaning.edits]))
@@ -206,6 +223,10 @@ def _clean_table(
     frame = frame.copy()  # also merges the columns into blocks, which makes wide tables faster
     for name, cells in texts.items():
         frame[name] = cells
+    for name, found in examples.items():
+        read = ", ".join(f"{cell!r} as {str(frame[name][row]).removesuffix('.0')}" for cell, row in found.items())
+        note = f"column {name!r}: read {read}, and so on. To change that, use --recode, --missing-code or --factor."
+        notes[name] = (note, *notes.get(name, ()))
     errors = {name: message for name, message in table.column_errors.items() if name not in texts} | errors
     return replace(table, frame=frame, column_errors=errors, column_notes=notes)
 
@@ -249,10 +270,9 @@ def _parse_table(
         reparsed = _parse_frame(rows.text, MISSING_MARKERS, column_indices)
         for column_index, name in zip(column_indices, reparsed.columns, strict=True):
             frame[frame.columns[column_index]] = reparsed[name]
-    for name in frame.columns[[dtype.kind == "f" for dtype in frame.dtypes]]:
-        values = frame[name].to_numpy()
-        if np.isinf(values).any():
-            frame[name] = np.where(np.isinf(values), np.nan, values)
+    floats = frame.select_dtypes("float")
+    for name in floats.columns[np.isinf(floats.to_numpy(np.float64)).any(axis=0)]:
+        frame[name] = frame[name].mask(np.isinf(frame[name]))
     return TableFile(file_name, frame, rows, detector.column_errors, tuple(notes))
 
 
@@ -279,8 +299,8 @@ class _NumberFormatDetector:
         self._to_reparse: dict[int, DecimalSeparator | None] = {}  # None if only missing-value markers prevent parsing
         self._ambiguous: dict[int, str] = {}  # an example cell from each ambiguous column
         self._known_separators: set[DecimalSeparator] = set()  # decimal separators known to occur in the file
-        for column_index, name in enumerate(frame.columns):
-            if name not in string_columns and is_string_column(frame[name]):
+        for column_index, (name, dtype) in enumerate(frame.dtypes.items()):
+            if dtype.kind == "O" and name not in string_columns and is_string_column(frame[name]):
                 self._inspect_string_column(column_index, str(name))
         for column_index, dtype in enumerate(frame.dtypes):
             if dtype.kind == "f" and (rows.separator != "," or "," in self._known_separators):

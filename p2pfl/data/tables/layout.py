@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -21,6 +21,11 @@ _MIN_ROWS = 5  # fewer rows do not show what is typical of a column
 _MAX_EDGE_ROWS = 5  # maximum number of extra header rows, and of summary rows
 _SUMMARY_LABEL = re.compile(
     r"(grand |sub-?)?(tota|sum|som|gesamt|mean|average|avg|mittel|moyenne|media)", re.IGNORECASE
+)
+_STATISTIC = re.compile(
+    r"(grand |sub-? ?|sous-|zwischen|gesamt)?"
+    r"(total[es]?|totaal|sum(me|a)?|somme|gesamt|mean|median|average|mittelwert):?",
+    re.IGNORECASE,
 )
 
 
@@ -99,16 +104,34 @@ def find_summary_rows(frame: "pd.DataFrame") -> dict[int, str]:
     values = frame.select_dtypes("number").to_numpy(np.float64)
     if len(values) <= _MIN_ROWS or not values.size:
         return {}
+    texts = frame.select_dtypes(exclude="number")
     for row in (*range(max(_MIN_ROWS, len(values) - _MAX_EDGE_ROWS), len(values)), 0):
         others = values[:row] if row else values[1:]
         is_labeled = any(
-            isinstance(cell, str) and _SUMMARY_LABEL.match(cell) and (frame.iloc[:, column] == cell).sum() == 1
-            for column, cell in enumerate(frame.iloc[row])
+            isinstance(cell, str) and _SUMMARY_LABEL.match(cell) and (texts.iloc[:, column] == cell).sum() == 1
+            for column, cell in enumerate(texts.iloc[row])
         )
         if statistic := _matching_statistic(values[row], others, is_labeled):
             below = dict.fromkeys(frame.index[row + 1 :] if row else (), f"a remark below the {statistic}")
             return {frame.index[row]: f"the {statistic} of the other rows", **below}
     return {}
+
+
+def find_labeled_rows(frame: "pd.DataFrame") -> Iterator[tuple[int, str, bool]]:
+    """Yield the rows that a label such as "Subtotal" marks as a summary, whether or not their sums are correct.
+
+    Each comes with its label, and with whether its numbers are far too large for a sample.
+    """
+    for _, column in frame.select_dtypes(exclude="number").items():
+        cells = filter(_STATISTIC.search, map(str, column.unique()))
+        if not (labels := [cell for cell in cells if any(map(_STATISTIC.fullmatch, cell.split()))]):
+            continue
+        sizes, is_labeled = frame.select_dtypes("number").abs(), column.isin(labels)
+        ratios = (sizes[is_labeled] / sizes[~is_labeled].max()).median(axis=1)
+        for label, ratio in ratios.groupby(column[is_labeled]):
+            is_plain = _STATISTIC.fullmatch(str(label)) and _MIN_ROWS * len(ratio) < len(frame)
+            if (ratio > 1).all() or (is_plain and len(ratio) <= 2):
+                yield from ((row, str(label), bool(is_plain and (ratio > 2).all())) for row in ratio.index)
 
 
 def _matching_statistic(row: np.ndarray, others: np.ndarray, is_labeled: bool) -> str:

@@ -106,8 +106,8 @@ def select_rows(
         if one_class:
             frame = frame[[name for name in frame.columns if name == target or frame[name].notna().any()]]
         table.check_numbers([name for name in frame.columns if (name, schema.task) != (target, "classification")])
-        check_no_empty_columns(frame)
-    complete = handle_missing_values(frame, target, schema.missing, table.file.rows.file_row_number)
+        check_no_empty_columns(frame, table)
+    complete = handle_missing_values(frame, target, schema.missing, table)
     notes = [*table.notes, *missing_value_notes(len(frame), complete, schema.missing)]
     if skip_other_classes and encoding is not None and encoding.labels and target in complete:
         known = category_indices(complete[target], encoding.labels) >= 0

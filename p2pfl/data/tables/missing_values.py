@@ -1,6 +1,5 @@
 """Applies the policy for a table's empty cells (`--missing`), and reports what it did."""
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -8,6 +7,7 @@ import numpy as np
 from p2pfl.data.tables.column_types import column_kind
 from p2pfl.data.tables.files import ignore_column_hint
 from p2pfl.data.tables.preprocessing import MISSING, is_categorical
+from p2pfl.data.tables.reading import Table
 from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
@@ -17,21 +17,21 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def check_no_empty_columns(frame: "pd.DataFrame") -> None:
+def check_no_empty_columns(frame: "pd.DataFrame", table: Table) -> None:
     """Raise `DataError` if any column of the DataFrame is entirely empty."""
     for name in frame.columns[frame.isna().all()] if len(frame) else ():
-        raise DataError(f"column {name!r} is empty. You can {ignore_column_hint(name)}.")
+        raise DataError(f"column {name!r} is empty.{table.marker_hint([name])} You can {ignore_column_hint(name)}.")
 
 
 def handle_missing_values(
-    frame: "pd.DataFrame", target: str, missing: Missing, row_number: Callable[[int], int] | None = None
+    frame: "pd.DataFrame", target: str, missing: Missing, table: Table | None = None
 ) -> "pd.DataFrame":
     """Apply the missing-value policy: drop rows with empty cells, or raise `DataError` if they are not allowed.
 
     A target is never filled in, so "mean" and "category" drop the rows without one.
 
     Args:
-        row_number: A function that maps a row index to its row number in the file, for the error message.
+        table: The table that `frame` is a part of, to name the row and the markers in the error message.
     """
     import pandas as pd
 
@@ -61,9 +61,10 @@ def handle_missing_values(
         else:
             listing = ", ".join(f"{name!r} ({pluralize(count, 'cell')})" for name, count in empty_counts.items())
             problem = f"these columns have empty cells: {listing}"
-        if row_number is not None:
-            first_row = row_number(frame.index[frame[[*empty_counts]].isna().any(axis=1)][0])
+        if table is not None:
+            first_row = table.file.rows.file_row_number(frame.index[frame[[*empty_counts]].isna().any(axis=1)][0])
             problem += f", {'in' if is_one_cell else 'starting in'} row {first_row}"
+        hint = table.marker_hint([*empty_counts]) if table else ""
         fix = "Fill it in, or drop its row" if is_one_cell else "Fill them in, or drop the affected rows"
         alternatives = ""
         if missing == "refuse" and {*empty_counts} != {target}:
@@ -73,7 +74,7 @@ def handle_missing_values(
             )
         elif missing == "mean":
             alternatives = " Alternatively, --missing category treats empty text cells as a category."
-        raise DataError(f'{problem}. {fix} with --missing drop (in Python, pass missing="drop").{alternatives}')
+        raise DataError(f'{problem}.{hint} {fix} with --missing drop (in Python, pass missing="drop").{alternatives}')
     return frame
 
 

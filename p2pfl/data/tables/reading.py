@@ -58,6 +58,16 @@ class Table:
     ignored: frozenset[str]
     notes: tuple[str, ...]
 
+    def marker_hint(self, names: Sequence[str]) -> str:
+        """Return a sentence that names the texts, such as "NA", that were read as missing in some columns, if any."""
+        markers: dict[str, None] = {}
+        for column in [column for column in self.schema.columns if column.name in names][:_MAX_COLUMNS_LISTED]:
+            cells = self.file.cells(column.file_name)
+            markers |= {
+                repr(cells[row]): None for row in self.frame.index[self.frame[column.name].isna()] if cells[row]
+            }
+        return f" Cells with {format_names([*markers], conjunction='or')} count as empty." if markers else ""
+
     def check_numbers(self, names: Sequence[str], *, required: bool = False) -> None:
         """Raise `DataError` if a named column has invalid or ambiguous numbers. See `TableFile.check_columns`."""
         wanted = set(names)

@@ -10,7 +10,7 @@ import io
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import chain, islice, pairwise
 from typing import Final
@@ -43,14 +43,14 @@ class NormalizedRows:
         row_number_anchors: Pairs of (row index, row number in the file) for the first row and for each row that follows
             skipped rows.
         notes: Messages about content that was dropped or changed.
-        text_columns: The columns that an Excel or Parquet file stores as text.
+        stored_types: `TableText.stored_types` by column name.
     """
 
     text: bytes
     separator: str
     row_number_anchors: Sequence[tuple[int, int]] = ((0, 2),)
     notes: tuple[str, ...] = ()
-    text_columns: Collection[str] = ()
+    stored_types: Mapping[str, str] = field(default_factory=dict)
 
     def file_row_number(self, row: int) -> int:
         """Convert a 0-based row index to the 1-based row number that a spreadsheet shows for the original file."""
@@ -133,11 +133,9 @@ def normalize_rows(
     cleaned = normalizer.text()
     if dropped:
         cleaned = transform_columns(cleaned, partial(_drop_columns, dropped))
-    anchors, text_columns = (
-        tuple(normalizer.row_number_anchors),
-        {names[i] for i in text.text_columns if i < len(names)},
-    )
-    return NormalizedRows(cleaned, dialect.separator, anchors, (*text.notes, *notes), text_columns)
+    anchors = tuple(normalizer.row_number_anchors)
+    stored_types = {names[index]: kind for index, kind in text.stored_types.items() if index < len(names)}
+    return NormalizedRows(cleaned, dialect.separator, anchors, (*text.notes, *notes), stored_types)
 
 
 def transform_columns(text: bytes, transform: Callable[[list[Sequence[str]]], list[Sequence[str]]]) -> bytes:
