@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from p2pfl.data.tables.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.column import Column
-from p2pfl.data.tables.column_types import MAX_CATEGORIES, column_kind, is_boolean_column, merge_spellings
+from p2pfl.data.tables.column_types import column_kind, is_boolean_column, merge_spellings
 from p2pfl.data.tables.declared_preprocessing import resolve_preparation
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.files import TableFile, read_table
