@@ -1,5 +1,6 @@
 """Tests decoding image files, reading their labels from tables, and the limits on their size."""
 
+import re
 import struct
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,10 @@ import torch
 from PIL import Image, ImageOps
 
 import p2pfl
+from p2pfl.cli.options.declared_columns import declared_preprocessing
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.images import loading
-from p2pfl.data.images.decoding import read_pixels, read_shape
+from p2pfl.data.images.decoding import Decoding, read_pixels, read_shape
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.sources.load import check_default_model, load_data
 from p2pfl.data.validation import split_train_validation
@@ -39,7 +41,9 @@ def noise(*shape: int, seed: int = 0) -> Any:
 
 def decode(file: Path) -> tuple[list[int], str]:
     remarks: list[str] = []
-    return read_pixels(file, (1, *read_shape(file)[1:]), remark=remarks.append).flatten().tolist(), " ".join(remarks)
+    return read_pixels(file, (1, *read_shape(file)[1:]), Decoding(), remarks.append).flatten().tolist(), " ".join(
+        remarks
+    )
 
 
 def labels_by_shade(data: Data, part: Examples) -> dict[int, str]:
@@ -60,7 +64,7 @@ def test_every_exif_orientation_is_applied_as_pillow_does(tmp_path: Path, extens
         file = save(tmp_path / f"{orientation}.{extension}", noise(2, 3, 3), exif=exif)
         with Image.open(file) as image:
             expected = np.moveaxis(np.asarray(ImageOps.exif_transpose(image)), 2, 0)
-        assert np.array_equal(read_pixels(file, expected.shape), expected)
+        assert np.array_equal(read_pixels(file, expected.shape, Decoding()), expected)
         assert extension == "tif" or read_shape(file) == expected.shape
 
 
@@ -68,7 +72,7 @@ def test_every_exif_orientation_is_applied_as_pillow_does(tmp_path: Path, extens
 def test_odd_exif_data_is_tolerated(tmp_path: Path, tags: int, shape: tuple[int, int, int]) -> None:
     entries = struct.pack("<HHHI4sHHI4s", 2, 0x112, 3, 1, b"\x06", 0x11A, 2, 3, b"72") + bytes(4)
     file = save(tmp_path / "1.jpg", noise(2, 3), exif=b"Exif\0\0" + (b"II*\0\x08\0\0\0" + entries if tags else b"junk"))
-    assert read_shape(file) == read_pixels(file, shape).shape == shape
+    assert read_shape(file) == read_pixels(file, shape, Decoding()).shape == shape
 
 
 @pytest.mark.parametrize(
@@ -76,6 +80,8 @@ def test_odd_exif_data_is_tolerated(tmp_path: Path, tags: int, shape: tuple[int,
     [
         ([(0, 255), (0, 0)], [0, 255], "white"),
         ([(255, 255), (255, 0)], [255, 0], "black"),
+        ([(255, 255)] * 5 + [(100, 255), (255, 0)], [255] * 5 + [100, 0], "black"),
+        ([(0, 255)] * 5 + [(255, 255), (0, 0)], [0] * 5 + [255, 255], "white"),
         ([(9, 255), (70, 255)], [9, 70], ""),
         ([(9, 0), (70, 0)], [9, 70], ""),
     ],
@@ -104,9 +110,43 @@ def test_range_of_deep_images_is_not_inferred_with_declared_shape(tmp_path: Path
     assert mentions(remarks, "white = 4095")
 
 
-@pytest.mark.parametrize("value", [-1000, np.nan])
-def test_values_without_usual_range_are_rejected(tmp_path: Path, value: float) -> None:
-    with pytest.raises(DataError, match=naming(f"{value:g}")):
+@pytest.mark.parametrize("options", [{}, {"private": True, "image_size": 2}])
+@pytest.mark.parametrize(
+    ("low", "high", "expected"),
+    [(0, 819, [0, 51]), (-2000, -205, [0, 51]), (-1024, 4000, [0, 255])],
+)
+def test_advice_on_range_works_as_printed(tmp_path: Path, low: int, high: int, expected: Any, options: Any) -> None:
+    for index in range(6):
+        values = np.array([[low, high], [high, 65535 if index == 0 else high]], np.int32)
+        file = save(tmp_path / "scans" / "ab"[index % 2] / f"{index}.tif", values)
+    try:
+        advice = " ".join(load_data(tmp_path / "scans", **options).notes)
+    except DataError as error:
+        advice = str(error)
+    assert mentions(advice, "negative" if low else "nearly black")
+    (tmp_path / "range.toml").write_text("\n".join(set(re.findall(r"\w+ = -?\d+", advice))))
+    data = load_data(tmp_path / "scans", preparation=tmp_path / "range.toml", **options)
+    assert data.train.followed_by(data.test).inputs[:, :, 0].unique().tolist() == expected
+    assert "nearly black" not in " ".join(data.notes)
+    assert bool(data.measured) != bool(options)
+    (pixels,) = read_images([("", file)], msgspec.convert(data.preparation, InputImageShape), print)
+    assert pixels[0, 0].tolist() == expected
+
+
+def test_range_complements_image_shape_flag() -> None:
+    declared = declared_preprocessing(None, {"preparation": {"white": 4095}}, {}, (1, 2, 3))
+    assert declared == {"kind": "image", "channels": 1, "height": 2, "width": 3, "white": 4095}
+
+
+@pytest.mark.parametrize("settings", [{"black": -5}, {"black": 9, "white": 9}, {"white": -1}, {"white": float("nan")}])
+def test_invalid_range_is_rejected(tmp_path: Path, settings: Any) -> None:
+    with pytest.raises(DataError, match="greater than black"):
+        load_data(write_photos(tmp_path, 2, 2), preparation=settings)
+
+
+@pytest.mark.parametrize(("value", "cause"), [(-1000, "negative"), (np.nan, "NaN"), (3, "above 1")])
+def test_values_without_usual_range_are_rejected(tmp_path: Path, value: float, cause: str) -> None:
+    with pytest.raises(DataError, match=naming(cause)):
         decode(save(tmp_path / "1.tif", np.array([[value, 3]], np.float32)))
 
 
@@ -193,6 +233,23 @@ def test_test_folder_is_used_only_if_it_is_labeled(tmp_path: Path, has_test_labe
     assert (min(labels_by_shade(data, data.test)) >= 100) == has_test_labels
 
 
+@pytest.mark.parametrize("source", [".", "labels.csv"])
+def test_missing_markers_in_inferred_target_are_not_classes(tmp_path: Path, source: str) -> None:
+    labels = ["cat", "dog"] * 4 + ["NA", "#N/A", "?"]
+    rows = [f"{save(tmp_path / f'{index}.png', index).name},{label}" for index, label in enumerate(labels)]
+    (tmp_path / "labels.csv").write_text("\n".join(["file,label", *rows]))
+    assert load_data(tmp_path / source).labels == ("cat", "dog")
+
+
+@pytest.mark.parametrize("folder", [".", "images"])
+def test_error_of_label_table_is_reported(tmp_path: Path, folder: str) -> None:
+    rows = [f"{save(tmp_path / folder / f'{index:03}.png', index).name},{'ab'[index % 2]}" for index in range(20)]
+    (tmp_path / "labels.csv").write_text("\n".join(rows))
+    with pytest.raises(DataError, match=naming("labels.csv", "--header-row 0")):
+        load_data(tmp_path)
+    assert load_data(tmp_path, header_row=0).labels == ("a", "b")
+
+
 def test_missing_files_are_named_or_dropped(tmp_path: Path) -> None:
     for index in range(6):
         save(tmp_path / f"{index}.png", index)
@@ -223,7 +280,17 @@ def test_table_beside_images_remains_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "cause"), [(("Train", "val_images"), "parts of a dataset"), (("imgs", "Masks"), "segmentation")]
+    ("names", "cause"),
+    [
+        (("Train", "val_images"), "parts of a dataset"),
+        (("test", "val"), "parts of a dataset"),
+        (("pets_test", "pets_train"), "parts of a dataset"),
+        (("imgs", "Masks"), "segmentation"),
+        (("train_images", "train_masks"), "segmentation"),
+        (("JPEGImages", "SegmentationClass"), "segmentation"),
+        (("imagesTr", "labelsTr"), "segmentation"),
+        (("images", "masks_png"), "segmentation"),
+    ],
 )
 def test_folders_that_are_not_classes_are_rejected(tmp_path: Path, names: tuple[str, str], cause: str) -> None:
     for index in range(6):
@@ -232,11 +299,38 @@ def test_folders_that_are_not_classes_are_rejected(tmp_path: Path, names: tuple[
         load_data(tmp_path)
 
 
-@pytest.mark.parametrize("names", [("mask", "no_mask"), ("test_tube", "train"), ("bus", "train")])
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("mask", "no_mask"),
+        ("test_tube", "train"),
+        ("bus", "train"),
+        ("mask_images", "normal_images"),
+        ("invalid", "valid"),
+    ],
+)
 def test_classes_may_resemble_other_folders(tmp_path: Path, names: tuple[str, str]) -> None:
     for index in range(6):
         save(tmp_path / names[index % 2] / f"{index // 2}.png", index)
     assert load_data(tmp_path).labels == names
+
+
+@pytest.mark.parametrize(
+    ("second", "stem", "has_note"),
+    [("dog", "{}", False), ("dog", "img_{}", False), ("dog", "case_7{}", True), ("gtFine", "{}", True)],
+)
+def test_paired_file_names_are_noted(tmp_path: Path, second: str, stem: str, has_note: bool) -> None:
+    for index in range(6):
+        save(tmp_path / ("cat", second)[index % 2] / f"{stem.format(index // 2 + 1)}.png", index)
+    assert ("same file names" in " ".join(load_data(tmp_path).notes)) == has_note
+
+
+@pytest.mark.parametrize("names", [("training", "testing"), ("Train_set", "val_set")])
+def test_split_folders_may_have_longer_names(tmp_path: Path, names: tuple[str, str]) -> None:
+    for index in range(6):
+        save(tmp_path / names[index // 4] / "ab"[index % 2] / f"{index}.png", index)
+    data = load_data(tmp_path)
+    assert labels_by_shade(data, data.test) == {4: "a", 5: "b"}
 
 
 def test_slow_loop_shows_progress(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

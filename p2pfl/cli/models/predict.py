@@ -23,7 +23,8 @@ from p2pfl.specs.matching import find_name
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:
-    from p2pfl.learning.inference.predict import Pixels, SavedModel
+    from p2pfl.data.images.decoding import Pixels
+    from p2pfl.learning.inference.predict import SavedModel
 
 EXAMPLES = """Examples:
 

@@ -81,17 +81,18 @@ def declared_preprocessing(
     Raises:
         UsageError: The declarations are malformed, or they lack a target or input columns.
     """
-    from p2pfl.data.images.loading import image_preprocessing
-    from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
+    from p2pfl.data.images.loading import has_shape, image_preprocessing
+    from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations, resolve_preparation
     from p2pfl.data.tables.preprocessing import MISSING
 
     target, preparation, missing = options.get("target"), options.get("preparation"), options.get("missing")
     if image_shape is not None:
-        if column or preparation is not None:
+        levels = resolve_preparation(preparation) or {}  # only `black` and `white` can complement the shape
+        if column or (levels and (levels.get("kind") != "image" or has_shape(levels))):
             raise UsageError(
                 "--image-shape applies to a folder of images and cannot be combined with --column or --preparation"
             )
-        return image_preprocessing(image_shape)
+        return {**levels, **image_preprocessing(image_shape)}
     if not column:
         return None
     if preparation is not None:

@@ -1,6 +1,7 @@
 """Lists the images of a folder that has one subfolder per class."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +19,10 @@ _PART_NAME = r"((seg|ima?ge?s?|labels?)[ _-]?)?({})[ _-]?(set|data|ima?ge?s?|pho
 TRAIN_NAME = re.compile(_PART_NAME.format("train|training"), re.IGNORECASE)
 TEST_NAME = re.compile(_PART_NAME.format("test|testing|val|valid|validation"), re.IGNORECASE)
 MASKS_NAME = re.compile(r"masks?|labels?|annotations?|seg(mentations?)?|gt|ground[ _-]?truths?", re.IGNORECASE)
-IMAGES_NAME = re.compile(r"images?|imgs?|photos?|scans?|frames?|inputs?|originals?", re.IGNORECASE)
+IMAGES_NAME = re.compile(r"images?|imgs?|photos?|scans?|frames?|inputs?|originals?|rgb", re.IGNORECASE)
+_VALIDATION_NAME = re.compile(_PART_NAME.format("val|valid|validation"), re.IGNORECASE)
+_FILLER_WORD = re.compile(r"set|data|tr|ts|class|object|binary|png|jpe?g|tiff?", re.IGNORECASE)
+_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\d_A-Z]+")  # splits JPEGImages, imagesTr and masks_png
 _TABLE_FIX = "or add a table such as labels.csv with a column of file names and a column of classes."
 _TEST_FOLDER_NAMES = ("test", "val", "valid", "validation")
 # Files and folders that Windows, macOS and network drives create automatically.
@@ -63,23 +67,47 @@ def list_class_folders(folder: Path) -> LabeledImages:
     parts = [_list_labeled_files(part, classes) for part in split_folders]
     if not parts[0] or not parts[-1]:
         raise DataError(_no_classes_message(folder))
-    if any(map(TRAIN_NAME.fullmatch, classes)) and any(map(TEST_NAME.fullmatch, classes)):
+    if _find_pair(classes, TRAIN_NAME, TEST_NAME) or _find_pair(classes, TEST_NAME, _VALIDATION_NAME):
         raise DataError(
             f"{folder}: the subfolders {printable(', '.join(classes))} are parts of a dataset, not classes. Sort their "
             f"images into one subfolder per class, such as train/cat/1.png, {_TABLE_FIX}"
         )
-    masks = next(filter(MASKS_NAME.fullmatch, classes), None)
-    if masks and (images := next(filter(IMAGES_NAME.fullmatch, classes), None)):
+    if pair := _find_pair(classes, IMAGES_NAME, MASKS_NAME):
         raise DataError(
-            f"{folder}: {images}/ and {masks}/ look like images and their annotations for segmentation or detection, "
+            f"{folder}: {printable(pair)} look like images and their annotations for segmentation or detection, "
             "not like classes. Load the pairs with a function (--data data.py:function), and pass a model for them. "
             "If they are classes, rename the folders."
         )
     files, targets = zip(*(pair for part in parts for pair in part), strict=True)
-    notes = tuple(_folder_layout_notes(folder, split_folders))
-    if masks and 2 * len({file.stem for file in files}) <= len(files):
-        notes += (f"{masks}/ repeats the file names of another folder, as in segmentation, but is used as a class",)
+    notes = (*_folder_layout_notes(folder, split_folders), *_paired_file_notes(files))
     return LabeledImages(files, np.array(targets), classes, len(parts[1]) if len(parts) > 1 else 0, notes)
+
+
+def _has_word(name: str, *patterns: re.Pattern[str]) -> bool:
+    return any(pattern.fullmatch(word) for pattern in patterns for word in (name, *_WORD.findall(name)))
+
+
+def _find_pair(classes: Sequence[str], first: re.Pattern[str], second: re.Pattern[str]) -> str:
+    """Name two folders that have a word of each pattern and agree in all specific words, or return ""."""
+    generic = TRAIN_NAME, TEST_NAME, IMAGES_NAME, MASKS_NAME, _FILLER_WORD
+    rest = {name: [word.lower() for word in _WORD.findall(name) if not _has_word(word, *generic)] for name in classes}
+    seconds = [name for name in classes if _has_word(name, second)]
+    firsts = [name for name in classes if _has_word(name, first) and name not in seconds]
+    return next((f"{a}/ and {b}/" for a in firsts for b in seconds if rest[a] == rest[b]), "")
+
+
+def _paired_file_notes(files: Sequence[Path]) -> Iterator[str]:
+    """Yield a note if two classes have the same file names, unless ordinary classes just number their files."""
+    stems: dict[str, set[str]] = defaultdict(set)
+    for file in files:
+        stems[file.parent.name].add(file.stem)
+    seen: dict[frozenset[str], str] = {}
+    for name, own in stems.items():
+        other = seen.setdefault(frozenset(own), name)
+        is_numbered = all(int(re.sub(r"\D", "", stem) or len(own) + 1) <= len(own) for stem in own)
+        if other != name and (not is_numbered or _has_word(f"{other} {name}", MASKS_NAME)):
+            yield printable(f"{other}/ and {name}/ have the same file names, like masks, but are used as classes")
+            return
 
 
 def _no_classes_message(folder: Path) -> str:
@@ -125,12 +153,13 @@ def _folder_layout_notes(folder: Path, split_folders: Sequence[Path]) -> Iterato
 
 def find_split_folders(folder: Path) -> list[Path]:
     """Return the folders that contain the class subfolders: the train and test folders, or else `folder` itself."""
-    subfolders = {child.name.lower(): child for child in list_children(folder, True)}
-    train, tests = subfolders.get("train"), [subfolders[name] for name in _TEST_FOLDER_NAMES if name in subfolders]
     # A folder named "train" that has no subfolders is a class, not the training set.
-    if train is None or not list_children(train, True):
-        return [folder]
-    return [train, *[part for part in tests if list_children(part, True)][:1]]
+    parts = {child.name.lower(): child for child in list_children(folder, True) if list_children(child, True)}
+    if "train" in parts:
+        return [parts["train"], *[parts[name] for name in _TEST_FOLDER_NAMES if name in parts][:1]]
+    trains = [part for name, part in parts.items() if TRAIN_NAME.fullmatch(name) and not list_children(part, False)]
+    tests = [part for name, part in parts.items() if TEST_NAME.fullmatch(name)]
+    return [trains[0], tests[0]] if trains and tests else [folder]
 
 
 def list_children(folder: Path, folders: bool) -> list[Path]:

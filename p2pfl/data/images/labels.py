@@ -67,14 +67,22 @@ def find_images(path: Path, options: ReadOptions, private: bool = False) -> Labe
         DataError: If the images have no usable labels.
     """
     if not path.is_dir():
-        table = read_label_table(path, options, private) if is_table(path) else None
-        return None if table is None else _label_images(path.parent, [table], options, private)
-    with suppress(DataError):  # raised again below unless a table has the labels
-        images = None if "target" in options else list_class_folders(path)
+        if not (is_table(path) and (table := read_label_table(path, options, private))):
+            return None
+        folder, tables = path.parent, [table]
+    else:
+        images = None
+        with suppress(DataError):  # raised again below unless a table has the labels
+            images = None if "target" in options else list_class_folders(path)
         if images and not all(IMAGES_NAME.fullmatch(name) or TRAIN_NAME.fullmatch(name) for name in images.classes):
             return images
-    tables = _find_label_tables(path, options, private)
-    return _label_images(path, tables, options, private) if tables else list_class_folders(path)
+        folder, tables = path, _find_label_tables(path, options, private, not images or len(images.classes) < 2)
+        if not tables:
+            return list_class_folders(path)
+    labeled, target = _with_target(tables)
+    if "target" not in options and not tables[0].table.schema.target:  # the target has its own rules for missing cells
+        return find_images(path, {**options, "target": target}, private)
+    return _label_images(folder, labeled, target, private, drops_missing=options.get("missing") == "drop")
 
 
 def read_label_table(path: Path, options: ReadOptions, private: bool = False) -> LabelTable | None:
@@ -91,7 +99,7 @@ def read_label_table(path: Path, options: ReadOptions, private: bool = False) ->
         return None
 
 
-def _find_label_tables(folder: Path, options: ReadOptions, private: bool) -> list[LabelTable]:
+def _find_label_tables(folder: Path, options: ReadOptions, private: bool, is_required: bool) -> list[LabelTable]:
     """Return the tables in a folder or its subfolders that name images, with those of test images last."""
     paths = [path for part in (folder, *list_children(folder, True)) for path in list_children(part, False)]
     paths = [path for path in paths if is_table(path) and "submission" not in path.name.lower()]
@@ -103,32 +111,66 @@ def _find_label_tables(folder: Path, options: ReadOptions, private: bool) -> lis
             tables += filter(None, [_match_files(path, own, private, is_expected=True)])
         except DataError as error:  # matters only if this may be the table of the training images
             errors.append(error)
-    if errors and "target" in options and all(_is_test(table.path, folder) for table in tables):
+    if errors and is_required and all(_is_test(table.path, folder) for table in tables):
         raise errors[0]
     return tables
 
 
-def _label_images(folder: Path, tables: Sequence[LabelTable], options: ReadOptions, private: bool) -> LabeledImages:
-    """List the images that tables label. Those in a folder or a table named like test/ form the test set.
-
-    Raises:
-        DataError: If the target column is unknown, a file is missing or ambiguous, or its labels conflict.
-    """
+def _label_images(
+    folder: Path, tables: Sequence[LabelTable], target: str, private: bool, *, drops_missing: bool
+) -> LabeledImages:
+    """List the images that tables label, with the test images last."""
     import pandas as pd
 
-    tables, target = _with_target(tables)
-    if tables[0].table.schema.names("time"):
+    first, schema = tables[0], tables[0].table.schema
+    if schema.names("time"):
         raise DataError("--time does not apply to images. Move the latest images into a folder test/ instead.")
+    labels, test = _read_labels(folder, tables, target, drops_missing)
+    notes = []
+    for source in tables:
+        notes.append(f"the images in column {source.column!r} of {source.path.name} are labeled by column {target!r}")
+        notes += source.table.notes
+    if unlabeled := sum(file not in labels for file in _find_images(folder, _MAX_DEPTH)):
+        notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
+    group, groups = next(iter(schema.names("group")), ""), _read_groups(tables)
+    if group and not test:
+        test = set(compress(labels, is_test_group(group, np.array([groups[file] for file in labels]))))
+    elif group and not private:
+        if shared := {groups.get(file) for file in test} & {groups.get(file) for file in labels.keys() - test}:
+            test |= {file for file in labels if groups.get(file) in shared}
+            count = pluralize(len(shared), "test group")
+            notes.append(f"moved the training images of {count} in {group!r} to the test set")
+    elif private and not group and (name := find_group_column(first.table.frame, schema.names("input"))):
+        notes.append(
+            f"column {name!r} is an ID with repeated values. For a fair test, add --group {shell_quote(name)}."
+        )
+    files = sorted(labels, key=lambda file: (file in test, file))
+    targets = _convert_labels(target, [labels[file] for file in files], schema.task)
+    rows = None
+    if group:
+        keys = np.array([groups.get(file, 0) for file in files])
+        frame = pd.DataFrame({first.column: [file.name for file in files], target: targets, group: keys})
+        columns = Column(name=first.column), Column(name=target, role="target"), Column(name=group, role="group")
+        rows = SourceRows(frame, replace(schema, columns=columns), np.arange(len(files)), keys)
+    return LabeledImages(files, targets, (), len(test), tuple(notes), rows)
+
+
+def _read_labels(
+    folder: Path, tables: Sequence[LabelTable], target: str, drops_missing: bool
+) -> tuple[dict[Path, str], set[Path]]:
+    """Return the label of each image, and the images that a folder or a table named like test/ makes the test set.
+
+    Raises:
+        DataError: If a file is missing or ambiguous, or its labels conflict.
+    """
     labels: dict[Path, str] = {}
     spellings: dict[str, str] = {}
-    groups: dict[Path, int] = {}
-    test, notes = set(), []
+    test, faults = set(), []
     for source in tables:
-        frame, faults = source.table.frame, []
-        cells = frame[find_name(target, frame.columns)]
+        cells = source.table.frame[find_name(target, source.table.frame.columns)]
         for (name, files), cell, is_labeled in zip(source.matches, cells, cells.notna(), strict=True):
             label = str(cell).strip().removesuffix(".0")
-            if not is_labeled or (not files and options.get("missing") == "drop"):
+            if not is_labeled or (not files and drops_missing):
                 continue
             label = spellings.setdefault(match_key(label), label)
             if len(files) != 1:
@@ -143,46 +185,16 @@ def _label_images(folder: Path, tables: Sequence[LabelTable], options: ReadOptio
                 f"{source.path}, column {source.column!r}: {listing}. Give each image one label and its path relative "
                 "to the table. To skip rows whose file is missing, add --missing drop."
             )
+    return labels, test if len(test) < len(labels) else set()
+
+
+def _read_groups(tables: Sequence[LabelTable]) -> dict[Path, int]:
+    groups: dict[Path, int] = {}
+    for source in tables:
         for group in source.table.schema.names("group"):
-            keys = group_keys(frame[group], (name.encode() for name, _ in source.matches)).tolist()
+            keys = group_keys(source.table.frame[group], (name.encode() for name, _ in source.matches)).tolist()
             groups |= {files[0]: key for (_, files), key in zip(source.matches, keys, strict=True) if files}
-        notes += [
-            f"the images in column {source.column!r} of {source.path.name} are labeled by column {target!r}",
-            *source.table.notes,
-        ]
-    if unlabeled := sum(file not in labels for file in _find_images(folder, _MAX_DEPTH)):
-        notes.append(f"skipped {pluralize(unlabeled, 'image')} without a label")
-    test = test if len(test) < len(labels) else set()
-    group = next(iter(tables[0].table.schema.names("group")), "")
-    if (
-        private
-        and not group
-        and (column := find_group_column(tables[0].table.frame, tables[0].table.schema.names("input")))
-    ):
-        notes.append(
-            f"column {column!r} is an ID with repeated values. For a fair test, add --group {shell_quote(column)}."
-        )
-    if group and not test:
-        is_test = is_test_group(group, np.array([groups[file] for file in labels]))
-        test = set(compress(labels, is_test))
-    elif (
-        group
-        and not private
-        and (shared := {groups.get(file) for file in test} & {groups.get(file) for file in labels.keys() - test})
-    ):
-        test = {file for file in labels if file in test or groups.get(file) in shared}
-        notes.append(
-            f"moved the training images of {pluralize(len(shared), 'test group')} in {group!r} to the test set"
-        )
-    files = sorted(labels, key=lambda file: (file in test, file))
-    targets = _convert_labels(target, [labels[file] for file in files], tables[0].table.schema.task)
-    rows = None
-    if group:
-        keys = np.array([groups.get(file, 0) for file in files])
-        frame = pd.DataFrame({tables[0].column: [file.name for file in files], target: targets, group: keys})
-        columns = Column(name=tables[0].column), Column(name=target, role="target"), Column(name=group, role="group")
-        rows = SourceRows(frame, replace(tables[0].table.schema, columns=columns), np.arange(len(files)), keys)
-    return LabeledImages(files, targets, (), len(test), tuple(notes), rows)
+    return groups
 
 
 def _with_target(tables: Sequence[LabelTable]) -> tuple[list[LabelTable], str]:

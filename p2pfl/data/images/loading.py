@@ -15,14 +15,18 @@ from torch.utils.data import Dataset
 
 from p2pfl.data.examples import JSON, Data, Examples, Measured, assemble, hold_back
 from p2pfl.data.images.decoding import (
+    NEARLY_BLACK,
+    WHITE_FIX,
+    WHITE_LEVELS,
+    Decoding,
     Pixels,
     Shape,
+    measure_brightness,
     open_image,
     prepare_image,
     read_pixels,
     read_shape,
     upright,
-    white_level,
 )
 from p2pfl.data.images.folders import MAX_FILES_LISTED, LabeledImages
 from p2pfl.data.lazy_examples import LazyExamples
@@ -35,8 +39,7 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 DEFAULT_SHAPE = (3, 32, 32)  # (channels, height, width) when the shape must not be inferred from the images
-DRAFT = "draft"  # key in `Data.preparation`: whether JPEG files are decoded at a reduced scale, see `read_pixels`
-WHITE = "white"  # key in `Data.preparation`: the brightest value of images with more than 8 bits, see `read_pixels`
+DRAFT = "draft"  # key in `Data.preparation`, see `Decoding`
 
 _MAX_DEFAULT_MODEL_BYTES = 10**8
 _MODEL_BYTES_PER_INPUT = 128 * 4  # the float32 weights in the first layer of the default `mlp`
@@ -47,28 +50,31 @@ class _DeclaredShape(msgspec.Struct, frozen=True, tag_field="kind", tag="image")
     channels: Literal[1, 3]
     height: Annotated[int, msgspec.Meta(ge=1)]
     width: Annotated[int, msgspec.Meta(ge=1)]
-    white: Annotated[float, msgspec.Meta(ge=0, le=1e38)] = 0
 
 
-def image_preprocessing(shape: Sequence[int], draft: bool = False, white: float = 0) -> Mapping[str, JSON]:
+def image_preprocessing(shape: Sequence[int], draft: bool = False) -> Mapping[str, JSON]:
     """Return the preprocessing specification for images of shape (channels, height, width)."""
     sizes = dict(zip(("channels", "height", "width"), shape, strict=True))
-    return {"kind": "image", **sizes, **({DRAFT: True} if draft else {}), **({WHITE: white} if white else {})}
+    return {"kind": "image", **sizes, **({DRAFT: True} if draft else {})}
 
 
 def declared_shape(preprocessing: Mapping[str, JSON]) -> tuple[int, int, int]:
-    """Return (channels, height, width) from an image preprocessing specification.
-
-    Raises:
-        DataError: If the specification is invalid.
-    """
-    try:
-        shape = msgspec.convert(preprocessing, _DeclaredShape, strict=True)
-    except msgspec.ValidationError as error:
-        raise DataError(
-            f"invalid image preprocessing settings ({error}). Specify channels, height and width."
-        ) from error
+    """Return (channels, height, width) from an image preprocessing specification, or raise `DataError`."""
+    shape = _convert(preprocessing, _DeclaredShape, "Specify channels, height and width.")
     return shape.channels, shape.height, shape.width
+
+
+def has_shape(preprocessing: Mapping[str, JSON]) -> bool:
+    """Return whether a specification is meant to declare an image shape, and not only the range of the values."""
+    keys = preprocessing.keys() - {"kind"}
+    return preprocessing.get("kind") == "image" and not (keys and keys <= {"black", "white"})
+
+
+def _convert(preprocessing: Mapping[str, JSON], kind: type[_Result], fix: str) -> _Result:
+    try:
+        return msgspec.convert(preprocessing, kind)
+    except msgspec.ValidationError as error:
+        raise DataError(f"invalid image preprocessing settings ({error}). {fix}") from error
 
 
 def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: tuple[int, int, int]) -> Pixels:
@@ -97,26 +103,22 @@ def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: 
 
 
 def load_images(
-    name: str,
-    images: LabeledImages,
-    shape: Shape | None = None,
-    size: tuple[int, int] | None = None,
-    whole: bool = False,
-    white: float = 0,
+    name: str, images: LabeledImages, settings: Mapping[str, JSON], size: tuple[int, int] | None, whole: bool
 ) -> Data:
     """Load images as a dataset. If they include no test set, about 20% are held out.
 
     Args:
-        shape: The (channels, height, width) of the inputs. By default, images get the size of the first image, and are
-            grayscale only if all of them are.
-        size: The (height, width) that the user named. It applies unless `shape` is given, and enables `DRAFT`.
+        settings: The declared shape and `Decoding`. Without a shape, images get the size of the first image, are
+            grayscale only if all of them are, and share one inferred `white`, which keeps their contrast.
+        size: The (height, width) that the user named. It applies unless a shape is declared, and enables `DRAFT`.
         whole: See `load_data`.
-        white: See `read_pixels`. If `shape` is inferred, so is one value for all images, which keeps their contrast.
 
     Raises:
         DataError: If some files are not readable images. The message lists the first few.
     """
-    files, notes, draft = images.files, list(images.notes), size is not None
+    files, notes = images.files, list(images.notes)
+    shape = declared_shape(settings) if has_shape(settings) else None
+    decoding = _convert({**settings, DRAFT: True} if size else settings, Decoding, "Correct that entry.")
     shapes = _read_shapes(files)
     measured: frozenset[Measured] = frozenset(["image shape"] if shape is None else [])
     if shape is None:
@@ -124,7 +126,7 @@ def load_images(
         height, width = size or _read_each(files[:1], "", lambda _: _decoded_size(files[0]))[0]
         shape = max(channels for channels, _, _ in shapes), height, width
         gray = [file for file, (channels, _, _) in zip(files, shapes, strict=True) if channels == 1]
-        white = max(_read_each(gray, "measuring brightness", lambda index: white_level(gray[index])), default=0)
+        decoding = msgspec.structs.replace(decoding, white=decoding.white or _infer_white(gray, notes))
         if size is None and (sizes := len({image_shape[1:] for image_shape in shapes})) > 1:
             notes.insert(
                 0,
@@ -145,7 +147,7 @@ def load_images(
     else:
         train, test = hold_back(contents, whole=whole)
     data = assemble(name, (train, images.targets[train]), (test, images.targets[test]), images.classes)
-    samples = _ImageFiles([files[index] for index in (*train, *test)], shape, draft, white)
+    samples = _ImageFiles([files[index] for index in (*train, *test)], shape, decoding)
     needed_bytes = len(files) * math.prod(shape)
     if needed_bytes > min(MAX_IMAGE_BYTES, machine_memory_bytes() // 2):
         reason = f"the images need {needed_bytes / 1e9:.1f} GB at {shape[2]}×{shape[1]} pixels (see --image-size)"
@@ -164,10 +166,23 @@ def load_images(
         train=parts[0],
         test=parts[1],
         input_shape=shape,
-        preparation=image_preprocessing(shape, draft, white),
+        preparation={**image_preprocessing(shape), **msgspec.to_builtins(decoding)},
         notes=tuple(notes),
         measured=data.measured | measured,
     )
+
+
+def _infer_white(files: Sequence[Path], notes: list[str]) -> int:
+    """Return the smallest usual maximum that covers the images with more than 8 bits, or 0 if there are none."""
+    results = _read_each(files, "measuring brightness", lambda index: measure_brightness(files[index]))
+    deep = [(*result, file) for result, file in zip(results, files, strict=True) if result]
+    if not deep:
+        return 0
+    high, _, file = max(deep)
+    white = next((level for level in WHITE_LEVELS if high <= level), math.ceil(high))
+    if np.median([bright for _, bright, _ in deep]) * 255 < white * NEARLY_BLACK:
+        notes.append(f"most images are nearly black, because {printable(str(file))} reaches {high:,g}; {WHITE_FIX}")
+    return white
 
 
 @dataclass(frozen=True)
@@ -176,15 +191,14 @@ class _ImageFiles(Dataset[torch.Tensor]):
 
     files: Sequence[Path]
     shape: Shape
-    draft: bool
-    white: float
+    decoding: Decoding
 
     def __len__(self) -> int:
         return len(self.files)
 
     def __getitem__(self, index: int) -> torch.Tensor:
         file = self.files[index]
-        (pixels,) = _read_each([file], "", lambda _: read_pixels(file, self.shape, self.draft, white=self.white))
+        (pixels,) = _read_each([file], "", lambda _: read_pixels(file, self.shape, self.decoding))
         return torch.from_numpy(pixels.astype(np.float32, order="C")).div_(255)
 
     def read_all(self, notes: list[str]) -> Pixels:
@@ -195,9 +209,7 @@ class _ImageFiles(Dataset[torch.Tensor]):
         def read(index: int) -> None:
             file = self.files[index]
             name = printable(f"{file.parent.name}/{file.name}")
-            pixels[index] = read_pixels(
-                file, self.shape, self.draft, lambda text: remarks[text].append(name), self.white
-            )
+            pixels[index] = read_pixels(file, self.shape, self.decoding, lambda text: remarks[text].append(name))
 
         _read_each(self.files, "reading images", read)
         notes += [f"{format_names(sorted(names), 2)}: {text}" for text, names in sorted(remarks.items())]

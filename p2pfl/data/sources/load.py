@@ -7,7 +7,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast, get_args
+from typing import Any, TypeAlias, get_args
 
 import numpy as np
 import torch
@@ -17,7 +17,14 @@ from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.folders import LabeledImages
 from p2pfl.data.images.labels import find_images
-from p2pfl.data.images.loading import DEFAULT_SHAPE, DRAFT, WHITE, check_default_model_size, declared_shape, load_images
+from p2pfl.data.images.loading import (
+    DEFAULT_SHAPE,
+    check_default_model_size,
+    declared_shape,
+    has_shape,
+    image_preprocessing,
+    load_images,
+)
 from p2pfl.data.partition import Indices, split_samples
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.chats import NAME as CHATS
@@ -31,7 +38,7 @@ from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 from p2pfl.data.tables.reading import reads_as_table
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.examples import load_texts
-from p2pfl.data.text.reading import parse_text_source
+from p2pfl.data.text.reading import TextSource, parse_text_source
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.from_settings import dependent_defaults
@@ -45,6 +52,8 @@ from p2pfl.types import Missing
 
 __all__ = ["Data", "Examples", "data_of", "load_data", "parts_of", "to_data"]
 
+_Declared: TypeAlias = Mapping[str, JSON] | None  # a preprocessing specification
+_TENSOR_KINDS = ("image", "array")
 _MNIST10K = "mnist10k"
 _DIGITS = "digits"
 _NATURALLY_PARTITIONED = (HEART, SPOKEN_DIGITS, CHATS)
@@ -146,36 +155,32 @@ def load_data(
     """
     options = read_options(locals())
     unload_modified_files()  # loading the data marks the start of a run
+    _check_arguments(missing, task, part, alpha)
     is_tabular = reads_as_table(name, {**options, "preparation": encoding} if encoding else options)
-    text_source = None if is_tabular or str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
+    texts = None if is_tabular or str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
     is_fixed_table = is_tabular and (encoding.get("kind") == "table" if encoding else legacy)
     by_group: ReadOptions = {"group": fold.column} if fold is not None and fold.whole and fold.column else {}
-    images = None if is_fixed_table or text_source else image_source(name, by_group | options, private)
-    is_tabular = is_tabular and images is None
-    preparation = None if is_tabular else encoding or resolve_preparation(preparation)
-    size = parse_image_size(str(image_size)) if image_size else None
-    form = None
-    if text_source is not None:
-        form, preparation = None if preparation is None else decode_text_preprocessing(preparation), None
-        target = None if target == text_source.target else target
-    shape, classes, white = None, None, 0.0
-    if preparation is not None:
-        if preparation.get("kind") == "image":
-            shape, white = declared_shape(preparation), cast("float", preparation.get(WHITE, 0))
-            if size and size != shape[1:] and encoding is None:
-                raise DataError("--image-size and --image-shape (or --preparation) name different sizes. Remove one.")
-            size, preparation = shape[1:] if images and preparation.get(DRAFT) else size, None
-        elif preparation.get("kind") == "array":
-            classes, preparation = declared_classes(preparation), None
-    unused = {**options, "target": target, "preparation": preparation, "image_size": None, "if_present": None}
-    if not (is_tabular or (images and not images.classes)) and (
-        names := [key for key, value in unused.items() if value is not None]
-    ):
-        raise DataError(
-            f"options such as {format_names(names)} apply only to tables such as .csv files. Omit them for {name}."
-        )
-    if size and images is None:
+    images = None if is_fixed_table or texts else image_source(name, by_group | options, private)
+    if image_size and images is None:
         raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-size.")
+    if is_tabular and images is None:
+        path = _resolve_existing_path(name)
+        table = None if encoding is None else decode_table_preprocessing(encoding)
+        flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
+        data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, whole=whole, **flags))
+    else:
+        declared = encoding or resolve_preparation(preparation)
+        if texts is not None:
+            data = _load_texts(name, texts, options, declared, whole)
+        elif images is not None:
+            data = _load_images(name, images, options, encoding, whole, private)
+        else:
+            data = _load_arrays(name, options, declared, Path("data") if root is None else root.expanduser(), whole)
+        data = data if fold is None else with_fold(data, fold)
+    return data if part is None else part_of(data, part, alpha, seed)
+
+
+def _check_arguments(missing: Missing, task: Task | None, part: tuple[int, int] | None, alpha: float | None) -> None:
     if missing not in get_args(Missing) or task not in (None, "classification", "regression"):
         raise DataError(
             f"invalid option value in missing={missing!r}, task={task!r}. Set missing to refuse, drop, mean or "
@@ -188,29 +193,50 @@ def load_data(
         )
     if part is not None and not 1 <= part[0] <= part[1]:
         raise DataError(f"part {part[0]}/{part[1]} is not a valid partition. Use I/N with I from 1 to N.")
-    if is_tabular:
-        path = _resolve_existing_path(name)
-        table = None if encoding is None else decode_table_preprocessing(encoding)
-        flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
-        data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, whole=whole, **flags))
-    elif text_source is not None:
-        data = _with_origin(text_source.path, load_texts(text_source, form, whole))
-    elif images is not None:
-        path = Path(name).expanduser()
-        shape = shape or ((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])) if private else None)
-        data = _with_origin(path, load_images(path.name, images, shape, size, whole, white))
-        data = replace(data, public_classes=classes) if classes else data
-    else:
-        root = Path("data") if root is None else root.expanduser()
-        data = _load_by_name_or_path(name, root, whole)
-        if shape is not None and data.input_shape != shape:
-            raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-shape.")
-        data = replace(data, public_classes=classes) if classes else data
-    if fold is not None and not is_tabular:
-        data = with_fold(data, fold)
-    if part is None:
-        return data
-    return part_of(data, part, alpha, seed)
+
+
+def _reject_table_options(name: str | Path, options: ReadOptions, *allowed: str) -> None:
+    allowed += ("image_size", "if_present")
+    if names := [key for key, value in options.items() if value is not None and key not in allowed]:
+        raise DataError(
+            f"options such as {format_names(names)} apply only to tables such as .csv files. Omit them for {name}."
+        )
+
+
+def _load_texts(name: str | Path, texts: TextSource, options: ReadOptions, declared: _Declared, whole: bool) -> Data:
+    form = None if declared is None else decode_text_preprocessing(declared)
+    _reject_table_options(name, options, "preparation", "target" if options.get("target") == texts.target else "")
+    return _with_origin(texts.path, load_texts(texts, form, whole))
+
+
+def _load_images(
+    name: str | Path, images: LabeledImages, options: ReadOptions, encoding: _Declared, whole: bool, private: bool
+) -> Data:
+    declared = encoding or resolve_preparation(options.get("preparation"))
+    kind, path = (declared or {}).get("kind"), Path(name).expanduser()
+    if images.classes:
+        _reject_table_options(name, {**options, "preparation": None if kind in _TENSOR_KINDS else declared})
+    settings = declared if declared and kind == "image" else {}
+    size = parse_image_size(str(options["image_size"])) if options.get("image_size") else None
+    if size and encoding is None and has_shape(settings) and size != declared_shape(settings)[1:]:
+        raise DataError("--image-size and --image-shape (or --preparation) name different sizes. Remove one.")
+    if private and not has_shape(settings):
+        settings = {**settings, **image_preprocessing((DEFAULT_SHAPE[0], *(size or DEFAULT_SHAPE[1:])))}
+    return _with_classes(_with_origin(path, load_images(path.name, images, settings, size, whole)), declared)
+
+
+def _load_arrays(name: str | Path, options: ReadOptions, declared: _Declared, root: Path, whole: bool) -> Data:
+    kind = (declared or {}).get("kind")
+    _reject_table_options(name, {**options, "preparation": None if kind in _TENSOR_KINDS else declared})
+    data = _load_by_name_or_path(name, root, whole)
+    if declared and kind == "image" and data.input_shape != declared_shape(declared):
+        raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-shape.")
+    return _with_classes(data, declared)
+
+
+def _with_classes(data: Data, declared: _Declared) -> Data:
+    classes = declared_classes(declared) if declared and declared.get("kind") == "array" else ()
+    return replace(data, public_classes=classes) if classes else data
 
 
 def image_source(name: str | Path, options: ReadOptions, private: bool = False) -> LabeledImages | None:
@@ -234,7 +260,7 @@ def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None)
     name, options = settings.get("data"), read_options(settings)
     has_model = settings.get("model") or "model" in dependent_defaults(settings)  # the default of DP-SGD stays small
     if isinstance(name, str | Path) and not has_model and "image_size" not in options:
-        is_declared = (resolve_preparation(options.get("preparation")) or {}).get("kind") == "image"
+        is_declared = has_shape(resolve_preparation(options.get("preparation")) or {})
         if not is_declared and (images := image_source(name, options)):
             check_default_model_size(str(name), images.files)
 

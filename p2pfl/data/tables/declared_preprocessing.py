@@ -67,7 +67,7 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
         reason = error.strerror if isinstance(error, OSError) else error
         raise DataError(f"cannot read the preprocessing file {file}: {reason}") from error
     try:
-        preprocessing: Mapping[str, JSON] = parse_toml(text)
+        preprocessing = _with_kind(parse_toml(text))
     except InvalidTomlError as error:
         hint = toml_hint(text)
         message = f"cannot read the preprocessing file {file}: {error}"
@@ -82,6 +82,11 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
 
 def resolve_preparation(preparation: Mapping[str, JSON] | Path | str | None) -> Mapping[str, JSON] | None:
     """Return the value of the `preparation` option as a mapping, reading it from a file if it is a path."""
-    return (
-        read_preprocessing_file(Path(preparation).expanduser()) if isinstance(preparation, Path | str) else preparation
-    )
+    if isinstance(preparation, Path | str):
+        return read_preprocessing_file(Path(preparation).expanduser())
+    return preparation and _with_kind(preparation)
+
+
+def _with_kind(settings: Mapping[str, JSON]) -> Mapping[str, JSON]:
+    is_image = settings.keys() & {"black", "white"} and "columns" not in settings
+    return {"kind": "image", **settings} if is_image else settings

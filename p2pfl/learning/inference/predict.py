@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, Literal, TypeAlias
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import nn
 
 from p2pfl.data.examples import Examples
-from p2pfl.data.images.decoding import read_pixels
+from p2pfl.data.images.decoding import Decoding, Pixels, read_pixels
 from p2pfl.data.schema.drift_check import drift_warnings
 from p2pfl.data.tables import preprocessing
 from p2pfl.errors import DataError, ModelError
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
     import pandas as pd
 
 WarningCallback: TypeAlias = Callable[[str], None]  # receives each warning for the user as one sentence
-Pixels: TypeAlias = npt.NDArray[np.uint8]
 
 _BATCH_SIZE = 1000
 _BRIGHTNESS_THRESHOLD = 128
@@ -34,14 +32,12 @@ _MAX_LISTED_FILES = 3  # maximum number of unreadable files listed in a message
 _BLACK_BACKGROUND_DATASETS = ("", "mnist10k", "mnist", "fashion-mnist", "kmnist", "emnist", "qmnist")
 
 
-class InputImageShape(msgspec.Struct, frozen=True):
+class InputImageShape(Decoding, frozen=True):
     """The shape to which input images are converted, as stored in `Data.preparation` of an image dataset."""
 
     channels: Literal[1, 3]
     height: Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE_PIXELS)]
     width: Annotated[int, msgspec.Meta(ge=1, le=_MAX_SIDE_PIXELS)]
-    draft: bool = False  # see `read_pixels`
-    white: Annotated[float, msgspec.Meta(ge=0, le=1e38)] = 0
 
 
 @dataclass(frozen=True)
@@ -83,8 +79,7 @@ def read_images(
     for name, file in files:
         remarks: list[str] = []
         try:
-            size = shape.channels, shape.height, shape.width
-            images.append(read_pixels(file, size, shape.draft, remarks.append, shape.white))
+            images.append(read_pixels(file, (shape.channels, shape.height, shape.width), shape, remarks.append))
         except DataError as error:
             unreadable.append(f"{name} ({error})")
         for remark in remarks:

@@ -16,13 +16,13 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import Examples
+from p2pfl.data.images.decoding import Pixels
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables import preprocessing
 from p2pfl.data.tables.manual_row import parse_manual_row
 from p2pfl.errors import DataError, P2pflError
 from p2pfl.learning.inference import drawings
 from p2pfl.learning.inference.predict import (
-    Pixels,
     SavedModel,
     input_image_shape,
     is_inverted,
