@@ -1,5 +1,6 @@
 """Defines in-memory labeled samples (`Examples`) and datasets with a training and a test set (`Data`)."""
 
+import copy
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -128,6 +129,12 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         encoded = Examples(inputs, targets, self.origin, self.held_by)
         encoded.rows, encoded.checksums = self.rows, self.checksums
         return encoded
+
+    def without_rows(self) -> "Examples":
+        """Return the samples without their source table, which has columns that must stay on this machine."""
+        samples = copy.copy(self)
+        samples.rows = None
+        return samples
 
     def with_targets(self, targets: torch.Tensor) -> "Examples":
         """Return the same inputs with other targets."""
@@ -336,9 +343,9 @@ def _sort_keys(digests: bytes, fold: int) -> npt.NDArray[np.int64]:
     # Hashing the common prefix only once is four times faster than calling `derive_seed` for each digest.
     prefix_hash = hashlib.blake2b(f"{fold}\x1ftest part\x1f".encode(), digest_size=8)
     keys = bytearray()
-    for index, copy in enumerate(copies.tolist()):
+    for index, number in enumerate(copies.tolist()):
         key = prefix_hash.copy()
-        key.update(b"%s\x1f%d" % (digests[16 * index : 16 * index + 16].hex().encode(), copy))
+        key.update(b"%s\x1f%d" % (digests[16 * index : 16 * index + 16].hex().encode(), number))
         keys += key.digest()
     sort_keys: npt.NDArray[np.int64] = (np.frombuffer(bytes(keys), dtype=">u8") >> np.uint64(1)).astype(np.int64)
     return sort_keys

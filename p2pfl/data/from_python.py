@@ -69,6 +69,8 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_cla
     sources = {"train": train} if test is None else {"train": train, "test": test}
     scans = [_scan(role, source, needs_classes) for role, source in sources.items()]
     data = _standard_data(name, scans[0], scans[-1]) or _lazy_data(name, scans[0], scans[-1])
+    for part, source in zip((data.train, data.test), sources.values(), strict=False):
+        part.rows = source.rows if isinstance(source, Examples) else None  # keeps groups together in validation
     return data if test is not None else replace(data, test=data.train.subset(torch.arange(0)))
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.data.examples import hold_back
 from p2pfl.data.folds import Fold
-from p2pfl.data.sources.load import load_data
+from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError
 from tests.support.messages import mentions, naming
@@ -61,6 +61,12 @@ def test_group_stays_on_one_side_of_test_and_validation_splits(table, options):
     assert all(sides)
     assert sum(map(len, sides)) == 40
     assert data.input_shape == (1,)
+
+
+def test_groups_survive_passing_the_parts_of_a_dataset(table):
+    data = load_data(table(who=visits()), target="y", group="who")
+    train, validation = split_train_validation(to_data(data.train, data.test).train, 0.25, 0)
+    assert not cells(train, "who") & cells(validation, "who")
 
 
 def test_group_keeps_its_side_in_a_later_export(table):

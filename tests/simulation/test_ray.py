@@ -1,6 +1,7 @@
 """Tests that the Ray engine matches the matrix engine, with in-process shards and on a local two-node Ray cluster."""
 
 import os
+import pickle
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -209,6 +210,12 @@ def test_only_rows_needed_by_other_shards_are_transferred() -> None:
     assert final.facts["rows_crossing"] == 4  # two at each of the two cuts through the ring
     local_only, _ = run(InProcessRayEngine(2), problem(algorithm="alone"))
     assert local_only.facts["rows_crossing"] == 0
+
+
+def test_shard_does_not_contain_ignored_columns(tmp_path) -> None:
+    (tmp_path / "a.csv").write_text("name,x,y\n" + "".join(f"secret{row},{row},{row % 2}\n" for row in range(30)))
+    case = resolve(Recipe(data=str(tmp_path / "a.csv"), target="y", ignore="name", peers=2))
+    assert b"secret" not in pickle.dumps(make_shard_spec(case, [[0]], "dense", case.build()).data)
 
 
 def test_shard_contains_only_samples_of_its_peers() -> None:

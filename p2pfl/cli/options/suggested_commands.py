@@ -73,7 +73,7 @@ def shared_read_options(data: "Data", options: ReadOptions, *, same_file: bool =
     Args:
         same_file: Whether the other peer reads a partition of the same file.
     """
-    if data.train.rows is None or same_file:
+    if data.train.rows is None or same_file or not options:
         return options
     schema = data.train.rows.schema
     shared: dict[str, object] = {name: options.get(name) for name in ("task", "ignore", "group", "time", "image_size")}

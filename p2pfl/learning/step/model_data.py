@@ -130,7 +130,7 @@ def _with_full_precision(examples: Examples, given: LazyExamples) -> Examples:
         original.reshape(rounded.shape) if getattr(original, "dtype", None) == torch.float64 else rounded
         for rounded, original in zip((examples.inputs, examples.targets), originals, strict=True)
     )
-    return Examples(inputs, targets, examples.origin, examples.held_by)
+    return examples.with_tensors(inputs, targets)
 
 
 def _has_float64(given: LazyExamples) -> bool:

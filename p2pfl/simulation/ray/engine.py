@@ -117,7 +117,7 @@ def run_on_cluster(
         begin = restore_learners(learner_state, begin, recorder)
     cores = int(ray.cluster_resources().get("CPU", 1))
     shards = _assign_shards(problem, block_size, min(recipe.workers or cores, cores))
-    test = ray.put(problem.test)
+    test = ray.put(None if problem.test is None else problem.test.without_rows())
     actor_class = ray.remote(num_cpus=1, max_restarts=0, scheduling_strategy="SPREAD")(Shard)
     started = []
     for blocks in shards:

@@ -77,11 +77,11 @@ def make_shard_spec(problem: Problem, blocks: Sequence[Sequence[int]], path: str
     """Extract the data, model and settings that a shard needs to train the given blocks of peers."""
     peers = tuple(sorted(peer for block in blocks for peer in block))
     sample_indices = np.unique(np.concatenate([problem.parts[peer] for peer in peers]))
-    train = problem.data.train.subset(torch.from_numpy(sample_indices))
+    train = problem.data.train.subset(torch.from_numpy(sample_indices)).without_rows()
     parts = [np.zeros(1, dtype=np.int64)] * problem.peers
     for peer in peers:
         parts[peer] = np.searchsorted(sample_indices, problem.parts[peer])
-    data = replace(problem.data, train=train, test=problem.test or train)
+    data = replace(problem.data, train=train, test=(problem.test or train).without_rows())
     model_and_loss = ValueWithCode(
         (PortableModule(module), problem.loss, problem.scheduler), msgspec.structs.asdict(problem.recipe)
     )
