@@ -20,6 +20,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.sources.load import check_default_model, load_data
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError
+from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.learning.inference.predict import InputImageShape, read_images
 from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.telemetry import loop_progress
@@ -102,6 +103,15 @@ def test_deep_images_share_one_range_in_training_and_prediction(tmp_path: Path, 
     assert mentions(" ".join(data.notes), f"{white:,}")
     assert read_images([("", file)], msgspec.convert(data.preparation, InputImageShape), print)[0].max() == 204
     assert torch.equal(load_data(tmp_path, encoding=data.preparation).test.inputs, data.test.inputs)
+
+
+def test_published_images_keep_their_declared_range(tmp_path: Path) -> None:
+    for name in ("a", "b"):
+        (tmp_path / name).mkdir()
+        for number in range(12):
+            save(tmp_path / name / f"{number}.tif", np.full((2, 2), 819).astype("u2"))
+    source = make_dataset_source(str(tmp_path), preparation={"white": 4095})
+    assert publish_dataset("scans", source).load_data().train.inputs.unique().tolist() == [51]
 
 
 def test_range_of_deep_images_is_not_inferred_with_declared_shape(tmp_path: Path) -> None:

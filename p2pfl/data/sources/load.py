@@ -227,6 +227,8 @@ def _load_images(
 
 def _load_arrays(name: str | Path, options: ReadOptions, declared: _Declared, root: Path, whole: bool) -> Data:
     kind = (declared or {}).get("kind")
+    if str(name).partition(":")[0] not in NAMES and not is_function_reference(str(name)):
+        _resolve_existing_path(name)  # a mistyped name is the more likely cause than an option that does not apply
     _reject_table_options(name, {**options, "preparation": None if kind in _TENSOR_KINDS else declared})
     data = _load_by_name_or_path(name, root, whole)
     if declared and kind == "image" and data.input_shape != declared_shape(declared):

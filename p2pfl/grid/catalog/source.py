@@ -69,7 +69,11 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """The preprocessing specification for a folder of images, or None for other data."""
         from p2pfl.data.images.loading import image_preprocessing
 
-        return None if self.image_shape is None else image_preprocessing(self.image_shape, "image_size" in self.options)
+        if self.image_shape is None:
+            return None
+        declared = (self.reading or {}).get("preparation", {})
+        levels = declared if declared.get("kind") == "image" else {}  # the range of images with more than 8 bits
+        return {**levels, **image_preprocessing(self.image_shape, "image_size" in self.options)}
 
     @property
     def path(self) -> Path | None:

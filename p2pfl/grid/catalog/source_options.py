@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.data.images.loading import declared_shape
+from p2pfl.data.images.loading import declared_shape, has_shape
 from p2pfl.data.tables.column import ColumnDeclaration
 from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
 from p2pfl.data.tables.schema_file import column_options, decode_table_schema
@@ -69,7 +69,9 @@ def _with_preparation(source: DatasetSource, content: Mapping[str, Any]) -> tupl
     Later flags can then replace these entries. A mean and std are dropped, because the grid publishes only ranges.
     """
     if content.get("kind") == "image":
-        return replace(source, declared_shape=declared_shape(content)), None
+        levels = {key: content[key] for key in ("black", "white") if key in content}
+        shape = declared_shape(content) if has_shape(content) else source.declared_shape
+        return replace(source, declared_shape=shape), {"kind": "image", **levels} if levels else None
     if content.get("kind") == "array":
         return replace(source, classes=declared_classes(content)), None
     schema = decode_table_schema(content)
