@@ -505,7 +505,7 @@ def test_invalid_predict_input_gives_one_line_error(
     assert f"{tmp_path / 'absent.png'} (no such file)" in message
     deep = tmp_path / "deep.tif"
     Image.fromarray(np.full((28, 28), -5, dtype=np.float32)).save(deep)
-    assert "from -5" in usage_error(run, "predict", digits.file, deep)
+    assert "black = " in usage_error(run, "predict", digits.file, deep)
     assert mentions(usage_error(run, "predict", digits.file, "rows.csv"), "table", "image files")
     assert "columns rooms, age" in usage_error(run, "predict", houses.file, mnist)
     assert mentions(usage_error(run, "predict", digits.file, mnist, "--invert", "perhaps"), "auto", "yes", "no")

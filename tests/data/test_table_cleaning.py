@@ -150,6 +150,12 @@ def test_measurements_with_one_unit_are_numbers(tmp_path: Path, unit: str) -> No
     assert mentions(read_column(tmp_path, [*cells, "150 lb"]).column_notes["x"][0], "'150 lb'")
 
 
+@pytest.mark.parametrize("code", ["{}A", "0{}ab"])
+def test_codes_with_a_suffix_stay_text(tmp_path: Path, code: str) -> None:
+    cells = [*map(code.format, AGES)]
+    assert values(read_column(tmp_path, cells)) == cells
+
+
 @pytest.mark.parametrize("classes", ["A a", "AA Aa aa", "AA Aa BB Bb"])
 def test_case_coded_values_stay_apart(tmp_path: Path, classes: str) -> None:
     read_column(tmp_path, classes.split() * 10)

@@ -104,7 +104,8 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
     others = [cell for cell in sample if not is_amount(cell)]
     quantities = [match for match in map(_QUANTITY.fullmatch, others) if match and is_number(match["number"])]
     units = {match_key(match["unit"]): repr(match[0]) for match in quantities}
-    is_measured = not is_text and len({match["number"] for match in quantities}) > _MAX_LEVELS
+    are_codes = any(re.fullmatch(r"0\d.*|\d+[^\W\d]", match[0]) for match in quantities)  # such as 007ab or 12A
+    is_measured = not (is_text or are_codes) and len({match["number"] for match in quantities}) > _MAX_LEVELS
     if is_measured and 1 < len(units) <= _MAX_CELLS_LISTED and name not in roles.numeric and not is_target:
         note = f"column {name!r} is read as text. If {' and '.join(units.values())} are measurements, use one unit."
         return Cleaning(notes=(note,))
