@@ -43,6 +43,12 @@ def test_written_schema_reads_a_later_export_like_the_flags(run):
     assert torch.allclose(data.test.inputs.sum(0), expected.test.inputs.sum(0), atol=1e-4)
 
 
+def test_no_command_is_suggested_for_a_table_that_cannot_be_loaded(run):
+    out = run("a.csv", "--target", "il")[1]
+    assert mentions(out, "error", "'il'")
+    assert "p2pfl start" not in out
+
+
 def test_out_never_replaces_a_data_file(run):
     before = Path("a.csv").read_bytes()
     assert run("a.csv", "--out", "a.csv", "--force")[0] == 2

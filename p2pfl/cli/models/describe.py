@@ -189,5 +189,6 @@ def _print_description(console: Console, description: _Description, out: Path | 
     start = shell_join(["p2pfl", "start", "--data", str(description.path), *target, *read_arguments(flags)])
     if out is not None:
         print_line(console, f"Wrote {out}. Edit it if needed, and reuse it for later exports.")
-    print_line(console, printable(f"to train:  {start}"))
+    if not description.error:
+        print_line(console, printable(f"to train:  {start}"))
     console.print()
