@@ -308,7 +308,7 @@ def hold_back(
     Args:
         samples: The content of each sample.
         fold: A seed for the hash. Each value holds out different samples.
-        whole: Whether to hold out all samples, however few. The first one also stands in as the training set.
+        whole: Whether to hold out all samples, however few. The training set then repeats the first sample.
 
     Raises:
         DataError: If there are fewer than 5 samples.

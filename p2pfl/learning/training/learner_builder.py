@@ -218,7 +218,7 @@ class LearnerBuilder:
             self._is_private, self._encoding, self._full_dataset = is_private, encoding, None
 
     def _initial_encoding(self, has_noise: bool) -> Mapping[str, JSON] | None:
-        """Return the earlier model's preprocessing if it stands in for a declaration that the user has not made."""
+        """Return the earlier model's preprocessing if the run needs a declaration and the user has given none."""
         earlier = self.earlier
         if earlier is None or self.options.keys() & {"preparation", "image_size"} or not isinstance(self.data, str):
             return None

@@ -77,7 +77,7 @@ class TrainingRecord:
             if not self.has_failed:
                 self._warn(
                     f"cannot use the training record in {self._folder} ({getattr(cause, 'strerror', 'it is damaged')}"
-                    "), so trained rows cannot be told from new rows. Repair or delete that folder, or set P2PFL_HOME."
+                    "), so training rows cannot be recognized. Repair or delete that folder, or set P2PFL_HOME."
                 )
             self.has_failed = True
 
