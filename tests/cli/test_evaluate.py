@@ -355,6 +355,8 @@ def test_invalid_file_or_option_gives_one_line_error(run: Run, digits: TrainedMo
     for file in (noise, tmp_path / "absent", tmp_path):
         assert str(file) in usage_error(run, "evaluate", file, "--data", "mnist10k")
     assert "Did you mean mnist10k" in usage_error(run, "evaluate", digits.file, "--data", "mnist10")
+    status, _, err = run("evaluate", digits.file, "--data", "mnist10k", "--missing", "x")
+    assert (status, mentions(err, "--missing", "mean", "category")) == (2, True)
 
 
 def test_file_declaring_oversized_model_is_rejected(run: Run, digits: TrainedModel, tmp_path: Path) -> None:
