@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import torch
 from torch import nn
@@ -27,8 +26,7 @@ from p2pfl.events import (
     StateChanged,
     ViewTaken,
 )
-from p2pfl.learning.learner import Evaluation, Learner
-from p2pfl.learning.training.fine_tuning import fine_tune
+from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.access.credentials import NetworkAccess
@@ -41,12 +39,13 @@ from p2pfl.live.driver.driver import PeerDriver, RunOutcome
 from p2pfl.live.driver.event_reporter import RunCounters
 from p2pfl.live.driver.learner_setup import HasSchema
 from p2pfl.live.driver.scale_sum import masked_column_sums
+from p2pfl.live.final_model import EndedRun
 from p2pfl.live.monitors.admission_monitor import watch_admissions
 from p2pfl.live.monitors.isolation_monitor import IsolationMonitor
 from p2pfl.live.monitors.lockout_monitor import LockoutMonitor
 from p2pfl.live.result import Result
 from p2pfl.live.state.config import PeerConfig
-from p2pfl.live.state.peer_files import ModelSaveResult, other_member_addresses
+from p2pfl.live.state.peer_files import other_member_addresses
 from p2pfl.live.state.releases import open_release_gate
 from p2pfl.live.state.run_record import RunRecorder
 from p2pfl.network.transport import Transport
@@ -76,14 +75,11 @@ from p2pfl.recipe.from_settings import build_network_recipe, custom_code_flags, 
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.model_files import save_model_source
-from p2pfl.release.source import ReleaseSource
 from p2pfl.runtime.tasks import run_uncancelable
 from p2pfl.storage import column_scales
 from p2pfl.storage.budget.ledger import remember_shown
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.storage.models.model_files import CheckpointMetadata
-from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import Setting
@@ -502,24 +498,11 @@ class LivePeerRun:
 
         Runs in a separate thread, since saving a large model is slow.
         """
-        peer, files, core, learner = self._config, self._config.output.files, self._core, self.driver.learner
-        # Before training starts, the learner may be newer than the last model that the protocol knows.
-        model = core.model if core is not None and core.has_entered_run else self.driver.loaded_vector
-        vector, evaluation = self._fine_tune(model, outcome) or self._evaluate_last_average() or (model, None)
+        peer, core, learner = self._config, self._core, self.driver.learner
+        ended = EndedRun(peer, self.driver, core, self.recipe, self._gate, outcome, self._warn)
+        vector, evaluation = ended.final_model()
+        saved_model = ended.save(vector, has_new_rounds=bool(self._history))
         module = getattr(learner, "model", None)
-        saved_model = ModelSaveResult(None)
-        made_no_progress = peer.checkpoint is not None and outcome.round == peer.checkpoint.round and not self._history
-        if made_no_progress and files is not None and files.has_model(outcome.round):
-            saved_model = ModelSaveResult(
-                files.model_path
-            )  # the existing file may be newer than the checkpoint, or an average
-        if learner is not None and vector is not None:
-            learner.load(vector)
-            if files is not None and saved_model.file is None:
-                if peer.checkpoint is not None:
-                    keep_replaced_model(files.model_path, self._warn)
-                saved_model = files.save_final_model(vector, learner.layout, peer.model_metadata(outcome.round))
-                self._record_model_source(saved_model.file)
         if isinstance(learner, TorchLearner):
             learner.release_model(restores_device=peer.training.restores_device)
         tally = self._counters.totals(self._isolation.mixed_rounds)
@@ -543,50 +526,6 @@ class LivePeerRun:
             peer.checkpoint is not None,
             self._best,
         )
-
-    def _record_model_source(self, model: Path | None) -> None:
-        """Record which dataset and run the saved model was trained on, for later privacy checks."""
-        gate = self._gate
-        if gate is not None and model is not None:
-            run = gate.source.run if gate.has_noise else ""
-            try:
-                save_model_source(model, ReleaseSource(gate.source.data, run, pretrained=gate.source.pretrained))
-            except UsageError as error:
-                self._warn(f"cannot record which data {model} was trained on: {error}")
-
-    def _evaluate_last_average(self) -> tuple[Vector, Evaluation] | None:
-        """Return the last averaged model and its evaluation, or None if the current model is already an average.
-
-        A peer that is stopped early in a run with overlap would otherwise end with local updates that were never
-        averaged. On non-IID data, such a model is much worse.
-        """
-        learner, average = self.driver.learner, self._core.average if self._core is not None else None
-        if learner is None or average is None or not self.driver.is_idle:
-            return None
-        learner.load(average)
-        return average, learner.evaluate()
-
-    def _fine_tune(self, model: Vector | None, outcome: RunOutcome) -> tuple[Vector, Evaluation] | None:
-        """Fine-tune the final model on the local data, and return the new parameters and their evaluation.
-
-        The result is None if fine-tuning was not requested, or if the model will be released to another party.
-        """
-        recipe, learner = self.recipe, self.driver.learner
-        if (
-            recipe is None
-            or learner is None
-            or model is None
-            or not recipe.tune
-            or self._config.release.gate is not None
-        ):
-            return None
-        if not outcome.round or outcome.exception is not None or not self.driver.is_idle:
-            return None
-        learner.load(model)
-        fine_tune(learner, outcome.round, recipe.tune)
-        vector = torch.empty_like(model)
-        learner.parameters(vector)
-        return vector, learner.evaluate()
 
 
 def deduplicate_messages(callback: Callable[[str, str], None]) -> Callable[..., None]:

@@ -1,0 +1,100 @@
+"""Chooses, fine-tunes and saves the model that a live peer ends its run with."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from p2pfl.errors import UsageError
+from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.fine_tuning import fine_tune
+from p2pfl.live.driver.driver import PeerDriver, RunOutcome
+from p2pfl.live.state.config import PeerConfig
+from p2pfl.live.state.peer_files import ModelSaveResult
+from p2pfl.protocol.peer.core import PeerCore
+from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.release.gate import ReleaseGate
+from p2pfl.release.model_files import save_model_source
+from p2pfl.release.source import ReleaseSource
+from p2pfl.storage.models.replaced_models import keep_replaced_model
+from p2pfl.vectors.layout import Vector
+
+
+@dataclass(frozen=True)
+class EndedRun:
+    """The state of a peer after its last round. The methods block, so they are called outside the event loop."""
+
+    config: PeerConfig
+    driver: PeerDriver
+    core: PeerCore | None
+    recipe: NetworkRecipe | None
+    gate: ReleaseGate | None
+    outcome: RunOutcome
+    warn: Callable[[str], None]
+
+    def final_model(self) -> tuple[Vector | None, Evaluation | None]:
+        """Return the final model, and its evaluation if it is not the model that the last round evaluated."""
+        # Before training starts, the learner may be newer than the last model that the protocol knows.
+        model = self.core.model if self.core is not None and self.core.has_entered_run else self.driver.loaded_vector
+        return self._fine_tune(model) or self._evaluate_last_average() or (model, None)
+
+    def save(self, vector: Vector | None, *, has_new_rounds: bool) -> ModelSaveResult:
+        """Load the final model into the learner, and save it unless a resumed run has left it unchanged."""
+        peer, files, learner, round = self.config, self.config.output.files, self.driver.learner, self.outcome.round
+        saved_model = ModelSaveResult(None)
+        made_no_progress = peer.checkpoint is not None and round == peer.checkpoint.round and not has_new_rounds
+        if made_no_progress and files is not None and files.has_model(round):
+            saved_model = ModelSaveResult(files.model_path)  # it may be newer than the checkpoint, or an average
+        if learner is not None and vector is not None:
+            learner.load(vector)
+            if files is not None and saved_model.file is None:
+                if peer.checkpoint is not None:
+                    keep_replaced_model(files.model_path, self.warn)
+                saved_model = files.save_final_model(vector, learner.layout, peer.model_metadata(round))
+                self._record_model_source(saved_model.file)
+        return saved_model
+
+    def _record_model_source(self, model: Path | None) -> None:
+        """Record which dataset and run the saved model was trained on, for later privacy checks."""
+        gate = self.gate
+        if gate is not None and model is not None:
+            run = gate.source.run if gate.has_noise else ""
+            try:
+                save_model_source(model, ReleaseSource(gate.source.data, run, pretrained=gate.source.pretrained))
+            except UsageError as error:
+                self.warn(f"cannot record which data {model} was trained on: {error}")
+
+    def _evaluate_last_average(self) -> tuple[Vector, Evaluation] | None:
+        """Return the last averaged model and its evaluation, or None if the current model is already an average.
+
+        A peer that is stopped early in a run with overlap would otherwise end with local updates that were never
+        averaged. On non-IID data, such a model is much worse.
+        """
+        learner, average = self.driver.learner, self.core.average if self.core is not None else None
+        if learner is None or average is None or not self.driver.is_idle:
+            return None
+        learner.load(average)
+        return average, learner.evaluate()
+
+    def _fine_tune(self, model: Vector | None) -> tuple[Vector, Evaluation] | None:
+        """Fine-tune the final model on the local data, and return the new parameters and their evaluation.
+
+        The result is None if fine-tuning was not requested, or if the model will be released to another party.
+        """
+        recipe, learner, outcome = self.recipe, self.driver.learner, self.outcome
+        if (
+            recipe is None
+            or learner is None
+            or model is None
+            or not recipe.tune
+            or self.config.release.gate is not None
+        ):
+            return None
+        if not outcome.round or outcome.exception is not None or not self.driver.is_idle:
+            return None
+        learner.load(model)
+        fine_tune(learner, outcome.round, recipe.tune)
+        vector = torch.empty_like(model)
+        learner.parameters(vector)
+        return vector, learner.evaluate()
