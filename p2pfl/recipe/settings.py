@@ -247,8 +247,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     model: Annotated[
         str,
         SettingInfo(
-            "Model: mlp, mlp:hidden=256-128, cnn, scattering, logistic, gru or transformer (for text), or "
-            "package.module:function.",
+            "Model: mlp, mlp:hidden=256-128, cnn, scattering, logistic, tabm (for tables), gru or transformer (for "
+            "text), or package.module:function.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,

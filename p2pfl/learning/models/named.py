@@ -17,6 +17,7 @@ from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning.models import next_word
 from p2pfl.learning.models.scattering import Scattering
+from p2pfl.learning.models.tabm import TabM
 from p2pfl.learning.models.text import GRU, Transformer
 from p2pfl.learning.token_ids import register_token_id_cast
 from p2pfl.printable import without_period
@@ -40,6 +41,7 @@ def build_model(spec: str | Builder, input_shape: Sequence[int], outputs: int, s
     - `cnn` (channels=16, hidden=128, dropout=0): A network with two convolutional layers.
     - `scattering`: A linear layer on fixed image features, for small datasets or strong privacy noise. For inputs other
       than images, it is the same as `logistic`.
+    - `tabm` (hidden=96, layers=2, members=4, dropout=0.1): An ensemble with shared weights, for tables.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
@@ -247,6 +249,16 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
     )
 
 
+def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    if len(shape) != 1:
+        raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
+    options = {"hidden": "96", "layers": "2", "members": "4", "dropout": "0.1", **options}
+    hidden, layers, members = (parse_model_width(name, options[name]) for name in ("hidden", "layers", "members"))
+    if members.bit_count() != 1:
+        raise ModelError(f"members={members} is not a power of two. Use a value such as members=8.")
+    return TabM(shape[0], outputs, hidden, layers, members, _parse_dropout(options))
+
+
 def _build_gru(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
     vocabulary_size = _vocabulary_size(shape, options)
     return GRU(
@@ -312,6 +324,7 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "scattering": (_build_scattering, ()),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
+    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout")),
     "point": (_build_point, ()),
     "gru": (_build_gru, ("hidden", "words")),
     "transformer": (_build_transformer, ("hidden", "layers", "heads", "words")),

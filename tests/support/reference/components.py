@@ -11,7 +11,7 @@ from p2pfl.data.sources import load, quadratic, vision
 from p2pfl.graphs import named as topologies
 from p2pfl.graphs import weighting
 from p2pfl.learning.models import named as models
-from p2pfl.learning.models import next_word, scattering, text
+from p2pfl.learning.models import next_word, scattering, tabm, text
 from p2pfl.recipe.presets import PRESETS
 from p2pfl.recipe.topology_files import list_files, load_note, load_topology
 from p2pfl.simulation.scalars import schemes
@@ -73,11 +73,13 @@ _MODEL_OPTIONS = {
     "channels": "Number of channels of the first convolutional layer. The second layer has twice as many.",
     "width": "Size of the word embeddings.",
     "words": "Size of the vocabulary. It is set automatically if the dataset has a custom vocabulary.",
-    "layers": "Number of transformer layers.",
+    "layers": "Number of transformer layers, or of hidden layers for `tabm`.",
+    "members": "Number of members of the ensemble, a power of two. More members make evaluation slower.",
     "heads": "Number of attention heads. `hidden` must be a multiple of this number.",
 }
 _MODEL_SOURCES = {
     "scattering": scattering,
+    "tabm": tabm.TabM,
     "log-bilinear": next_word.LogBilinear,
     "gru": text.GRU,
     "transformer": text.Transformer,

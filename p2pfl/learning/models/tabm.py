@@ -1,0 +1,65 @@
+"""Defines a network for tables: embeddings of the columns, an ensemble that shares its weights, and a linear path."""
+
+import math
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+_INPUT_BOUND = 4.0  # in standard deviations; larger inputs are compressed smoothly to this range
+_FREQUENCY_STD = 1.0  # of the initial frequencies, in radians per standard deviation
+_MAX_EMBEDDING_SIZE = 6
+_EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
+_WAVES_PER_FEATURE = 3
+
+
+class TabM(nn.Module):
+    """An ensemble of multilayer perceptrons for tables, which share all weights except input scales and last layers.
+
+    In training, each row goes to one random member, so that every member is trained on its own loss, whatever the loss
+    function. In evaluation, the members' outputs are averaged.
+
+    Sources: Gorishniy et al., "On embeddings for numerical features in tabular deep learning", 2022; Gorishniy et al.,
+    "TabM: Advancing tabular deep learning with parameter-efficient ensembling", 2025.
+    """
+
+    def __init__(self, columns: int, outputs: int, hidden: int, layers: int, members: int, dropout: float) -> None:
+        """Create the network for standardized or one-hot inputs. `members` must be a power of two."""
+        super().__init__()
+        size = max(1, min(_MAX_EMBEDDING_SIZE, _EMBEDDING_BUDGET // columns))
+        waves, features = _WAVES_PER_FEATURE * size, columns * (1 + size)
+        self.frequencies = nn.Parameter(torch.randn(columns, 1, waves) * _FREQUENCY_STD)
+        self.phases = nn.Parameter(torch.rand(columns, 1, waves) * 2 * math.pi)
+        self.embeddings = nn.Parameter(torch.randn(columns, waves, size) / math.sqrt(waves))
+        self.scales = nn.Parameter(torch.randn(members, features).sign())
+        self.body = nn.Sequential()
+        for width in (features, *[hidden] * (layers - 1)):
+            self.body.extend([nn.Linear(width, hidden), nn.ReLU(), nn.Dropout(dropout)])
+        self.heads = nn.Parameter(torch.zeros(members, hidden, outputs))
+        self.linear = nn.Linear(columns, outputs)
+        nn.init.zeros_(self.linear.weight)
+        nn.init.zeros_(self.linear.bias)
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Map rows [batch, columns] to logits or values [batch, outputs]."""
+        inputs = _INPUT_BOUND * torch.tanh(inputs / _INPUT_BOUND)
+        waves = torch.sin(inputs.t().unsqueeze(2) * self.frequencies + self.phases)
+        embedded = torch.bmm(waves, self.embeddings).relu().transpose(0, 1).flatten(1)
+        features, shares = torch.cat([inputs, embedded], 1), self._member_shares(inputs)
+        if self.training and not torch.compiler.is_compiling():  # an exported graph must also be valid for evaluation
+            hidden = self.body(features * (shares @ self.scales))  # skips the members whose share is 0
+        else:
+            hidden = self.body(features * self.scales.unsqueeze(1))
+        outputs: torch.Tensor = self.linear(inputs) + (hidden @ self.heads * shares.t().unsqueeze(2)).sum(0)
+        return outputs
+
+    def _member_shares(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the members' weights [batch, members]: one-hot at random in training, and equal in evaluation.
+
+        Each coin toss halves the candidates. The coins come from dropout, the only randomness that a safe graph allows.
+        """
+        shares = ones = torch.ones_like(inputs[:, :1])
+        while shares.shape[1] < len(self.scales):
+            coin = functional.dropout(ones, 0.5, self.training) / 2
+            shares = torch.cat([shares * coin, shares * (1 - coin)], 1)
+        return shares
