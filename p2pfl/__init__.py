@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from p2pfl.learning.models.graph_files import load_model
     from p2pfl.learning.models.named import build_model
     from p2pfl.learning.training.torch_learner import TorchLearner
+    from p2pfl.learning.verdict.record import Verdict
     from p2pfl.live.local import LocalNetwork
     from p2pfl.live.peer import Peer, Result
     from p2pfl.live.statistics.secure_statistics import Statistics, secure_statistics
@@ -75,6 +76,7 @@ _HOMES = {
     "StepCorrection": "p2pfl.averaging.algorithms.algorithm",
     "Topology": "p2pfl.graphs.topology",
     "TorchLearner": "p2pfl.learning.training.torch_learner",
+    "Verdict": "p2pfl.learning.verdict.record",
     "average": "p2pfl.simulation.scalars.engine",
     "build_model": "p2pfl.learning.models.named",
     "connect": "p2pfl.grid.client",
@@ -119,6 +121,7 @@ __all__ = [
     "StepCorrection",
     "Topology",
     "TorchLearner",
+    "Verdict",
     "average",
     "build_model",
     "connect",

@@ -142,6 +142,7 @@ class ForegroundRun:
             "metrics": dict(result.metrics),
             "best": None if result.best is None else result.best.summary,
             "alone": None,
+            "verdict": None,
             "pooled": None,
             "consensus_distance": None,
             "bytes_sent": tally.sent,

@@ -42,6 +42,7 @@ from p2pfl.data.tables.reading import reads_as_table
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
+from p2pfl.learning.decision import compute_decision_weights
 from p2pfl.learning.learner import Loss, Metric
 from p2pfl.learning.models.named import adapt_model_spec, build_model
 from p2pfl.learning.models.next_word import top3_accuracy
@@ -407,7 +408,10 @@ class LearnerBuilder:
     def facts(self) -> ModelMetadata:
         if self.loaded is None or self.recipe is None:
             return ModelMetadata()
-        return self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
+        metadata = self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
+        counted = self.loaded if self.part is None else self.read()  # partitions share the test set of the whole
+        weights = compute_decision_weights(counted, metadata.labels, self.recipe)
+        return msgspec.structs.replace(metadata, decision_weights=weights)
 
     def label_counts(self) -> dict[str, int]:
         """Return the number of training samples per class name.

@@ -19,6 +19,7 @@ from p2pfl.graphs.sample_weighting import fedavg_csr, sample_weighted_csr
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.spectra import second_eigenvalue_modulus
 from p2pfl.graphs.topology import Topology
+from p2pfl.learning.decision import compute_decision_weights
 from p2pfl.learning.learner import Loss, ScheduleFactory
 from p2pfl.learning.modules import cast_module
 from p2pfl.learning.step.loss import BatchLoss
@@ -81,7 +82,9 @@ class Problem:
         """Save a model of the run, and link the file to the training record. May raise `OSError`."""
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
         split = "legacy" if self.legacy else "current"
-        save_model(path, vector, layout, msgspec.structs.replace(metadata, peer=peer, split=split))
+        weights = compute_decision_weights(self.data, metadata.labels, self.recipe)
+        metadata = msgspec.structs.replace(metadata, peer=peer, split=split, decision_weights=weights)
+        save_model(path, vector, layout, metadata)
         TrainingRecord(lambda text: None, self.record_ids).save_as(path)  # storing the rows has reported any problem
 
     def weights(self, topology: Topology) -> csr_array:

@@ -1,7 +1,7 @@
 """Defines the metadata of a saved model, and reads it from the model file without importing PyTorch."""
 
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -31,6 +31,8 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         fold: The cross-validation fold of `data` that was held out. Unset for the default test split.
         split: How the run read and split its data: "current", or "legacy" if it continues the work of an earlier
             release. Unset in the files of those releases, whose runs have no training record.
+        decision_weights: A factor for each class's probability, applied to choose the predicted class (see
+            `learning.decision`). Unset if the most likely class is predicted.
     """
 
     model: str = ""
@@ -45,6 +47,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     round: int = 0
     fold: str | msgspec.UnsetType = msgspec.UNSET
     split: str | msgspec.UnsetType = msgspec.UNSET
+    decision_weights: tuple[Annotated[float, msgspec.Meta(ge=1)], ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_legacy(self) -> bool:

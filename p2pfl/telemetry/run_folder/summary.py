@@ -56,6 +56,7 @@ class PeerSummary(RunSummary):
     loss: float | None
     metrics: Mapping[str, float]
     best: Mapping[str, float | None] | None  # the round with the best validation result
+    verdict: Mapping[str, Any] | None  # a `learning.verdict.record.Verdict`
     control_bytes_sent: int
     metrics_address: str | None
     model: str | None  # path of the model file

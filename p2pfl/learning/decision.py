@@ -1,0 +1,78 @@
+"""Turns class probabilities into a predicted class, so that a rare class is not ignored.
+
+Training with an unweighted loss keeps the probabilities calibrated, but a rare class is then almost never the most
+likely one. Decision weights correct the prediction and leave the probabilities unchanged.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from msgspec import UNSET, UnsetType
+
+from p2pfl.data.examples import Data, Examples
+from p2pfl.errors import ModelError
+from p2pfl.recipe.recipe import NetworkRecipe
+
+_RARE_FRACTION = 0.2  # a class is rare below this fraction of an equal share, which is 10 % for two classes
+_MIN_COUNT = 5  # smaller counts are mostly chance, and would give extreme weights
+
+
+def class_counts(examples: Examples) -> list[int]:
+    """Return the number of samples of each class up to the highest one, or [] unless each sample has one class."""
+    targets = examples.targets
+    is_classes = getattr(examples, "is_standard", True) and targets.ndim == 1 and targets.dtype == torch.int64
+    return targets[targets >= 0].bincount().tolist() if is_classes else []
+
+
+def rare_classes(counts: Sequence[int]) -> list[int]:
+    """Return the indices of the classes that occur, but far less often than if all classes were equally frequent."""
+    limit = _RARE_FRACTION * sum(counts) / max(1, sum(count > 0 for count in counts))
+    return [index for index, count in enumerate(counts) if 0 < count < limit]
+
+
+def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkRecipe) -> tuple[float, ...] | UnsetType:
+    """Return a weight for each of `labels` from the class counts of the training set, or UNSET if none is needed.
+
+    Only runs that stop on convergence use weights. With differential privacy, they would reveal the class counts.
+
+    One of two classes is weighted up to an equal share. One of more classes is only weighted up to the limit of
+    rarity, because a class that is rare at one site is often common at the others.
+    """
+    if not getattr(recipe, "stops_early", False) or recipe.privacy is not None:
+        return UNSET
+    by_label = dict(zip(data.labels, class_counts(data.train), strict=False))
+    counts = [by_label.get(label, 0) for label in labels]
+    rare = rare_classes(counts)
+    if not rare or data.preparation.get("kind") == "next word":
+        return UNSET
+    target = sum(counts) / len(counts) * (1 if len(counts) == 2 else _RARE_FRACTION)
+    return tuple(
+        round(max(1.0, target / max(count, _MIN_COUNT)), 2) if index in rare else 1.0
+        for index, count in enumerate(counts)
+    )
+
+
+def decide(probabilities: torch.Tensor, weights: Sequence[float] | UnsetType) -> torch.Tensor:
+    """Return the predicted class of each row of `probabilities` [n, classes]: the largest probability times weight.
+
+    Args:
+        weights: `ModelMetadata.decision_weights`. Without weights, the most likely class is predicted.
+
+    Raises:
+        ModelError: There is not one weight per class.
+    """
+    if weights is UNSET or not weights:
+        return probabilities.argmax(1)
+    if len(weights) != probabilities.shape[1]:
+        raise ModelError("the model file does not have one decision weight per class. Use a file written by p2pfl.")
+    return (probabilities * probabilities.new_tensor(weights)).argmax(1)
+
+
+def describe_decision(labels: Sequence[str], weights: Sequence[float] | UnsetType) -> str:
+    """Return a sentence that explains a model's decision weights, or an empty string if they have no effect."""
+    weighted = [] if weights is UNSET else [pair for pair in zip(labels, weights, strict=False) if pair[1] > 1]
+    if len(labels) == 2 and weighted:
+        label, weight = weighted[0]
+        return f"Because {label!r} is rare, it is predicted at a probability threshold of {100 / (1 + weight):.1f} %."
+    factors = ", ".join(f"{label!r} by {weight:g}" for label, weight in weighted)
+    return factors and f"Before a class is predicted, the probabilities of rare classes are multiplied: {factors}."

@@ -1,0 +1,1 @@
+"""Compares a jointly trained model with local-only training and with a trivial baseline."""
