@@ -12,6 +12,8 @@ JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON
 Missing: TypeAlias = Literal["refuse", "drop", "mean", "category"]  # how to treat empty cells in a table
 Unit: TypeAlias = Literal["sample", "peer"]  # what differential privacy protects: one sample or all of a peer's data
 
+AUTO = "auto"  # the value of `model` or `rounds` that leaves the choice to p2pfl
+
 
 def seat_order(seat: Seat) -> tuple[int, int, str]:
     """Return the sort key for a member's seat: numeric indices first, by value, then names in alphabetical order."""

@@ -33,12 +33,14 @@ class Training:
         full_steps: The number of steps planned. It exceeds `steps` if training stopped early because time ran out.
         loss: The mean training loss over the batches, or None if it is not reported.
         seconds: The duration of the training, in seconds.
+        lowered_lr: The new learning rate if the round diverged and was repeated with a lower one, or else None.
     """
 
     steps: int
     full_steps: int
     loss: float | None
     seconds: float
+    lowered_lr: float | None = None
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import ModelSaveResult
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.model_files import save_model_source
 from p2pfl.release.source import ReleaseSource
@@ -37,7 +38,20 @@ class EndedRun:
         """Return the final model, and its evaluation if it is not the model that the last round evaluated."""
         # Before training starts, the learner may be newer than the last model that the protocol knows.
         model = self.core.model if self.core is not None and self.core.has_entered_run else self.driver.loaded_vector
-        return self._fine_tune(model) or self._evaluate_last_average() or (model, None)
+        best = self.core.stopping.best_model if self.core is not None and self.core.stopping is not None else None
+        if best is not None:
+            return self._fine_tune(best) or self._evaluate(best) or (best, None)
+        # A peer that is stopped early in a run with overlap would otherwise end with local updates that were never
+        # averaged. On non-IID data, such a model is much worse.
+        return self._fine_tune(model) or self._evaluate(self.core.average if self.core else None) or (model, None)
+
+    def best_round(self, evaluation: Evaluation | None) -> BestRound | None:
+        """Return the round that supplied the final model in a run with `stop_after`, given that model's evaluation."""
+        stopping = self.core.stopping if self.core is not None else None
+        if stopping is None or stopping.best_model is None or evaluation is None:
+            return None
+        scores = {**evaluation.metrics, "test_accuracy": evaluation.accuracy, "test_loss": evaluation.loss}
+        return BestRound(stopping.best_round + 1, {name: scores.get(name) for name in BEST_ROUND_METRICS})
 
     def save(self, vector: Vector | None, *, has_new_rounds: bool) -> ModelSaveResult:
         """Load the final model into the learner, and save it unless a resumed run has left it unchanged."""
@@ -65,17 +79,12 @@ class EndedRun:
             except UsageError as error:
                 self.warn(f"cannot record which data {model} was trained on: {error}")
 
-    def _evaluate_last_average(self) -> tuple[Vector, Evaluation] | None:
-        """Return the last averaged model and its evaluation, or None if the current model is already an average.
-
-        A peer that is stopped early in a run with overlap would otherwise end with local updates that were never
-        averaged. On non-IID data, such a model is much worse.
-        """
-        learner, average = self.driver.learner, self.core.average if self.core is not None else None
-        if learner is None or average is None or not self.driver.is_idle:
+    def _evaluate(self, model: Vector | None) -> tuple[Vector, Evaluation] | None:
+        learner = self.driver.learner
+        if learner is None or model is None or not self.driver.is_idle:
             return None
-        learner.load(average)
-        return average, learner.evaluate()
+        learner.load(model)
+        return model, learner.evaluate()
 
     def _fine_tune(self, model: Vector | None) -> tuple[Vector, Evaluation] | None:
         """Fine-tune the final model on the local data, and return the new parameters and their evaluation.

@@ -40,7 +40,9 @@ class Result:
             run ended normally.
         tally: The totals of rounds, time and bytes for the entire run.
         resumed: Whether the run was resumed from a checkpoint.
-        best: The best round on the validation set, or None if there is no validation set.
+        best: The best round on the validation set, or None if there is no validation set. With `stop_after`, the
+            peers choose it together, and it supplies the final model.
+        converged: Whether the run ended before its maximum number of rounds because of `stop_after`.
     """
 
     name: str
@@ -60,6 +62,7 @@ class Result:
     tally: RunTotals = field(default_factory=RunTotals)
     resumed: bool = False
     best: BestRound | None = None
+    converged: bool = False
 
     @property
     def accuracy(self) -> float | None:

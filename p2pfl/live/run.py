@@ -24,6 +24,7 @@ from p2pfl.events import (
     RunEvent,
     Started,
     StateChanged,
+    Told,
     ViewTaken,
 )
 from p2pfl.learning.learner import Learner
@@ -71,6 +72,7 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.lobby import LobbyConfig
 from p2pfl.protocol.starting.scale_sum import empty_contribution
+from p2pfl.recipe.auto import describe_choices, without_auto
 from p2pfl.recipe.from_settings import build_network_recipe, custom_code_flags, peer_settings_error
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import BestRound
@@ -125,6 +127,7 @@ class LivePeerRun:
         self.transport = transport
         self.recipe: NetworkRecipe | None = None
         self._settings: dict[str, Setting] = {}  # the network's settings
+        self._is_auto = without_auto(required_settings) != required_settings  # whether any peer asked for `auto`
         self._schema = ""  # the agreed schema of the model's inputs and outputs
         self._core: PeerCore | None = None
         self._discovery: DiscoveryService | None = None
@@ -331,7 +334,11 @@ class LivePeerRun:
         if isinstance(model, HasSchema) and self._is_persistent:
             model.kept = column_scales.load_scales(peer.connection.network)
         recorder = self._recorder = self._recorder or RunRecorder(peer, self._access.peer, self._warn)
-        prepared, learner = peer.training.build(settings, effect.schema, include_frozen=effect.include_frozen)
+        prepared, learner = peer.training.build(
+            settings, effect.schema, include_frozen=effect.include_frozen, peers=effect.peers
+        )
+        if prepared.request_fingerprint and prepared.effective_settings:
+            settings, self._is_auto = prepared.effective_settings, True
         recorder.add_own_rows(learner)
         self._schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._is_persistent:
@@ -407,6 +414,9 @@ class LivePeerRun:
         if isinstance(event, Started | ViewTaken) and self._recorder is not None and self.recipe is not None:
             self._recorder.save(member for member in self._members if member.since is not None)
         recipe = self.recipe if isinstance(event, Started) else None
+        if recipe is not None and self._is_auto:
+            self._is_auto = False
+            self.driver.reporter.emit(Told(peer=self._access.peer, text=describe_choices(self._settings)))
         if recipe is not None and (warning := self._config.training.check_initial_model(recipe)[1]):
             self._warn(warning)
         if isinstance(event, RoundFinished):
@@ -450,6 +460,9 @@ class LivePeerRun:
         assert learner is not None
         layout, peer_id = learner.layout, self._access.peer
         me = next((member for member in self._members if member.peer == peer_id), None)
+        settings, stopping = dict(self._settings), self._core.stopping if self._core is not None else None
+        if stopping and stopping.best_model is not None and (stopping.has_converged or round == settings["rounds"]):
+            settings["rounds"], vector = round, stopping.best_model  # a converged run is complete
         checkpoint = CheckpointMetadata(
             peer=peer_id,
             seat=peer.training.seat,
@@ -457,7 +470,7 @@ class LivePeerRun:
             network=peer.connection.network,
             incarnation=me.incarnation if me else 0,
             round=round,
-            settings=dict(self._settings),
+            settings=settings,
             run=peer.release.run_name,
             members=other_member_addresses(self._members, peer_id),
             given=tuple(sorted(self._access.origins.user_provided)),
@@ -524,7 +537,8 @@ class LivePeerRun:
             str(outcome.exception or ""),
             tally,
             peer.checkpoint is not None,
-            self._best,
+            ended.best_round(evaluation) or self._best,
+            core is not None and core.stopping is not None and core.stopping.has_converged,
         )
 
 

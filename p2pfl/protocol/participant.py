@@ -180,6 +180,8 @@ class Mixed:
     diverged: tuple[PeerId, ...] = ()  # peers whose diverged models were excluded; all senders for a masked sum
     fell_back: bool = False  # whether this peer's own model had diverged
     average: Vector | None = None  # with overlap: the average before the concurrent local update was added
+    candidate: Vector | None = None  # with `stop_after`: the model to keep if this is the best round
+    validation_loss: float | None = None  # the candidate's loss, summed over the local validation samples
 
 
 @dataclass(frozen=True)
@@ -289,6 +291,7 @@ class Prepare:
     summed_columns: tuple[str, ...] = ()  # columns whose scales came from a secure sum and should be saved
     include_frozen: bool = False  # whether exchanged models include the frozen parameters; see `frozen_weights`
     is_final: bool = False  # whether the settings are decided; otherwise the driver may reply with `PrepareDeferred`
+    peers: int = 0  # number of waiting peers, from which `auto` chooses the topology
 
 
 @dataclass(frozen=True)

@@ -56,6 +56,8 @@ class ProtocolRules:
         unweighted: Like `schedule`, but without the recipe's mixing weights. It is used for fallback topologies.
         mixing: Name of the recipe's mixing weights, which are applied to fallback topologies.
         hides_size: Whether offers omit the step count and training time, which reveal the number of samples.
+        stop_after: Number of rounds without a better validation loss after which the run ends, or 0 to run all rounds.
+        is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
     """
 
     topology: Callable[[int, int], Topology]
@@ -79,6 +81,8 @@ class ProtocolRules:
     unweighted: Callable[[int], Schedule] | None = None
     mixing: str = "auto"
     hides_size: bool = False
+    stop_after: int = 0
+    is_robust: bool = False
     _cached_call: Callable[[Callable[[ProtocolRules, int], Any], int], Any] = field(
         init=False, repr=False, compare=False
     )
@@ -142,6 +146,14 @@ class Prepared:
     frozen: FrozenWeights = NO_FROZEN_WEIGHTS
     code: Mapping[str, str] = field(default_factory=dict)  # digests of custom functions, by setting name
     initial: InitialWeights | None = None  # weights from a file, which replace `vector` if the run selects them
+    # With `auto`, the fields above describe this peer's provisional choices. Those of the peer that starts the run win.
+    request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
+    max_peers: int = 0  # the largest number of peers that the choices suit, or 0 for any number
+
+    @property
+    def lobby_fingerprint(self) -> str:
+        """The fingerprint by which waiting peers recognize that they have built a model for the same settings."""
+        return self.request_fingerprint or self.fingerprint
 
     def is_valid_share_size(self, size: int) -> bool:
         """Return whether `size` is a valid size in bytes for a model share in this run."""

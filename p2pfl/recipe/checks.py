@@ -66,6 +66,13 @@ def _check_differential_privacy(settings: NetworkSettings) -> None:
             "whole batches. Use GroupNorm instead, and remove the buffers setting.",
             settings.buffers,
         )
+    for setting in ("stop_after", "rollback"):
+        if getattr(settings, setting):
+            raise setting_error(
+                setting,
+                "this setting reacts to exact losses on local data, so it would break differential privacy. Remove "
+                f"{setting}, or remove epsilon and noise.",
+            )
     if settings.tune:
         raise setting_error(
             "tune",
@@ -194,6 +201,12 @@ def _check_pairwise_averaging(settings: NetworkSettings) -> None:
             "secure",
             f"algorithm {settings.algorithm} averages two models at a time, so each peer could recover its partner's "
             "model from the sum. Set algorithm = gossip, or remove the secure setting.",
+        )
+    if settings.stop_after:
+        raise setting_error(
+            "stop_after",
+            f"algorithm {settings.algorithm} has no common rounds, so peers cannot stop together. Set rounds to a "
+            "number without stop_after, or set algorithm = gossip.",
         )
     for setting, value in (("share", settings.share), ("buffers", settings.buffers == "local" and settings.buffers)):
         if value:

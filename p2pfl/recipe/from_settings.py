@@ -12,6 +12,7 @@ from p2pfl.averaging.method import CustomComponent
 from p2pfl.averaging.optimizers.named import optimizer_default_lr
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.printable import shell_quote
+from p2pfl.recipe.auto import DataProfile, as_recipe_fields, choose_settings, explicit_settings, is_auto
 from p2pfl.recipe.checks import (
     NEIGHBOR_SETTINGS,
     check_attack,
@@ -28,7 +29,7 @@ from p2pfl.recipe.settings import ATTACK, SETTINGS, drop_new_defaults, settings_
 from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
 from p2pfl.specs import did_you_mean_suffix, is_function_reference, join_names, plugins
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 # Defaults for DP-SGD. With noise, small models trained with large batches and a high learning rate outperform large
 # models. The values were tuned on held-out training data (see docs/guides/differential_privacy.md).
@@ -87,7 +88,8 @@ class RequestedSettings:
         recipe = build_network_recipe(requested)
         check_topology(recipe.topology)
         check_mixing(recipe.mixing)
-        return RequestedSettings(drop_new_defaults(requested))
+        # With `auto`, an explicit default prevents a choice. Earlier releases cannot take part in such a run anyway.
+        return RequestedSettings(requested if is_auto(recipe.model) else drop_new_defaults(requested))
 
 
 def build_network_recipe(settings: Mapping[str, Any]) -> NetworkRecipe:
@@ -109,6 +111,25 @@ def effective_settings(settings: Mapping[str, Setting]) -> dict[str, Setting]:
     omitted = {key for key in ("min_peers", unused) if key not in settings}
     all_settings = {name: getattr(recipe, name) for name in NetworkRecipe.__struct_fields__ if name not in omitted}
     return drop_new_defaults({**all_settings, **settings})
+
+
+def resolve_auto(settings: Mapping[str, Any], data: DataProfile | None, peers: int) -> dict[str, Any]:
+    """Return explicit settings in which a `model` or `rounds` of "auto" is replaced with what it stands for.
+
+    Args:
+        data: The shape of the agreed data. It is only needed if the model is "auto".
+        peers: The number of peers.
+
+    Raises:
+        RecipeError: The model is "auto", but the data is not described.
+    """
+    if settings.get("model") != AUTO:
+        return as_recipe_fields(settings)
+    if data is None:
+        raise setting_error(
+            "model", "auto cannot choose for a custom module or learner. Use rounds = auto, or a model name.", AUTO
+        )
+    return choose_settings(settings, data, peers, lambda chosen: _convert_and_check(chosen, Recipe))
 
 
 def build_run_recipe(settings: Mapping[str, Any]) -> Recipe:
@@ -149,6 +170,8 @@ def recipe_to_settings(recipe: Recipe) -> dict[str, Setting]:
     The topology is omitted if it is the default, because another algorithm may require its own topology.
     """
     settings = msgspec.structs.asdict(recipe)
+    if is_auto(recipe.model):
+        return explicit_settings(settings)
     return {key: value for key, value in settings.items() if key != "topology" or value != NetworkRecipe().topology}
 
 
@@ -205,7 +228,9 @@ def _convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
         RecipeError: A setting is unknown, has the wrong type or is out of range.
     """
     settings = _convert_numpy_scalars(settings)
-    settings = {**dependent_defaults(settings), **settings}
+    settings = as_recipe_fields(settings)
+    if not is_auto(settings.get("model")):
+        settings = {**dependent_defaults(settings), **settings}
     settings = {name: _to_setting(name, value) for name, value in settings.items()}
     try:
         recipe = msgspec.convert(dict(settings), recipe_type, strict=True)

@@ -33,6 +33,8 @@ def build_protocol_rules(recipe: NetworkRecipe) -> ProtocolRules:
         has_enough_shares=recipe.method.has_enough_shares,
         unweighted=recipe.unweighted_schedule,
         mixing=recipe.mixing,
+        stop_after=recipe.stop_after,
+        is_robust=recipe.method.rule is not None,
     )
 
 

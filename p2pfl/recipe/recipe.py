@@ -49,6 +49,7 @@ class LocalTraining(TypedDict):
     buffers: Buffers
     stepping: NotRequired[OptimizerConfig]  # omitted for plain SGD with a constant `lr`
     named_loss: NotRequired[NamedLoss]  # omitted if the loss is `auto`
+    rollback: NotRequired[bool]  # omitted if False
 
 
 class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -62,6 +63,17 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
         return html_table(
             "All other settings have their default values", ("setting", "value", "description"), rows, text_columns=3
         )
+
+    @property
+    def stops_early(self) -> bool:
+        """Whether the run keeps the round with the best validation loss, and `rounds` is only a maximum."""
+        return self.stop_after > 0
+
+    @property
+    def rounds_summary(self) -> str:
+        """A display string with the number of rounds, such as "at most 300 rounds"."""
+        limit = "at most " if 0 < self.stop_after < self.rounds else ""
+        return limit + pluralize(self.rounds, "round") if self.rounds else "unlimited rounds"
 
     @property
     def class_names(self) -> tuple[str, ...]:
@@ -105,6 +117,8 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
         )
         if (loss := named_loss(self.loss)) is not None:
             arguments["named_loss"] = loss
+        if self.rollback:
+            arguments["rollback"] = True
         is_default_optimizer = all(
             getattr(self, name) == SETTINGS[name].default for name in ("optimizer", "lr_schedule")
         )

@@ -214,14 +214,33 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     rounds: Annotated[
         _Count,
         SettingInfo(
-            "Number of training rounds. Each round consists of local training and averaging. With 0, live peers run "
-            "until they are stopped.",
+            "Number of rounds of local training and averaging, or auto to stop when converged. With 0, live peers "
+            "run until they are stopped.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
             changeable=("live", "simulated"),
         ),
     ] = 15
+    stop_after: Annotated[
+        _Count,
+        SettingInfo(
+            "Stop once the peers' combined validation loss has not improved for this many rounds, and keep the best "
+            "round. The setting rounds is then the maximum. With 0, all rounds run and the last is kept.",
+            TRAINING,
+            LIVE_COMMANDS,
+            since="0.2.0",
+        ),
+    ] = 0
+    rollback: Annotated[
+        bool,
+        SettingInfo(
+            "If training diverges, return to the last good model and continue with a lower learning rate.",
+            TRAINING,
+            LIVE_COMMANDS,
+            since="0.2.0",
+        ),
+    ] = False
     seed: Annotated[
         int,
         Meta(ge=0, le=MAX_SEED),
@@ -247,8 +266,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     model: Annotated[
         str,
         SettingInfo(
-            "Model: mlp, mlp:hidden=256-128, cnn, scattering, logistic, tabm (for tables), gru or transformer (for "
-            "text), or package.module:function.",
+            "Model: auto (also chooses how to train), mlp, mlp:hidden=256-128, cnn, scattering, logistic, tabm, gru, "
+            "transformer, or package.module:function.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,

@@ -26,7 +26,7 @@ from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, key_locat
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.storage.run_layout import RECIPE_FILE
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 _SWEEP_KEYS = ("references",)
 _PRIVACY_SETTINGS = settings_in_group(PRIVACY)  # settings that may appear in a [privacy] table
@@ -131,7 +131,7 @@ def read_explicit_settings(path: Path) -> dict[str, Setting]:
     """Return only the settings that a recipe file sets explicitly, or raise `RecipeError` if it is invalid."""
     recipe = read_recipe(path)
     _, _, settings = _read_settings(path)
-    return {name: getattr(recipe, name) for name in settings}
+    return {name: AUTO if value == AUTO else getattr(recipe, name) for name, value in settings.items()}
 
 
 def read_sweep(path: Path) -> Sweep:

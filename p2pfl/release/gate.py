@@ -237,7 +237,7 @@ class ReleaseGate:
         content: str = "",
         public: bool = False,
     ) -> None:
-        """Authorize and log sending a schema, scaling statistics, totals, an accuracy or initial weights.
+        """Authorize and log sending a schema, scaling statistics, totals, a metric or initial weights.
 
         These releases are not covered by any epsilon in the privacy ledger. `recipients` maps peer IDs to names, and
         the other arguments are fields of `ReleaseLogEntry`.

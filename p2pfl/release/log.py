@@ -23,6 +23,7 @@ ReleaseKind: TypeAlias = Literal[
     "upload",  # a trained model from a file, encrypted for a relay
     "totals",  # exact column statistics, masked for secure aggregation
     "accuracy",  # the accuracy of a trained model, with separately added noise
+    "validation",  # the validation loss after each round of a run, either masked or unmasked
     "schema",  # a description of the data: columns, categories, classes, shapes
     "scales",  # means and standard deviations of columns
 ]

@@ -63,8 +63,8 @@ def drop_incomplete_baselines(summary: Mapping[str, Any], folder: Path, rounds: 
     complete = {
         name: path
         for name, path in paths.items()
-        if (baseline_summary := RunFolder(folder / path).summary_or_empty()).get("rounds") == rounds
-        and not baseline_summary.get("stopped")
+        if not (baseline_summary := RunFolder(folder / path).summary_or_empty()).get("stopped")
+        and (baseline_summary.get("rounds") == rounds or baseline_summary.get("converged"))
     }
     incomplete = dict.fromkeys((name for name in BASELINE_NAMES if summary.get(name) and name not in complete), None)
     return {**summary, **incomplete, **({"references": complete} if paths else {})}

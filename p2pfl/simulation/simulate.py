@@ -18,6 +18,7 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
+from p2pfl.recipe.auto import describe_choices, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import read_recipe
@@ -147,6 +148,8 @@ def simulate(
             "lr_schedule=."
         )
     if say is not None:
+        if is_auto(full_recipe.model):
+            say(describe_choices(recipe_to_settings(problem.recipe)))
         for title, text in summarize_table(problem.data):
             say(f"{title}: {text}" if title else text)
         if problem.data.preparation.get("kind") != "table":  # a table's summary already includes the notes

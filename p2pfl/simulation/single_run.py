@@ -21,6 +21,7 @@ from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import learning_rate_increase_warning
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.simulation.baselines import drop_incomplete_baselines
+from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
 from p2pfl.simulation.results.fine_tuning import fine_tune_models
@@ -132,8 +133,8 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
             record.warn(attack_warning)
     reason = ""
     try:
-        ending = engine.run(problem, record, begin)
-        reason = "rounds" if ending.round >= problem.recipe.rounds else "stopped"
+        ending = run_supervised(engine, problem, record, begin, layout)
+        reason = "rounds" if ending.round >= problem.recipe.rounds or record.has_converged else "stopped"
     except TrainingError as error:
         failed_state = _failed_run_state(layout, begin.round + len(record.rounds))
         failure_summary = build_summary(
@@ -184,7 +185,8 @@ def load_run_missing_baselines(
         RunFolder(options.folder).summary_or_empty(), options.folder, problem.recipe.rounds
     )
     missing = [name for name in references if not summary.get(name)]
-    if begin.round != problem.recipe.rounds or begin.vectors is None or not summary or not missing:
+    is_complete = begin.round == problem.recipe.rounds or summary.get("converged")
+    if not is_complete or begin.vectors is None or not summary or not missing:
         return None
     checkpoints.check_digests(options.folder, checkpoints.input_digests(problem))
     problem = _with_frozen_parameters(problem, layout)
@@ -222,6 +224,11 @@ def _load_starting_state(
     begin = checkpoints.read(options.folder, problem.recipe, layout, problem.peers)
     if not begin.round:
         return begin, None, {}
+    if RunFolder(options.folder).summary_or_empty().get("converged"):
+        raise UsageError(
+            f"the run in {options.folder} has converged after {pluralize(begin.round, 'round')}. To train longer, "
+            "start a new run with a larger stop_after."
+        )
     if problem.recipe.churn and read_replay_position(begin.memory, problem.recipe.rounds) is None:
         raise UsageError(churn_resume_error(begin.memory, begin.round))  # fail before modifying any of the run's files
     checkpoints.check_digests(options.folder, checkpoints.input_digests(problem))

@@ -33,6 +33,7 @@ from p2pfl.cli.output.printing import (
 )
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_join, shell_quote
+from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
@@ -134,7 +135,7 @@ def command(
             )
         _run_scalar_averaging(full_recipe, json)
         return
-    topology = safe_file_name(full_recipe.topology.partition(":")[0])
+    topology = "auto" if is_auto(full_recipe.model) else safe_file_name(full_recipe.topology.partition(":")[0])
     folder = out or create_run_folder(topology)
     columns = (
         TextColumn("{task.description}", markup=False),
@@ -205,13 +206,15 @@ def describe_run(recipe: "Recipe") -> str:
 
         attacker_count = int(select_byzantine_peers(recipe.peers, recipe.attackers, recipe.seed).sum())
         attack_text = f", attack {recipe.attack} by {attacker_count} peer{'s' * (attacker_count > 1)}"
+    if is_auto(recipe.model):
+        return f"{pluralize(recipe.peers, 'peer')}: {recipe.data}{alpha_text}, seed {recipe.seed}{attack_text}"
     from p2pfl.learning.models.named import default_model_for
 
     is_quadratic = recipe.data.partition(":")[0] == "quadratic"  # the quadratic dataset ignores the model setting
     model = "" if is_quadratic else f"{default_model_for(recipe.data, recipe.model, recipe.target or None)} on "
     return (
         f"{pluralize(recipe.peers, 'peer')}, {topology}: {model}{recipe.data}{alpha_text}, "
-        f"{pluralize(recipe.rounds, 'round')} of {local_work}, {recipe.optimizer_summary}, batch {recipe.batch_size}, "
+        f"{recipe.rounds_summary} of {local_work}, {recipe.optimizer_summary}, batch {recipe.batch_size}, "
         f"seed {recipe.seed}"
         f"{f', {recipe.averaging_summary}' if recipe.averaging_summary else ''}{attack_text}"
     )
@@ -295,7 +298,7 @@ def _print_results(console: Console, summary: SimulationSummary) -> None:
     console.print()
     if summary["ended_early"]:
         console.print(Text(summary["ended_early"], style="bold"))
-    outcome = "Stopped after" if summary["stopped"] else "Finished"
+    outcome = "Stopped after" if summary["stopped"] else "Converged after" if summary.get("converged") else "Finished"
     simulated_text = (
         f" ({summary['simulated_s']:.1f} s of simulated time)" if summary["simulated_s"] is not None else ""
     )

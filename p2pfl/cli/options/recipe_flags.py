@@ -10,7 +10,7 @@ from typer.models import OptionInfo
 
 from p2pfl.recipe.settings import SETTINGS, SettingDefinition
 from p2pfl.specs import join_names, split_names
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 Settings: TypeAlias = dict[str, Setting]
 _METAVARS = {str: "TEXT", int: "N", float: "NUMBER", bool: None}
@@ -83,8 +83,17 @@ def setting_option(setting: str, *, visible: bool = True) -> OptionInfo:
 def _make_parameter(entry: SettingDefinition, command: str, default: str | None) -> inspect.Parameter:
     option = _make_option(entry, command in entry.about.shown, default)
     kind: Any = list[str] if entry.about.listed else entry.kind
+    if entry.name == "rounds":
+        option.parser = _parse_rounds
     annotation: Any = Annotated[kind | None, option]
     return inspect.Parameter(entry.name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+
+
+def _parse_rounds(text: str) -> int | str:
+    try:
+        return AUTO if text.strip().lower() == AUTO else int(text)
+    except ValueError:
+        raise typer.BadParameter(f"{text!r} is not a valid integer or auto.") from None
 
 
 def _make_option(entry: SettingDefinition, visible: bool, default: str | None) -> OptionInfo:

@@ -40,6 +40,7 @@ from p2pfl.cli.peer.start_page import serve_peer_page
 from p2pfl.cli.peer.start_run import ForegroundRun, exit_status, print_summary
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import pluralize, printable
+from p2pfl.recipe.auto import without_auto
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import ATTACK, DATA, NETWORK, SETTINGS, TRAINING
 from p2pfl.storage.files.rotation import Rotation
@@ -209,7 +210,8 @@ def command(
         if part is None and context.params.get("alpha") is None:
             settings.pop("alpha", None)  # `alpha` only applies to partitioned data
     settings = validate_settings(**apply_preset(preset, settings, console))
-    model, rounds = settings.get("model"), int(settings.get("rounds", SETTINGS["rounds"].default))
+    model, fixed = settings.get("model"), without_auto(settings)
+    rounds = int(fixed.get("rounds", SETTINGS["rounds"].default))
     peer_name = name or socket.gethostname().partition(".")[0] or "peer"
     data_part = parse_part(part) if part else None
     reading = read_options(read_settings)
@@ -357,8 +359,10 @@ def command(
             if not (json or no_page):
                 console.print(Text("page:    p2pfl page"))
             return
-        if "rounds" in settings or is_service():  # otherwise, other members may have added rounds by now
-            finished = live_peer.completed_model_path(rounds if "rounds" in settings else None)
+        if (
+            "rounds" in fixed or fixed != settings or is_service()
+        ):  # otherwise, other members may have added rounds by now
+            finished = live_peer.completed_model_path(rounds if "rounds" in fixed else None)
             if finished is not None:
                 _print_finished_run(console, folder, finished, json)
                 return

@@ -135,13 +135,13 @@ class PeerPrinter:
             )
             return
         round_length = pluralize(recipe.steps, "step") if recipe.steps else pluralize(recipe.epochs, "epoch")
-        round_count = pluralize(recipe.rounds, "round") if recipe.rounds else "unlimited rounds"
         model = self._builder.facts().model or recipe.model  # a recipe for text data may omit the model
         self.print_message(
             f"round {round + 1} starts with {', '.join(members)}: topology {recipe.topology.partition(':edges')[0]}, "
             f"{'' if recipe.mixing == 'auto' else f'{recipe.mixing} weights, '}"
             f"{'secure aggregation, ' if recipe.secure else ''}model "
-            f"{model}, {round_count} of {round_length}, {recipe.optimizer_summary}, batch size {recipe.batch_size}, "
+            f"{model}, {recipe.rounds_summary} of {round_length}, {recipe.optimizer_summary}, "
+            f"batch size {recipe.batch_size}, "
             f"seed {recipe.seed}{f', {recipe.averaging_summary}' if recipe.averaging_summary else ''}"
         )
         if recipe.overlap:

@@ -141,6 +141,7 @@ class ForegroundRun:
             "loss": result.loss,
             "metrics": dict(result.metrics),
             "best": None if result.best is None else result.best.summary,
+            "converged": result.converged,
             "alone": None,
             "verdict": None,
             "pooled": None,
@@ -162,7 +163,7 @@ class ForegroundRun:
         from p2pfl.recipe.from_settings import build_network_recipe
 
         rounds = build_network_recipe(self._files.settings).rounds
-        is_complete = rounds and self._result is not None and self._result.round >= rounds
+        is_complete = self._result is not None and (self._result.converged or 0 < rounds <= self._result.round)
         return not is_complete and (self._files.folder / CHECKPOINTS_DIR).is_dir()
 
 
@@ -209,7 +210,8 @@ def print_summary(console: Console, summary: PeerSummary, attack_notice: str) ->
         console.print(Text(f"Lost or rejected models, by reason: {failures}."))
     console.print(Text(f"Network traffic: {sent} sent, {received} received."))
     duration = f"{summary['wall_s']:.1f} s{', including earlier starts' if summary['resumed'] else ''}"
-    console.print(Text(f"Finished {rounds} in {duration}. {scores}."))
+    outcome = "Converged after" if summary["converged"] else "Finished"
+    console.print(Text(f"{outcome} {rounds} in {duration}. {scores}."))
     if summary["rounds_trained"] < summary["rounds"]:
         console.print(Text(f"This peer took part in {summary['rounds_trained']} of these rounds."))
     if summary["isolated"]:

@@ -173,6 +173,7 @@ def describe_log_entry(entry: ReleaseLogEntry) -> str:
         "model": "the trained model",
         "upload": f"an encrypted model, via {entry.via}",
         "accuracy": "the model's test accuracy",
+        "validation": "the validation loss of each round",
         "totals": f"totals of {entry.columns}",
         "schema": entry.columns,
         "scales": f"means and standard deviations of {entry.columns}",

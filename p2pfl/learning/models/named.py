@@ -21,6 +21,7 @@ from p2pfl.learning.models.tabm import TabM
 from p2pfl.learning.models.text import GRU, Transformer
 from p2pfl.learning.token_ids import register_token_id_cast
 from p2pfl.printable import without_period
+from p2pfl.recipe.auto import DataProfile
 from p2pfl.recipe.size_limits import check_model_size, parse_model_width
 from p2pfl.recipe.user_code.loading import import_user_function
 from p2pfl.seeds import derive_seed
@@ -86,6 +87,13 @@ def default_model_for(data: str, spec: str, target: str | None = None) -> str:
     return _DEFAULT_TEXT_MODEL if spec in _DEFAULT_MODELS and parse_text_source(data, target) is not None else spec
 
 
+def data_profile(data: Data) -> DataProfile:
+    """Return the kind and shape of a dataset, from which `auto` chooses. Any other array counts as a table."""
+    if is_text_preprocessing(data.preparation):
+        return DataProfile("text", data.input_shape, data.outputs)
+    return DataProfile("image" if _is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
+
+
 def adapt_model_spec(data: Data, spec: str) -> str:
     """Return the model name adapted to a dataset.
 
@@ -136,7 +144,7 @@ def _build_builtin(spec: str, shape: tuple[int, ...], outputs: int) -> nn.Module
         hint = f"Did you mean {close_matches[0]}? " if close_matches else ""
         names = ", ".join(name for name in _BUILDERS if name != "point")  # `point` is only for quadratic datasets
         raise ModelError(
-            f"unknown model {parsed.name!r}. {hint}Choose one of {names}, or specify package.module:function."
+            f"unknown model {parsed.name!r}. {hint}Choose one of auto, {names}, or specify package.module:function."
         )
     builder, valid_options = _BUILDERS[parsed.name]
     for option in parsed.options:

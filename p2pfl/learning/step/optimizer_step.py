@@ -50,7 +50,7 @@ class ModuleOptimizer:
         """
         self._model = model
         self._trainable = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-        self._stepping, self._lr = stepping, stepping.lr_at(0)
+        self._stepping, self._lr, self._lr_factor = stepping, stepping.lr_at(0), 1.0
         custom_factory, self.torch_optimizer = stepping.optimizer.own, None
         if optimizer is not None:
             self.torch_optimizer = optimizer(list(model.parameters()))
@@ -108,7 +108,7 @@ class ModuleOptimizer:
 
     def start_round(self, round: int) -> None:
         """Set the learning rate for a round, advancing the scheduler to that round if there is one."""
-        self._lr = self._stepping.lr_at(round)
+        self._lr = self._stepping.lr_at(round) * self._lr_factor
         if self.torch_optimizer is not None:
             for group, initial_lr in zip(self.torch_optimizer.param_groups, self._initial_lrs, strict=False):
                 group["lr"] = initial_lr * (self._lr / self._stepping.lr)
@@ -116,6 +116,15 @@ class ModuleOptimizer:
             with suppress_warnings(".*lr_scheduler.step"):  # a peer that joins late has not taken a step yet
                 self._schedule.step()
             self._rounds_scheduled += 1
+
+    def lower_lr(self, factor: float) -> float:
+        """Multiply the learning rate of this and all later rounds by `factor`, and return the new rate."""
+        self._lr_factor, self._lr = self._lr_factor * factor, self._lr * factor
+        if self.torch_optimizer is None:
+            return self._lr
+        for group in self.torch_optimizer.param_groups:
+            group["lr"] *= factor
+        return float(self.torch_optimizer.param_groups[0]["lr"])
 
     def end_round(self, loss: float) -> None:
         """Report the round's mean training loss to the scheduler, and free the gradients.

@@ -44,9 +44,10 @@ from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.decision import compute_decision_weights
 from p2pfl.learning.learner import Loss, Metric
-from p2pfl.learning.models.named import adapt_model_spec, build_model
+from p2pfl.learning.models.named import adapt_model_spec, build_model, data_profile
 from p2pfl.learning.models.next_word import top3_accuracy
 from p2pfl.learning.step.model_data import with_input_form
+from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.peer_metrics import attach_metrics
@@ -54,6 +55,7 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.schema_types import LocalSchema, Scales
+from p2pfl.recipe.auto import DataProfile
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
@@ -319,6 +321,13 @@ class LearnerBuilder:
         """Disable schema conversion, so that the local data is used unchanged regardless of other peers' schemas."""
         self.local_schema, self._is_resumed = None, True
 
+    def profile(self) -> DataProfile:
+        """Return the shape of the data in the agreed schema. Call `apply_schema` first."""
+        if self.local_schema is None:
+            return data_profile(self.read())
+        common = decode_agreed_schema(self.local_schema.common)
+        return data_profile(convert_to_schema(self._with_public_schema(self.read(), common.labels).data, common).data)
+
     def __call__(self, recipe: NetworkRecipe) -> TorchLearner:
         """Load the data, build the recipe's model, and return a learner for them.
 
@@ -356,8 +365,8 @@ class LearnerBuilder:
                 f"with differential privacy, validation samples are selected by their content, but "
                 f"{data.train.reason}. Remove --validation."
             )
-        if self.validation:
-            train, validation_set = split_train_validation(data.train, self.validation, recipe.seed_for("data"))
+        if fraction := validation_fraction(data.train, self.validation, recipe):
+            train, validation_set = split_train_validation(data.train, fraction, recipe.seed_for("data"))
             if self.record_rows is not None:
                 train, validation_set = self._keep_sides(train, validation_set, "validation")
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))

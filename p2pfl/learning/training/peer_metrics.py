@@ -73,6 +73,7 @@ def attach_metrics(learner: "TorchLearner", metrics: Sequence[CustomMetric], val
     Raises:
         UsageError: A metric function fails.
     """
+    learner.validation_examples = validation
     if metrics or validation is not None:
         callback = PeerMetricsCallback(metrics, validation)
         callback.check_metrics(learner)

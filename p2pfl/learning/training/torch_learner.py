@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -42,6 +43,7 @@ from p2pfl.learning.step.optimizer_step import ModuleOptimizer
 from p2pfl.learning.step.training_batches import TrainingBatches
 from p2pfl.learning.step_correction import step_corrector
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
+from p2pfl.learning.training.rollback import LR_FACTOR, MAX_ROLLBACKS, has_diverged
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Buffers
@@ -68,6 +70,7 @@ class TorchLearner:
         noise_seed: The seed of the privacy noise in simulations, or None.
         rounds: The number of rounds so far, including rounds that other peers ran while this peer was absent.
         notes: Messages about settings that the learner does not use, such as the batch size of a DataLoader.
+        validation_examples: The training samples that are held out to select the best round, or None.
         measures: An optional function that receives the learner and returns additional metrics for each evaluation.
     """
 
@@ -97,6 +100,7 @@ class TorchLearner:
         stepping: OptimizerConfig | None = None,
         named_loss: NamedLoss | None = None,
         mixed_precision: str = "",
+        rollback: bool = False,
     ) -> None:
         """Set up a module for training.
 
@@ -138,6 +142,7 @@ class TorchLearner:
             named_loss: The loss function of a recipe, used instead of `loss`.
             mixed_precision: "bfloat16" or "float16" to compute in that dtype where PyTorch considers it safe, as
                 `torch.autocast` does. The weights stay in float32.
+            rollback: Whether to repeat a round that diverges, from its initial model and with a lower learning rate.
 
         Raises:
             ModelError: The module cannot be averaged, or two optimizers are specified.
@@ -194,6 +199,9 @@ class TorchLearner:
         self._step_correction: StepCorrection | None = None
         self._poison_labels: Callable[[torch.Tensor], torch.Tensor] | None = None  # label attack, set by `mislead`
         self._local_evaluator: Evaluator | None = None  # for `own_loss`
+        self._rolls_back = rollback and privacy is None
+        self._first_loss: float | None = None  # of the first model, for detecting divergence
+        self.validation_examples: Examples | None = None
         self.rounds = 0
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
 
@@ -304,7 +312,8 @@ class TorchLearner:
         is_peer_level = self._private_training is not None and self._private_training.is_peer_level
         initial = self._flat.vector.clone() if is_peer_level or self._outgoing_hook is not None else None
         with DEFAULT_RNG_LOCK:  # time spent waiting for other peers in this process does not count toward the budget
-            result = self._train_round(round, budget_s, stopped, even)
+            attempt = partial(self._train_round, round, budget_s, stopped, even)
+            result = self._train_with_rollback(attempt) if self._rolls_back else attempt()
         if self._private_training is not None:
             self._private_training.finish_round(round, result.steps, initial, self._flat.vector)
         if self._outgoing_hook is not None and initial is not None:
@@ -330,6 +339,19 @@ class TorchLearner:
             steps=self._planned_steps,
             rounds=rounds,
         )
+
+    def _train_with_rollback(self, attempt: Callable[[], Training]) -> Training:
+        initial, previous_loss, lowered_lr = self._flat.vector.clone(), self.own_loss(), None
+        self._first_loss = first_loss = previous_loss if self._first_loss is None else self._first_loss
+        for _ in range(MAX_ROLLBACKS):
+            with suppress(TrainingError):
+                result = attempt()
+                if not has_diverged(self.own_loss(), first_loss, previous_loss, is_retry=lowered_lr is not None):
+                    return replace(result, lowered_lr=lowered_lr)
+            self._flat.load(initial)
+            self._optimizer.reset_state()
+            lowered_lr = self._optimizer.lower_lr(LR_FACTOR)
+        return replace(attempt(), lowered_lr=lowered_lr)
 
     def _train_round(
         self, round: int, budget_s: float | None, stopped: Callable[[], bool], drop_last: bool

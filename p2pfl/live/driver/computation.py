@@ -18,7 +18,9 @@ from p2pfl.errors import BudgetError, ModelError, TrainingError, UsageError
 from p2pfl.learning.devices import is_thread_safe
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Evaluation, HasOptimizerState, Learner, Training
 from p2pfl.learning.step_correction import SupportsStepCorrection
+from p2pfl.learning.training.converged import MovingAverage, reported_loss
 from p2pfl.learning.training.neighbor_loss import make_neighbor_loss
+from p2pfl.learning.training.rollback import rollback_warning
 from p2pfl.live.driver.model_transfer import payload_digest
 from p2pfl.network.buffers import BufferPool
 from p2pfl.printable import without_period
@@ -112,6 +114,7 @@ class ComputeWorker:
         self.learner_state: State | None = None
         self.algorithm_state: State | None = None
         self.row_sum: float | None = None
+        self._moving_average: MovingAverage | None = None  # set if the run keeps its best round
         self._cannot_save_state = False  # set after warning that the learner's state cannot be saved
 
     @property
@@ -142,6 +145,7 @@ class ComputeWorker:
                     return deferred
                 raise
             self.learner, self._loaded_vector = learner, prepared.vector
+            self._moving_average = MovingAverage() if prepared.rules.stop_after else None
             self._averaging = prepared.averaging or PeerAverager(make_method(), learner.layout)
             return prepared
 
@@ -238,6 +242,8 @@ class ComputeWorker:
         # gradients are as large as the model, and are freed before the result is copied
         self._pool.release_large_buffers()
         result = learner.train(effect.round, effect.budget_s, self._should_stop)
+        if result.lowered_lr is not None:
+            self._warn(rollback_warning(effect.round, result.lowered_lr))
         trained = self._allocate_vector(learner.layout)
         learner.parameters(trained)
         return result, trained
@@ -302,10 +308,13 @@ class ComputeWorker:
                 attacker.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
-            learner.load(mixed)
+            candidate = None
+            if self._moving_average is not None:
+                candidate = self._moving_average.update(mixed if averaging.average is None else averaging.average)
+            self._loaded_vector = mixed if candidate is None else candidate
+            learner.load(self._loaded_vector)
             if averaging.local_diverged and isinstance(learner, HasOptimizerState):
                 learner.forget_steps()  # stale momentum would make the next steps diverge too
-            self._loaded_vector = mixed
             result = learner.evaluate() if effect.evaluate else Evaluation()
             self.learner_state = self._copy_learner_state(learner)
             self.algorithm_state = averaging.state() if self._saves_state else None
@@ -326,6 +335,8 @@ class ComputeWorker:
                 averaging.excluded_peers,
                 averaging.local_diverged,
                 averaging.average,
+                candidate,
+                None if candidate is None else reported_loss(learner, result),
             )
 
         return await self._run_in_worker(work)

@@ -1,4 +1,4 @@
-"""Passes control messages that describe a peer's data (schemas, scales, fingerprints) through the release gate."""
+"""Passes control messages that describe a peer's data (schemas, scales, losses) through the release gate."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -9,7 +9,8 @@ from p2pfl.data.schema.schema import PeerSchema, column_scales, decode_agreed_sc
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
 from p2pfl.printable import format_names
-from p2pfl.protocol.messages import Goodbye, Hello, Join, Message, ModelReady, RunDescriptor, Start
+from p2pfl.protocol.messages import Extension, Goodbye, Hello, Join, Message, ModelReady, RunDescriptor, Start
+from p2pfl.protocol.rounds.convergence import VALIDATION_LOSS, decode_report
 from p2pfl.protocol.schema_types import MaskScales
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
 from p2pfl.release.gate import ReleaseGate
@@ -93,6 +94,9 @@ class DataMessageLogger:
                 return contents
             case Goodbye(refusal=refusal) if refusal:
                 return (_Content("schema", "which columns or classes do not fit those of the network"),)
+            case Extension(kind, body) if kind == VALIDATION_LOSS:
+                report = decode_report(body)
+                return (_Content("validation", "", report.senders),) if report.loss else ()
             case Join(data=fingerprint):
                 return _local_schema_contents(UNSPECIFIED_SCHEMA, bool(fingerprint), self._resumed)
             case Hello(running=RunDescriptor(meaning=schema)) | Start(running=RunDescriptor(meaning=schema)):

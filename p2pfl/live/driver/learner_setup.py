@@ -33,6 +33,7 @@ from p2pfl.learning.learner import (
     SupportsExcludingFrozen,
 )
 from p2pfl.learning.step_correction import SupportsStepCorrection
+from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
@@ -46,7 +47,8 @@ from p2pfl.protocol.frozen_weights import FrozenWeights
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import LocalSchema
-from p2pfl.recipe.from_settings import build_network_recipe, effective_settings
+from p2pfl.recipe.auto import MAX_COMPLETE_PEERS, is_auto, without_auto
+from p2pfl.recipe.from_settings import build_network_recipe, effective_settings, resolve_auto
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
@@ -218,7 +220,7 @@ class LearnerSetup:
         return any(setting and setting not in settings for setting in candidates)
 
     def build(
-        self, settings: Settings, agreed_schema: bytes = b"", *, include_frozen: bool = False
+        self, settings: Settings, agreed_schema: bytes = b"", *, include_frozen: bool = False, peers: int = 0
     ) -> tuple[Prepared, Learner]:
         """Build the learner for the network's settings, and return it with the `Prepared` event for the protocol.
 
@@ -228,14 +230,26 @@ class LearnerSetup:
             agreed_schema: The encoded schema that all members agreed on. If empty, the schema of the local data is
                 used.
             include_frozen: Whether to share frozen parameters too.
+            peers: The number of waiting peers, which `auto` takes into account.
 
         Raises:
             RecipeError: If the model or data is incompatible with the settings.
         """
         with DEFAULT_RNG_LOCK:  # a custom function may draw initial weights from the global random generator
-            return self._build(settings, agreed_schema, include_frozen)
+            requested, profile = build_network_recipe(settings), None
+            if isinstance(self.model, HasSchema):
+                self._select_schema(self.model, agreed_schema, requested)
+            if without_auto(settings) == settings:
+                return self._build(settings, include_frozen)
+            if isinstance(self.model, LearnerBuilder) and is_auto(requested.model):
+                profile = self.model.profile()
+            peers = max(peers, requested.min_peers)
+            prepared, learner = self._build(resolve_auto(settings, profile, peers), include_frozen)
+            max_peers = MAX_COMPLETE_PEERS if peers <= MAX_COMPLETE_PEERS else 0
+            fingerprint = requested.fingerprint
+            return replace(prepared, settings=settings, request_fingerprint=fingerprint, max_peers=max_peers), learner
 
-    def _build(self, settings: Settings, agreed_schema: bytes, include_frozen: bool) -> tuple[Prepared, Learner]:
+    def _build(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
         recipe = build_network_recipe(settings)
         if recipe.steps and "epochs" in settings:
             raise RecipeError("the network's settings specify both epochs and steps. Set only one of the two.")
@@ -251,8 +265,6 @@ class LearnerSetup:
                 **self.learner_options,
             )
         else:
-            if isinstance(self.model, HasSchema):
-                self._select_schema(self.model, agreed_schema, recipe)
             learner = self.model(local_recipe)
             _check_noise(learner, recipe, self.has_real_data)
         is_builtin = isinstance(self.model, HasSchema) and not is_function_reference(recipe.model)
@@ -354,15 +366,17 @@ class LearnerSetup:
         self, recipe: NetworkRecipe
     ) -> tuple[DatasetLike | None, DatasetLike | None, Examples | None]:
         """Return the training, test and validation data. The validation data is None unless it was requested."""
-        if not self.validation:
+        if not self.validation and not recipe.stops_early:
             return *self.datasets, None
         data = to_learner_datasets(*self.datasets)
-        if data.train is None or isinstance(data.train, LazyExamples):
+        if not (fraction := validation_fraction(data.train, self.validation, recipe)):
+            return *self.datasets, None
+        if data.train is None or (self.validation and isinstance(data.train, LazyExamples)):
             raise RecipeError(
                 "a validation split requires training data that is in memory. Pass train as a pair of tensors or "
                 "arrays."
             )
-        train, validation_data = split_train_validation(data.train, self.validation, recipe.seed_for("data"))
+        train, validation_data = split_train_validation(data.train, fraction, recipe.seed_for("data"))
         return train, data.test, validation_data
 
     def _select_schema(self, model: "HasSchema", agreed_schema: bytes, recipe: NetworkRecipe) -> None:

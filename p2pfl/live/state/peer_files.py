@@ -14,6 +14,7 @@ from p2pfl.errors import FolderInUse, ModelError, RecipeError, UsageError
 from p2pfl.events import Listening, Started, Warn, from_json
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.protocol.messages import MemberRecord
+from p2pfl.recipe.auto import without_auto
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.storage.files.file_lock import FileLock
@@ -244,6 +245,7 @@ class PeerFiles:
             UsageError: If the run has already completed the requested number of rounds.
             RecipeError: If the run was trained with different settings.
         """
+        requested = without_auto(requested)  # the checkpoint contains what `auto` chose
         rounds = requested.get("rounds")
         if isinstance(rounds, int) and 0 < rounds <= checkpoint.round:
             raise UsageError(

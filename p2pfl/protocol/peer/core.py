@@ -11,6 +11,7 @@ state machine performs no I/O (see `participant`).
 from collections.abc import Mapping, Sequence
 from math import inf
 
+from p2pfl.averaging.stopping import StoppingRule
 from p2pfl.protocol.messages import AdmissionRecord, MemberRecord, ModelOffer, Settings, SignedLedgerHead
 from p2pfl.protocol.participant import (
     DialFailed,
@@ -131,6 +132,12 @@ class PeerCore:
         """The last averaged model, if the peer's model also includes later local training (overlap), otherwise None."""
         rounds = self._components.lifecycle.rounds
         return rounds.average if isinstance(rounds, SynchronousRound) else None
+
+    @property
+    def stopping(self) -> StoppingRule[Vector] | None:
+        """The best round and model so far in a run with `stop_after`, otherwise None."""
+        convergence = self._components.lifecycle.convergence
+        return None if convergence is None else convergence.rule
 
     @property
     def settings(self) -> Settings:
@@ -276,7 +283,7 @@ class PeerCore:
             case OverlapTrained() if isinstance(rounds, SynchronousRound):
                 return rounds.on_overlap_trained(event, now)
             case Mixed():
-                return lifecycle.after_round(rounds.on_mixed(event, now), now)
+                return lifecycle.handle_mixed(event, now)
             case Fetched():
                 return rounds.on_fetched(event, now)
             case FetchFailed():

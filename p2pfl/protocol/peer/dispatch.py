@@ -31,6 +31,7 @@ from p2pfl.protocol.messages import (
 from p2pfl.protocol.participant import Close, Effect, Emit, LinkId, Send
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.peer.connections import apply_membership_changes, handle_handshake, merge_member_records
+from p2pfl.protocol.rounds.convergence import VALIDATION_LOSS, decode_report
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.starting.connectivity_check import CONNECTIVITY_QUERY, CONNECTIVITY_REPLY
@@ -101,8 +102,8 @@ def _handle_peer_message(
             components.progress.record_round(peer, round)
             if lifecycle.rounds is not None:
                 lifecycle.rounds.on_peer_round(peer, round)
-            if finished:
-                components.progress.mark_done(peer)
+            if finished and (effects := lifecycle.handle_member_finished(peer, round)):
+                return effects
             if lifecycle.state == "lobby" and components.lobby.running is None:
                 return components.introducer.request_run_details(peer, now)
             return lifecycle.resume_if_others_caught_up(now) + lifecycle.leave_if_neighbors_done()
@@ -135,7 +136,7 @@ def _handle_peer_message(
 
 
 def _handle_extension(components: PeerComponents, peer: PeerId, message: Extension, now: float) -> list[Effect]:
-    """Handle an extension message about introductions, connectivity checks or the current run.
+    """Handle an extension message about introductions, connectivity checks, the current run or a validation loss.
 
     Unknown kinds of extension are ignored.
     """
@@ -150,6 +151,8 @@ def _handle_extension(components: PeerComponents, peer: PeerId, message: Extensi
             return components.lifecycle.update_lobby(now)
         case kind if kind == RUN_QUERY and run is not None:
             return components.messenger.send(peer, Start(run, components.table.records_to_send()))
+        case kind if kind == VALIDATION_LOSS:
+            components.lifecycle.handle_loss_report(peer, decode_report(message.body))
     return []
 
 

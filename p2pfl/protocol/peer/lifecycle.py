@@ -35,12 +35,13 @@ from p2pfl.protocol.messages import (
     SnapshotRequest,
     Start,
 )
-from p2pfl.protocol.participant import Effect, Emit, Fetched, Prepare, SettingsMismatch, Terminated
+from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, Prepare, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.newcomer import RunJoiner
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import MAX_ROUNDS_BEHIND, RunMembers
 from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.rounds.convergence import ConvergenceMonitor, LossReport
 from p2pfl.protocol.rounds.early_offers import EarlyOffers
 from p2pfl.protocol.rounds.neighborhood import why_cannot_start
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
@@ -92,6 +93,7 @@ class Lifecycle:
         self._round_factory = RoundFactory(config, table, messenger, disseminator, introducer)
         self._early_offers = EarlyOffers()
         self._early_requests: dict[PeerId, SnapshotRequest] = {}  # requests that arrived before the run was entered
+        self._early_reports: dict[PeerId, LossReport] = {}  # likewise
         self._linger_until: float | None = None
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
         self._warnings = WarningDeduplicator(self._id)
@@ -125,13 +127,18 @@ class Lifecycle:
         return rules.rounds - 1 if is_in_final_exchange else rules.rounds
 
     @property
+    def convergence(self) -> ConvergenceMonitor | None:
+        """The record of the members' validation losses, or None unless the peer is in a run with `stop_after`."""
+        return self._round_factory.convergence
+
+    @property
     def settings(self) -> Settings:
         """The training settings of the run or, before it starts, the settings that the peers have requested."""
         return self._lobby.running.settings if self._lobby.running is not None else (self._lobby.target_settings or {})
 
     def next_deadline(self) -> float | None:
         """Return the time of the earliest pending lobby, join or round timer, or None if there is none."""
-        times = [self._joiner.retry_at, self._linger_until]
+        times = [self._joiner.retry_at, self._linger_until, self.convergence.deadline if self.convergence else None]
         if self.rounds is not None:
             times.append(self.rounds.next_deadline())
         if self.state == "lobby":
@@ -153,7 +160,7 @@ class Lifecycle:
         effects += self.start_if_ready(now)
         if self.rounds is None:
             return effects
-        effects += self.rounds.advance(now)
+        effects += self._finish_held_round(now) + self.rounds.advance(now)
         # In pairwise mode, a failed exchange can also finish the run or clear this peer's last pending exchange.
         return self.after_round(effects, now) if self.rounds.finished else effects
 
@@ -334,9 +341,13 @@ class Lifecycle:
         self._barrier.clear()
         model, round, rounds_done = self.model, self.round, self.rounds_done  # kept until a snapshot arrives
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
+        if self.convergence is not None:
+            self.convergence.drop_held_round()
         self.rounds = self._round_factory.create(prepared, running)
         for peer, reported_round in self._progress.reported_rounds:
             self.rounds.on_peer_round(peer, reported_round)
+        while self.convergence is not None and self._early_reports:
+            self.handle_loss_report(*self._early_reports.popitem())
         if model is not None:
             self.rounds.model, self.rounds.round = model, round
         if can_start:
@@ -465,6 +476,8 @@ class Lifecycle:
         if member.state in ("dead", "left"):
             # Only the peer itself can refute this state. It then repeats its request.
             return self._messenger.send(peer, MembershipUpdate((member,)))
+        if self.convergence is not None and self.rounds.finished:
+            return self._messenger.send(peer, ProgressUpdate(self.rounds.round, finished=True))
         since = assign_first_round(
             member, max(self.earliest_change_round(), request.round), prepared.rules.exchange_rounds
         )
@@ -543,6 +556,7 @@ class Lifecycle:
         """Discard the buffered offers and round state of a peer that has disconnected."""
         self._early_offers.forget(peer)
         self._early_requests.pop(peer, None)
+        self._early_reports.pop(peer, None)
         if self.rounds is not None:
             self.rounds.on_disconnected(peer)
 
@@ -567,6 +581,41 @@ class Lifecycle:
         start = Start(self._lobby.running, self._table.records_to_send())
         start_messages = [effect for peer in waiting for effect in self._messenger.send(peer, start)]
         return [Emit(started), *start_messages, *self.after_round(effects, now)]
+
+    def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
+        """End a round with its averaged model. With `stop_after`, `run_timers` does so once the losses have arrived."""
+        assert self.rounds is not None  # only rounds request averaging
+        if self.convergence is None:
+            return self.after_round(self.rounds.on_mixed(event, now), now)
+        if self.state == "running" and event.round == self.rounds.round:
+            self.convergence.hold(event, now)
+        return []
+
+    def handle_loss_report(self, peer: PeerId, report: LossReport) -> None:
+        """Pass a member's validation loss to the stopping rule, or buffer it until this peer enters the run."""
+        if self.convergence is None:
+            self._early_reports[peer] = report
+        else:
+            self.convergence.on_report(peer, report, self.round)
+
+    def _finish_held_round(self, now: float) -> list[Effect]:
+        if self.convergence is None or (released := self.convergence.release(now)) is None:
+            return []
+        assert isinstance(self.rounds, SynchronousRound)  # a recipe with `stop_after` has common rounds
+        event, reports, has_converged = released
+        return self.after_round(reports + self.rounds.on_mixed(event, now, has_converged=has_converged), now)
+
+    def handle_member_finished(self, peer: PeerId, rounds: int) -> list[Effect]:
+        """Record that a member has finished, and give up joining a run that has converged without this peer."""
+        self._progress.mark_done(peer)
+        if self.convergence is None:
+            return []
+        self.convergence.on_finished(peer, rounds)
+        if self.state != "joining" or not self._progress.all_done(m.peer for m in self._messenger.connected_members()):
+            return []
+        if self._is_rejoining:
+            return self.leave("rounds")
+        return self.fail("the run ended before this peer could join it. Start a new run on all peers.")
 
     def after_round(self, effects: list[Effect], now: float) -> list[Effect]:
         """Broadcast this peer's progress after a round, and enter the "finished" state after the last round."""

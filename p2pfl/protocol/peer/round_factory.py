@@ -12,6 +12,7 @@ from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.protocol.rounds.convergence import ConvergenceMonitor
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.secure import LiveMasks, SecureSums
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -39,6 +40,7 @@ class RoundFactory:
         self._disseminator = disseminator
         self._introducer = introducer
         self._sums: SecureSums | None = None  # retained across rejoins, so that earlier sums stay known
+        self.convergence: ConvergenceMonitor | None = None  # set with `stop_after`, and also retained across rejoins
 
     def create(self, prepared: Prepared, running: RunDescriptor) -> RoundMachine:
         """Create the state machine for the training rounds of a run, without starting it."""
@@ -73,6 +75,8 @@ class RoundFactory:
             running.unlinked,
             self._sums,
         )
+        if prepared.rules.stop_after and self.convergence is None:
+            self.convergence = ConvergenceMonitor(context, self._config.member.network, self._config.exchange)
         rounds = PairwiseRounds(context) if is_pairwise else SynchronousRound(context)
         return rounds
 

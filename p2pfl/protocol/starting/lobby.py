@@ -254,6 +254,9 @@ class Lobby:
             [peer for peer in all_peers if peer == self._me or reachable(peer)], prepared
         ):
             return None
+        if 0 < prepared.max_peers < len(chosen):
+            self.prepared = None
+            return self._build_request(settings)
         self._startable_since = now if startable_since is None else startable_since
         stable_at = inf if run_has_started else self._last_change_time + QUIET_PERIOD_S
         start_at = min(stable_at, self._startable_since + _MAX_QUIET_WAIT_S)
@@ -405,7 +408,7 @@ class Lobby:
         Recipes can differ if custom code is not available on every machine, and each group could then start its own
         run. The largest group starts. Ties go to the group with the lowest seat.
         """
-        indices_by_recipe: dict[str, list[int]] = {prepared.fingerprint: [present.index(self._me)]}
+        indices_by_recipe: dict[str, list[int]] = {prepared.lobby_fingerprint: [present.index(self._me)]}
         for index, peer in enumerate(present):
             if peer in self._ready_messages:
                 indices_by_recipe.setdefault(self._ready_messages[peer].fingerprint, []).append(index)
@@ -413,13 +416,14 @@ class Lobby:
             indices_by_recipe, key=lambda recipe: (len(indices_by_recipe[recipe]), -min(indices_by_recipe[recipe]))
         )
         return (
-            winning_recipe != prepared.fingerprint
+            winning_recipe != prepared.lobby_fingerprint
             and len(indices_by_recipe[winning_recipe]) >= prepared.rules.min_peers
         )
 
     def _build_request(self, settings: Settings, *, is_final: bool = False) -> Prepare:
         self._deferred = None
-        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
+        schema, peers = self._common_schema, len(self._present)
+        return Prepare(settings, schema, self._summed_columns, self._shares_frozen_parameters, is_final, peers)
 
     def defer_model(self, deferred: PrepareDeferred) -> None:
         """Wait without a model until the settings change, enough peers are present, or the time is up."""
@@ -432,7 +436,7 @@ class Lobby:
 
     @staticmethod
     def _has_same_recipe(ready: ModelReady | None, prepared: Prepared) -> bool:
-        return ready is not None and ready.fingerprint == prepared.fingerprint
+        return ready is not None and ready.fingerprint == prepared.lobby_fingerprint
 
     def pop_warnings(self) -> list[Warned]:
         """Return and clear the pending warnings about the waiting peers."""
@@ -490,7 +494,7 @@ class Lobby:
             init_proof=initial.proof(self._me) if initial else b"",
             frozen=offered.frozen if offered else prepared.frozen.digest if prepared.round else "",
         )
-        model_fields = prepared.fingerprint, prepared.layout, prepared.tensors, prepared.data, prepared.round
+        model_fields = prepared.lobby_fingerprint, prepared.layout, prepared.tensors, prepared.data, prepared.round
         layouts = prepared.frozen.trained, prepared.frozen.complete, dict(prepared.code)
         if local_schema is None:
             return ready(*model_fields, UNSPECIFIED_SCHEMA, b"", b"", b"", *layouts)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 # Mutually exclusive settings. A request for one setting also decides its counterpart.
 _EXCLUSIVE_SETTINGS: Mapping[str, str] = {"epochs": "steps", "steps": "epochs", "epsilon": "noise", "noise": "epsilon"}
@@ -37,7 +37,8 @@ def merge_settings(requests: Iterable[tuple[str, Mapping[str, Setting]]]) -> dic
     """Merge the settings that the peers requested, resolving conflicts in favor of the peer with the lowest seat.
 
     An explicit value always takes precedence over a default, regardless of seat. A second machine that is started
-    without flags therefore never overrides the flags of the first.
+    without flags therefore never overrides the flags of the first. It also takes precedence over a `model` or `rounds`
+    of "auto".
 
     Args:
         requests: The name and the explicit settings of each peer, in seat order.
@@ -45,8 +46,9 @@ def merge_settings(requests: Iterable[tuple[str, Mapping[str, Setting]]]) -> dic
     settings: dict[str, Setting] = {}
     for requested in (_effective_settings(peer_settings) for _, peer_settings in requests):
         for key in sorted(requested):
-            if _EXCLUSIVE_SETTINGS.get(key) not in settings:
-                settings.setdefault(key, requested[key])
+            is_open = key not in settings or _is_open(key, settings[key])
+            if is_open and _EXCLUSIVE_SETTINGS.get(key) not in settings:
+                settings[key] = requested[key]
     return dict(sorted(settings.items()))
 
 
@@ -59,8 +61,8 @@ def find_conflict(
     requests, local_settings = list(requests), _effective_settings(local_settings)
     for key in sorted(local_settings):
         setting = key if key in agreed_settings else _EXCLUSIVE_SETTINGS.get(key, key)
-        if setting != key and not local_settings[key]:
-            continue  # a disabled setting does not count as requested
+        if (setting != key and not local_settings[key]) or _is_open(key, local_settings[key]):
+            continue  # a disabled or automatic setting does not count as requested
         if setting in agreed_settings and (setting, agreed_settings[setting]) != (key, local_settings[key]):
             requested_by = next(
                 (name for name, requested in requests if requested.get(setting) == agreed_settings[setting]),
@@ -98,6 +100,10 @@ def code_mismatch_message(
         f"{other_name} and this peer have different code for {' and '.join(mismatches)}. Copy the file from one "
         "machine to the other and restart the peer."
     )
+
+
+def _is_open(key: str, value: Setting) -> bool:
+    return key in ("model", "rounds") and value == AUTO
 
 
 def _effective_settings(requested: Mapping[str, Setting]) -> dict[str, Setting]:

@@ -143,6 +143,7 @@ class CustomMetricEvaluator:
                 per_peer.setdefault(name, np.full(self._problem.peers, np.nan))[peer] = value
 
         common_providers: dict[str, Callable[[], Any]] = {"round": lambda: round, "test": self._test_data}
+        validates = self._problem.validation is not None and not self._problem.recipe.stops_early
         with single_threaded():
             for peer in honest:
                 providers: dict[str, Callable[[], Any]] = {
@@ -152,7 +153,7 @@ class CustomMetricEvaluator:
                 }
                 for metric in self._model_metrics:
                     store(peer, measure(metric, providers))
-                if self._problem.validation is not None:
+                if validates:
                     store(peer, self._validation_scores(vectors[peer]))
                 if self._output_metrics:
                     outputs, targets = self._test_outputs(vectors[peer])
@@ -171,7 +172,7 @@ class CustomMetricEvaluator:
                 }
                 for metric in self._network_metrics:
                     network |= measure(metric, providers)
-        for name in VALIDATION_COLUMNS if self._problem.validation is not None else ():
+        for name in VALIDATION_COLUMNS if validates else ():
             valid = per_peer[name][~np.isnan(per_peer[name])]
             network[name] = float(valid.mean()) if len(valid) else np.nan
         return CustomMetricValues(per_peer, {name: value for name, value in network.items() if value == value})

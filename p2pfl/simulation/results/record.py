@@ -121,6 +121,7 @@ class SimulationRecorder:
         self.last_evaluated: RoundReport | None = None
         self.extra: tuple[str, ...] | None = None  # names of the metric columns after the standard ones
         self.first_round = 0
+        self.has_converged = False  # whether the run has ended because of `stop_after`
         self.models_saved = True  # False if saving the models failed
         self._stop_requested = False
         self._should_stop = stopped
@@ -205,8 +206,10 @@ class SimulationRecorder:
         settings = msgspec.structs.asdict(recipe)
         self.take(Started(peer=SIMULATION, settings=settings, round=begin, members=problem.names))
 
-    def report(self, report: RoundReport) -> None:
+    def report(self, report: RoundReport, validation: Mapping[str, float] | None = None) -> None:
+        """Record a finished round. With `stop_after`, `validation` has the scores over all peers' validation sets."""
         custom, models = self._compute_custom_metrics(report), report.models
+        custom = replace(custom, network={**custom.network, **(validation or {})})
         report = replace(report, metrics={**report.metrics, **custom.per_peer}, models=None)
         if self._byzantine_mask is not None:
             report = _mask_byzantine_peers(report, self._byzantine_mask)

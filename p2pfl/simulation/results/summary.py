@@ -83,7 +83,10 @@ def build_summary(
         "failures": failures,
         "stopped": bool(error) or (record.stopped and ending.round < recipe.rounds),
         "error": error or None,
-        "ended_early": _early_end_reason(ending, recipe.rounds, record.stopped and not error),
+        "ended_early": None
+        if record.has_converged
+        else _early_end_reason(ending, recipe.rounds, record.stopped and not error),
+        "converged": record.has_converged,
         "engine": engine,
         "why": engine_reason,
         "mixing": recipe.mixing,

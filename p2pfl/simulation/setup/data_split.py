@@ -113,6 +113,8 @@ def without_validation(
         )
     is_validation = validation_mask(data.train, recipe.validation, recipe.seed_for("data"))
     remaining = tuple(part[~is_validation[part]] for part in parts)
+    if recipe.stops_early:  # as on a live peer, a peer with too few samples trains on all of them
+        remaining = tuple(after if len(after) else before for before, after in zip(parts, remaining, strict=True))
     for peer, (before, after) in enumerate(zip(parts, remaining, strict=True)):
         if len(before) and not len(after):
             raise DataError(

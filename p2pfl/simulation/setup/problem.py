@@ -59,6 +59,7 @@ class Problem:
         scheduler: A function that creates a learning rate scheduler from the custom optimizer, or None.
         legacy: Whether the data was loaded as an earlier release did, because that release started the run.
         record_ids: The IDs of the run's `TrainingRecord`.
+        validation_parts: The indices into `data.train` of each peer's validation samples, if there are any.
     """
 
     recipe: Recipe
@@ -77,6 +78,7 @@ class Problem:
     scheduler: ScheduleFactory | None = None
     legacy: bool = False
     record_ids: frozenset[str] = frozenset()
+    validation_parts: tuple[Indices, ...] = ()
 
     def save_model(self, path: Path, vector: torch.Tensor, layout: ModelLayout, round: int, peer: str = "") -> None:
         """Save a model of the run, and link the file to the training record. May raise `OSError`."""
@@ -127,6 +129,13 @@ class Problem:
         """Return a copy of one peer's training samples."""
         return self.data.train.subset(torch.from_numpy(self.parts[peer]))
 
+    def validation_of(self, peer: int) -> Examples | None:
+        """Return a copy of one peer's validation samples, or None if it has none. A pooled run has all of them."""
+        if self.peers == 1 or not self.validation_parts:
+            return self.validation
+        part = self.validation_parts[peer]
+        return self.data.train.subset(torch.from_numpy(part)) if len(part) else None
+
     def steps(self, peer: int) -> int:
         """Return the number of gradient steps that a peer takes in a round with training."""
         recipe = self.recipe
@@ -155,7 +164,7 @@ class Problem:
             device=device,
             noise_seed=self.recipe.seed,
             mixed_precision=self.recipe.mixed_precision,
-            **self.recipe.learner_kwargs,
+            **{**self.recipe.learner_kwargs, "rollback": False},  # see `simulation.early_stopping`
         )
         learner.leave_out_frozen(not self.recipe.share)
         return learner

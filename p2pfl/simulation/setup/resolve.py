@@ -31,14 +31,16 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.learning.learner import DatasetLike, Loss
-from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model
+from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, data_profile
 from p2pfl.learning.modules import cast_module, check_is_model, copy_module, lazy_tensor_names
 from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, InputConversion, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
+from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.old_names import lazy_getattr
 from p2pfl.printable import pluralize
-from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS
+from p2pfl.recipe.auto import is_auto
+from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.size_limits import check_simulation_size
@@ -101,6 +103,10 @@ def resolve(
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
     recipe, data = _resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy)
+    if is_auto(recipe.model):
+        profile = data_profile(data) if model is None else None
+        recipe = build_run_recipe(resolve_auto(recipe_to_settings(recipe), profile, recipe.peers))
+    recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
     if loader_note := batch_size_note(data.train, recipe.batch_size):
         data = replace(data, notes=(*data.notes, loader_note))
@@ -108,7 +114,9 @@ def resolve(
     incompatibility = topology_incompatibility(recipe.method, schedule) if recipe.averages_models else ""
     if incompatibility:
         raise RecipeError(incompatibility)
-    parts, validation_indices = without_validation(recipe, data, split_among_peers(recipe, data))
+    all_parts = split_among_peers(recipe, data)
+    parts, validation_indices = without_validation(recipe, data, all_parts)
+    validation_parts = tuple(map(np.setdiff1d, all_parts, parts)) if recipe.validation else ()
     if recipe.algorithm == "pooled":
         parts, schedule = (partition.union_of_partitions(parts),), Schedule.from_topology(Topology("pooled", 1, ()))
     if model is None and train is not None and recipe.model == OWN:
@@ -158,6 +166,7 @@ def resolve(
         of_object,
         objective if model is None else None,
         validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
+        validation_parts=validation_parts,
         legacy=legacy,
     )
 

@@ -11,7 +11,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from p2pfl.errors import ModelError, P2pflError
-from p2pfl.recipe.from_settings import baseline_overrides, build_run_recipe
+from p2pfl.recipe.auto import is_auto
+from p2pfl.recipe.from_settings import baseline_overrides, build_run_recipe, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.code_digests import hash_function_code
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
@@ -78,7 +79,9 @@ def create_job(recipe: Recipe, out: Path, digest: Callable[[Path], str] = hash_p
     slug = re.sub(r"[^\w=.]+", "-", label)[: 2 * _MAX_NAME_CHARS].strip("-.")
     name = f"{slug}-{_hash_recipe_and_files(recipe, digest)[:10]}"
     folder = out / name if recipe.averages_models else out / BASELINES_DIR / name
-    return SweepJob(msgspec.structs.asdict(recipe), str(folder))
+    return SweepJob(
+        recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe), str(folder)
+    )
 
 
 def create_baseline_job(

@@ -56,6 +56,7 @@ class PeerSummary(RunSummary):
     loss: float | None
     metrics: Mapping[str, float]
     best: Mapping[str, float | None] | None  # the round with the best validation result
+    converged: bool  # whether `stop_after` ended the run
     verdict: Mapping[str, Any] | None  # a `learning.verdict.record.Verdict`
     control_bytes_sent: int
     metrics_address: str | None
@@ -90,6 +91,7 @@ class SimulationSummary(RunSummary):
     relative_distance: float | None
     stopped: bool
     ended_early: str | None
+    converged: bool  # whether `stop_after` ended the run
     engine: str
     why: str  # the reason why this engine was selected
     mixing: str

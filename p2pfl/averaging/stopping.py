@@ -1,0 +1,49 @@
+"""Decides from the validation losses of several peers which round is the best, and when a run has converged."""
+
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
+from math import fsum
+from statistics import median
+from typing import Generic, TypeAlias, TypeVar
+
+Losses: TypeAlias = Mapping[Hashable, float]  # the sum of the loss over the validation samples, by peer
+MIN_IMPROVEMENT = 1e-3  # a smaller relative decrease of the loss does not count as an improvement
+_Model = TypeVar("_Model")
+
+
+@dataclass
+class StoppingRule(Generic[_Model]):
+    """Early stopping on losses from a changing set of peers.
+
+    A round is compared with the best round only on the peers that reported both. If there are none, the later round
+    is preferred. Peers that record the same losses reach the same decisions, regardless of the order of the losses.
+
+    Attributes:
+        patience: The number of rounds without improvement after which the run has converged.
+        is_robust: Whether the median peer decides, instead of the sum, which one dishonest peer can dominate.
+        best_round: The zero-based round with the lowest loss, or -1 before the first round.
+        best_model: The model of that round.
+        has_converged: Whether `patience` rounds have passed since the best round.
+    """
+
+    patience: int
+    is_robust: bool = False
+    best_round: int = field(default=-1, init=False)
+    best_model: _Model | None = field(default=None, init=False)
+    has_converged: bool = field(default=False, init=False)
+    _best_losses: Losses = field(default_factory=dict, init=False)
+
+    def record(self, round: int, losses: Losses, model: _Model) -> None:
+        """Record the finite losses and the model of a round. Rounds must be recorded in increasing order."""
+        if self._improves(losses):
+            self.best_round, self.best_model, self._best_losses = round, model, losses
+        self.has_converged = round - self.best_round >= self.patience
+
+    def _improves(self, losses: Losses) -> bool:
+        pairs = [(loss, self._best_losses[peer]) for peer, loss in losses.items() if peer in self._best_losses]
+        if not pairs:
+            return True
+        margins = [new - best + MIN_IMPROVEMENT * abs(best) for new, best in pairs]
+        if self.is_robust:
+            return median((margin > 0) - (margin < 0) for margin in margins) < 0
+        return fsum(margins) < 0

@@ -1,0 +1,169 @@
+"""Exchanges validation losses among all members, so that they stop in the same round and keep the same best round.
+
+After each round, a peer reports its validation loss to all members. It finishes the next round only when it has all
+reports, and then applies the `StoppingRule` to them. On a complete graph the reports arrive before the next models, so
+nobody waits. A member whose report misses the deadline is not waited for again until it has caught up.
+
+With secure aggregation, each report is masked, and only the sum of all reports of a round can be read.
+"""
+
+from collections.abc import Hashable
+from math import inf
+from typing import Annotated
+
+import msgspec
+
+from p2pfl.averaging.stopping import Losses, StoppingRule
+from p2pfl.errors import ProtocolError
+from p2pfl.privacy.aggregation.differencing import DifferencingGuard
+from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumSender, SecureSumSpec, derive_masking
+from p2pfl.protocol.membership.table import RoundView
+from p2pfl.protocol.messages import Count, Extension
+from p2pfl.protocol.participant import Effect, Mixed
+from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.types import PeerId
+from p2pfl.vectors.layout import Vector
+
+VALIDATION_LOSS = "validation loss"  # the kind of the `Extension` message
+_LOSS_BYTES = 16
+_MODULUS = 1 << 8 * _LOSS_BYTES
+_SCALE = 1 << 48  # of the fixed-point loss
+_MAX_LOSS = 2.0**64  # so that the sum over all members fits
+_MAX_ROUNDS_AHEAD = 64  # reports for later rounds are dropped, which limits the memory that a peer can occupy
+
+
+class LossReport(msgspec.Struct, frozen=True):
+    """The body of a `VALIDATION_LOSS` message.
+
+    Attributes:
+        round: The round whose model was evaluated.
+        loss: The loss summed over the sender's validation samples, in fixed point. Empty if it is not available.
+        sum: The digest of the secure sum for which the loss is masked, or empty if it is not masked.
+        senders: The number of losses in that sum.
+    """
+
+    round: Count
+    loss: Annotated[bytes, msgspec.Meta(max_length=_LOSS_BYTES)] = b""
+    sum: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    senders: Count = 0
+
+
+def decode_report(body: bytes) -> LossReport:
+    """Decode the body of a `VALIDATION_LOSS` message, or raise `ProtocolError` if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(body, type=LossReport)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError("malformed message", str(error)[:200]) from error
+
+
+class ConvergenceMonitor:
+    """One peer's record of the members' validation losses, and its decision when to stop.
+
+    Attributes:
+        rule: The stopping rule, which holds the best round and this peer's model of that round.
+        deadline: The time until which the held round waits for reports, or None if no round is held.
+    """
+
+    def __init__(self, context: RoundContext, network: str, exchange: KeyExchange | None) -> None:
+        self._context, self._network, self._exchange = context, network, exchange
+        self.rule: StoppingRule[Vector] = StoppingRule(context.rules.stop_after, context.rules.is_robust)
+        self.deadline: float | None = None
+        self._reports: dict[int, dict[PeerId, LossReport]] = {}
+        self._undecided: tuple[int, Vector, RoundView] | None = None  # the last reported round, its model and members
+        self._held: Mixed | None = None
+        self._late: set[PeerId] = set()
+        self._last_rounds: dict[PeerId, int] = {}  # the round count of each member that has finished
+        self._guard = DifferencingGuard()
+        self._round_start = inf
+
+    def on_report(self, peer: PeerId, report: LossReport, current_round: int) -> None:
+        """Store a member's first report for a round that is still undecided."""
+        first_round = current_round if self._undecided is None else self._undecided[0]
+        if first_round <= report.round <= current_round + _MAX_ROUNDS_AHEAD and self._context.takes_part(
+            peer, report.round
+        ):
+            self._reports.setdefault(report.round, {}).setdefault(peer, report)
+            self._late.discard(peer)
+
+    def on_finished(self, peer: PeerId, rounds: int) -> None:
+        """Record that a member has finished the run after the given number of rounds."""
+        self._last_rounds[peer] = rounds
+
+    def hold(self, event: Mixed, now: float) -> None:
+        """Hold the end of a round back until `release` has the reports of the previous round."""
+        rules = self._context.rules
+        wait_s = max(rules.min_deadline_s, rules.patience * (now - self._round_start))
+        self._held, self.deadline = event, now + min(wait_s, rules.max_wait_s)
+
+    def drop_held_round(self) -> None:
+        """Discard the held round, because this peer has fallen behind and rejoins the run."""
+        self._held, self.deadline, self._undecided = None, None, None
+
+    def release(self, now: float) -> tuple[Mixed, list[Effect], bool] | None:
+        """Decide on the previous round if its reports are complete or overdue, or else return None.
+
+        Returns:
+            The held round, the effects that send this peer's report for it, and whether the run ends with it.
+        """
+        event, me = self._held, self._context.me
+        if event is None or self.deadline is None:
+            return None
+        if self._undecided is not None:
+            round, model, view = self._undecided
+            reports = self._reports.get(round, {})
+            missing = view.positions.keys() - reports.keys() - self._late - self._last_rounds.keys()
+            ahead = {peer for later in self._reports if later > round for peer in self._reports[later]}
+            if now < self.deadline and any(map(self._context.reachable, missing - ahead)):
+                return None
+            self._late |= missing - ahead
+            self.rule.record(round, self._losses(reports, view), model)
+        self._held, self.deadline, self._round_start = None, None, now
+        self._reports = {round: reports for round, reports in self._reports.items() if round >= event.round}
+        view = self._context.view(event.round)
+        is_last = self.rule.has_converged = self.rule.has_converged or self._have_most_finished(event.round + 1, view)
+        self._undecided = None
+        if is_last or event.candidate is None or me not in view.positions:
+            return event, [], is_last
+        self._undecided = event.round, event.candidate, view
+        report = self._reports.setdefault(event.round, {})[me] = self._make_report(event, view)
+        message = Extension(VALIDATION_LOSS, msgspec.msgpack.encode(report))
+        receivers = [peer for peer in view.positions if peer != me and not self._context.withholds(peer)]
+        return event, [effect for peer in receivers for effect in self._context.send(peer, message)], False
+
+    def _have_most_finished(self, rounds: int, view: RoundView) -> bool:
+        """Return whether most other members have stopped, so that a peer with other reports should not train on."""
+        others = {*view.positions, *self._last_rounds} - {self._context.me}
+        finished = sum(last_round <= rounds for last_round in self._last_rounds.values())
+        return rounds > self.rule.patience and 2 * finished > len(others)
+
+    def _make_report(self, event: Mixed, view: RoundView) -> LossReport:
+        loss = event.validation_loss
+        value = 0 if loss is None else round(max(-_MAX_LOSS, min(loss, _MAX_LOSS)) * _SCALE)
+        if not self._context.rules.secure:
+            return LossReport(event.round, b"" if loss is None else _to_bytes(value))
+        assert self._exchange is not None  # secure aggregation requires it
+        if len(view.members) <= MIN_SENDERS or not self._guard.record_if_safe(event.round, view.positions.keys()):
+            return LossReport(event.round)
+        senders = tuple(SecureSumSender(member.peer, member.exchange, 1.0) for member in view.members)
+        spec = SecureSumSpec(self._network, "", event.round, VALIDATION_LOSS, senders)
+        try:
+            masking = derive_masking(spec, self._context.me, self._exchange)
+        except ValueError:  # a member's key is malformed
+            return LossReport(event.round)
+        value += sum(map(int.from_bytes, masking.add_seeds)) - sum(map(int.from_bytes, masking.subtract_seeds))
+        return LossReport(event.round, _to_bytes(value), spec.digest, len(senders))
+
+    def _losses(self, reports: dict[PeerId, LossReport], view: RoundView) -> Losses:
+        """Return the losses by peer or, with secure aggregation, their sum under the digest of the members."""
+        values: dict[Hashable, int] = {
+            peer: int.from_bytes(report.loss)
+            for peer, report in reports.items()
+            if report.loss and peer in view.positions and report.sum == reports[self._context.me].sum
+        }
+        if self._context.rules.secure:
+            values = {view.digest: sum(values.values())} if len(values) == len(view.members) else {}
+        return {key: ((value + _MODULUS // 2) % _MODULUS - _MODULUS // 2) / _SCALE for key, value in values.items()}
+
+
+def _to_bytes(value: int) -> bytes:
+    return (value % _MODULUS).to_bytes(_LOSS_BYTES)

@@ -1,0 +1,145 @@
+"""Turns `model = "auto"` and `rounds = "auto"` into ordinary settings.
+
+The choices depend only on what all peers know: the agreed schema, the number of peers and the explicit settings.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from p2pfl.errors import UsageError
+from p2pfl.recipe.settings import MAX_COUNT, SETTINGS
+from p2pfl.types import AUTO, Setting
+
+# The settings that `auto` may choose. The first of a group decides: if it is explicit, or if the choice conflicts with
+# another setting, the others keep their defaults. A learning rate, for example, only suits its optimizer.
+_GROUPS = (
+    ("optimizer", "lr"),
+    ("lr",),
+    ("batch_size",),
+    ("steps",),
+    ("epochs",),
+    ("topology",),
+    ("weighting",),
+    ("stop_after",),
+    ("rounds",),
+    ("rollback",),
+)
+AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
+MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
+VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run with `stop_after` holds out by default
+_KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
+_UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
+
+
+@dataclass(frozen=True)
+class DataProfile:
+    """The part of the agreed schema from which `auto` chooses."""
+
+    kind: Literal["table", "image", "text"]
+    input_shape: tuple[int, ...]
+    outputs: int
+
+
+def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
+    if is_private:
+        return {"model": "logistic", "lr": 1.0, "batch_size": 128}
+    training: dict[str, Setting] = {"optimizer": "adamw", "lr": 0.004, "batch_size": 64, "steps": 10}
+    return {"model": "tabm", **training, "rounds": 300, "stop_after": 30}
+
+
+def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:
+    if is_private:
+        return {"model": "scattering", "lr": 1.0, "batch_size": 128}
+    return {"model": "cnn", "optimizer": "adamw", "lr": 0.002, "steps": 20, "rounds": 200, "stop_after": 15}
+
+
+def _for_text(data: DataProfile, is_private: bool) -> dict[str, Setting]:
+    if is_private:
+        return {"model": "gru", "lr": 1.0, "batch_size": 128}
+    return {"model": "gru", "optimizer": "adamw", "lr": 0.003, "steps": 20, "rounds": 200, "stop_after": 15}
+
+
+def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict[str, Setting]:
+    choose = {"table": _for_tables, "image": _for_images, "text": _for_text}[data.kind]
+    choices = choose(data, _is_private(settings))
+    choices |= {"topology": "complete" if peers <= MAX_COMPLETE_PEERS else "random-regular:k=8", "rollback": True}
+    if "epochs" in settings or "steps" in settings:
+        choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
+    # With epochs, large peers already count more. With a robust rule, a dishonest peer could claim any sample count.
+    if {**choices, **settings}.get("steps") and settings.get("robust", "mean") == "mean":
+        choices["weighting"] = "examples"
+    if "rounds" in settings and "stop_after" in choices:
+        choices["stop_after"] = MAX_COUNT  # run all requested rounds, but still keep the best
+    return choices
+
+
+def choose_settings(
+    settings: Mapping[str, Any], data: DataProfile, peers: int, check: Callable[[Mapping[str, Any]], object]
+) -> dict[str, Any]:
+    """Return explicit settings, which include `model = "auto"`, together with the settings that `auto` chooses.
+
+    Args:
+        check: A function that raises `UsageError` if settings conflict. A choice that causes a conflict is left out.
+    """
+    resolved = without_auto(settings)
+    choices = _choices(resolved, data, peers)
+    resolved["model"] = choices["model"]
+    for group in _GROUPS:
+        has_other_owner = group == ("lr",) and "optimizer" in {*choices, *settings}
+        if group[0] in choices and group[0] not in resolved and not has_other_owner:
+            extended = {**{name: choices[name] for name in group if name in choices}, **resolved}
+            try:
+                check(extended)
+            except UsageError:
+                continue
+            resolved = extended
+    return resolved
+
+
+def is_auto(model: object) -> bool:
+    """Return whether a value of the `model` setting leaves the choice to p2pfl."""
+    return isinstance(model, str) and (model == AUTO or model.startswith(_KEEP))
+
+
+def without_auto(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings without a `model` or `rounds` that is "auto"."""
+    return {name: value for name, value in settings.items() if name not in ("model", "rounds") or value != AUTO}
+
+
+def as_recipe_fields(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings in the form that a recipe can store, in which `rounds` is a number.
+
+    A recipe lists all settings, so `model` records the explicit ones that have their default value.
+    """
+    fields = {name: value for name, value in settings.items() if name != "rounds" or value != AUTO}
+    if fields.get("model") == AUTO:
+        kept = [name for name in AUTOMATIC_SETTINGS if name in fields and fields[name] == SETTINGS[name].default]
+        return {**fields, "model": _KEEP + "+".join(kept) if kept else AUTO}
+    if settings.get("rounds") == AUTO and not is_auto(fields.get("model")) and not _is_private(settings):
+        return {**_UNTIL_CONVERGED, **fields}
+    return fields
+
+
+def explicit_settings(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a recipe whose model is `auto`, without those that `auto` may choose."""
+    kept = str(fields["model"]).removeprefix(_KEEP).split("+")
+    free = {name for name in AUTOMATIC_SETTINGS if name not in kept and fields[name] == SETTINGS[name].default}
+    return {**{name: value for name, value in fields.items() if name not in free}, "model": AUTO}
+
+
+def describe_choices(resolved: Mapping[str, Any]) -> str:
+    """Return a sentence that lists the value of every setting that `auto` is responsible for."""
+    unused = "epochs" if resolved.get("steps") else "steps"
+    names = [name for name in ("model", *AUTOMATIC_SETTINGS, "algorithm") if name != unused]
+    values = {name: resolved.get(name, SETTINGS[name].default) for name in names}
+    listed = (
+        name if value is True else f"{name} {str(value).partition(':edges')[0]}"
+        for name, value in values.items()
+        if value and value != MAX_COUNT
+    )
+    return f"auto: the run uses {', '.join(listed)}"
+
+
+def _is_private(settings: Mapping[str, Any]) -> bool:
+    return bool(settings.get("epsilon") or settings.get("noise"))

@@ -1,0 +1,165 @@
+"""Runs a simulation engine with the settings `stop_after` and `rollback`, which the engines themselves ignore."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+import msgspec
+import numpy as np
+import torch
+
+from p2pfl.averaging.stopping import StoppingRule
+from p2pfl.data.examples import Examples
+from p2pfl.data.validation import VALIDATION_COLUMNS
+from p2pfl.errors import TrainingError
+from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.converged import MovingAverage, total_loss
+from p2pfl.learning.training.rollback import LR_FACTOR, MAX_ROLLBACKS, has_diverged, rollback_warning
+from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.recipe.saved_rounds import BestRound
+from p2pfl.runtime.worker_pool import single_threaded
+from p2pfl.simulation.results.csv_rows import round_metrics
+from p2pfl.simulation.results.record import SimulationRecorder
+from p2pfl.simulation.setup.engine_interface import (
+    Engine,
+    FinalState,
+    InitialState,
+    PeerFloats,
+    RoundReport,
+    StateTensors,
+)
+from p2pfl.simulation.setup.problem import Problem
+from p2pfl.vectors.layout import ModelLayout, module_to_vector
+
+
+def run_supervised(
+    engine: Engine, problem: Problem, record: SimulationRecorder, begin: InitialState, layout: ModelLayout
+) -> FinalState:
+    """Run an engine until the run converges, and return the models of the best round.
+
+    Unlike live peers, which roll back one by one, all simulated peers return to the last good round together.
+
+    Raises:
+        TrainingError: The loss is not finite, and a lower learning rate is not allowed or does not help.
+    """
+    recipe = problem.recipe
+    if not recipe.stops_early and not recipe.rollback:
+        return engine.run(problem, record, begin)
+    supervisor = _Supervisor(problem, record, begin, layout)
+    for _ in range(MAX_ROLLBACKS if recipe.rollback else 0):
+        try:
+            return supervisor.with_best_models(engine.run(problem, supervisor, begin))
+        except TrainingError:
+            recipe = msgspec.structs.replace(recipe, lr=recipe.lr * LR_FACTOR)
+            begin = supervisor.last_good
+            if recipe.churn and begin.vectors is not None:  # churn cannot be repeated from the middle of a run
+                facts = {"ended": f"training diverged, so the run keeps a model from before round {begin.round + 1}"}
+                return supervisor.with_best_models(FinalState(begin.vectors, begin.round, facts=facts))
+            problem = replace(problem, recipe=recipe)
+            supervisor.pending_warning = rollback_warning(begin.round, recipe.lr)
+    return supervisor.with_best_models(engine.run(problem, supervisor, begin))
+
+
+class _Supervisor:
+    """A `Recorder` that checks each round for divergence and convergence before it passes the round on."""
+
+    def __init__(self, problem: Problem, record: SimulationRecorder, begin: InitialState, layout: ModelLayout) -> None:
+        self._problem, self._record, self._layout = problem, record, layout
+        self.last_good, self.pending_warning = begin, ""
+        recipe, peers = problem.recipe, list(range(problem.peers))
+        groups = [[peer] for peer in peers] if recipe.algorithm == "alone" else [peers]  # alone, each peer decides
+        is_robust = recipe.method.rule is not None
+        self._rules = [(group, StoppingRule[torch.Tensor](recipe.stop_after, is_robust)) for group in groups]
+        self._average = MovingAverage()
+        self._validation = [problem.validation_of(peer) for peer in peers]
+        self._has_converged = False
+        self._first_loss = self._previous_loss = self._training_loss(module_to_vector(problem.build(), layout))
+
+    @property
+    def stopped(self) -> bool:
+        return self._has_converged or self._record.stopped
+
+    def warn(self, text: str) -> None:
+        self._record.warn(text)
+
+    def keep(self, round: int, vectors: Callable[[], torch.Tensor], memory: Callable[[], StateTensors] = dict) -> None:
+        self._record.keep(round, vectors, memory)
+
+    def report(self, report: RoundReport) -> None:
+        if report.models is None:
+            self.warn("this simulation engine does not provide intermediate models, so stop_after has no effect")
+            self._record.report(report)
+            return
+        models, present = report.models().clone(), np.flatnonzero(report.present).tolist()
+        if self._problem.recipe.rollback and present:
+            loss = self._training_loss(models[present].mean(0))
+            diverged = has_diverged(loss, self._first_loss, self._previous_loss, is_retry=bool(self.pending_warning))
+            if diverged and not self._problem.recipe.attack:  # a lower learning rate does not help against an attack
+                raise TrainingError(f"the loss became {loss:.3g} in round {report.round + 1}. Check the data.")
+            elapsed_s = float(np.nan_to_num(report.simulated_time_s).max())
+            self.last_good, self._previous_loss = InitialState(report.round + 1, models, {}, elapsed_s), loss
+        if self.pending_warning:
+            self.warn(self.pending_warning)
+            self.pending_warning = ""
+        if self._problem.recipe.stops_early:
+            self._validate_and_report(report, self._average.update(models), present)
+        else:
+            self._record.report(report)
+
+    def _validate_and_report(self, report: RoundReport, candidates: torch.Tensor, present: Sequence[int]) -> None:
+        """Evaluate each peer's moving average on its own validation samples, and add the results to the report."""
+        parts = {peer: part for peer in present if (part := self._validation[peer]) is not None}
+        with single_threaded():
+            results = {peer: self._evaluate(candidates[peer], part) for peer, part in parts.items()}
+        totals = {peer: total_loss(result.loss, len(parts[peer])) for peer, result in results.items()}
+        # Live peers decide on a round when they finish the next one, so the last round is never the best.
+        if not self._has_converged and report.round + 1 < self._problem.recipe.rounds:
+            for group, rule in self._rules:
+                if not rule.has_converged:
+                    losses = {peer: loss for peer in group if (loss := totals.get(peer)) is not None}
+                    rule.record(report.round, {**losses}, candidates[group])
+            self._has_converged = all(rule.has_converged for _, rule in self._rules)
+        scores = dict(zip(VALIDATION_COLUMNS, self._per_peer(results), strict=True))
+        weights = [len(part) for part in parts.values()]
+        means = {name: float(np.average(values[[*parts]], weights=weights)) for name, values in scores.items() if parts}
+        known = {name: mean for name, mean in means.items() if not np.isnan(mean)}
+        self._record.report(replace(report, metrics={**report.metrics, **scores}), known)
+
+    def with_best_models(self, ending: FinalState) -> FinalState:
+        """Return the final state with the best models, whose test results replace those of the last round."""
+        record, last = self._record, self._record.last
+        if last is None or record.stopped or any(rule.best_model is None for _, rule in self._rules):
+            return ending  # a stopped run is resumed from its last models
+        best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
+        row = dict(record.rounds[max(rule.best_round for _, rule in self._rules) - record.first_round])
+        if (test := self._problem.test) is not None:
+            present = np.flatnonzero(last.present).tolist()
+            accuracies, losses = self._per_peer({peer: self._evaluate(best[peer], test) for peer in present})
+            mean = self._evaluate(best[present].mean(0), test)
+            record.last_evaluated = replace(
+                last, test_accuracy=accuracies, test_loss=losses, mean_accuracy=mean.accuracy, mean_loss=mean.loss
+            )
+            row |= {name: round_metrics(record.last_evaluated)[name] for name in ("test_accuracy", "test_loss")}
+        record.best, record.has_converged = BestRound.of(row), self._has_converged
+        return replace(ending, vectors=best)
+
+    def _per_peer(self, results: dict[int, Evaluation]) -> tuple[PeerFloats, PeerFloats]:
+        """Return the accuracy and the loss of every peer, with NaN where there is none."""
+        rows = [results.get(peer, Evaluation()) for peer in range(self._problem.peers)]
+        accuracies, losses = np.array([(row.accuracy, row.loss) for row in rows], dtype=np.float64).T
+        return accuracies, losses
+
+    @cached_property
+    def _learner(self) -> TorchLearner:
+        peer = int(self._problem.counts.argmax())
+        learner = self._problem.make_learner(peer, self._layout.torch_dtype)
+        learner.leave_out_frozen(self._layout.whole is not None)
+        return learner
+
+    def _evaluate(self, model: torch.Tensor, examples: Examples) -> Evaluation:
+        self._learner.load(model)
+        return self._learner.evaluate_on(examples)
+
+    def _training_loss(self, model: torch.Tensor) -> float:
+        self._learner.load(model)
+        return self._learner.own_loss()
