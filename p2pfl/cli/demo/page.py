@@ -1,16 +1,21 @@
 """Serves the web page of a demo and updates it with the peers' status, data partitions and results."""
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.text import Text
 
 from p2pfl.cli.demo.scenarios import Scenario
-from p2pfl.cli.options.page import is_shared, open_browser, print_address, serve_page, writes_to_terminal
+from p2pfl.cli.options.page import (
+    is_shared,
+    open_browser,
+    print_address,
+    serve_page,
+    wait_until_closed,
+    writes_to_terminal,
+)
 from p2pfl.errors import P2pflError
 from p2pfl.events import RunEvent
 from p2pfl.page.runs.event_feed import EventFeed
@@ -20,8 +25,6 @@ from p2pfl.telemetry.run_folder.summary import DemoSummary
 from p2pfl.types import Setting
 
 _DIGIT_DATASETS = ("mnist10k", "mnist", "digits")  # titled "handwritten digits", which is clearer to newcomers
-_HIDDEN_TIMEOUT_S = 3600.0  # a finished demo exits after its page has been hidden for this long
-_RELOAD_TIMEOUT_S = 3.0  # time for a closed page to reconnect, in case it was only reloaded
 
 
 class DemoPage:
@@ -145,17 +148,4 @@ class DemoPage:
 
     def wait_until_closed(self, console: Console) -> None:
         """Keep serving an open page after the demo has finished, until the user closes it or presses Ctrl-C."""
-        closed = self._view.is_closed and not self._view.has_subscribers  # another browser tab may still be open
-        if not self._view.was_opened or closed or not writes_to_terminal(console):
-            return
-        console.print()
-        message = "You can try the models on the web page. It stays available until you close it or press Ctrl-C."
-        last_seen = time.monotonic()
-        try:
-            console.print(Text(message, style="bold"))
-            while time.monotonic() - last_seen < (_RELOAD_TIMEOUT_S if self._view.is_closed else _HIDDEN_TIMEOUT_S):
-                time.sleep(0.5)  # poll, because another thread updates whether the page is open
-                if self._view.has_subscribers:
-                    last_seen = time.monotonic()
-        except KeyboardInterrupt:
-            console.print()
+        wait_until_closed(console, self._view)

@@ -4,6 +4,7 @@ import os
 import re
 import sys
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.console import Console
+from rich.text import Text
 
 from p2pfl.cli.options.service import is_service
 from p2pfl.cli.output.help import OUTPUT
@@ -19,6 +21,7 @@ from p2pfl.errors import NetworkError, UsageError
 from p2pfl.printable import printable, shell_quote
 
 if TYPE_CHECKING:
+    from p2pfl.page.runs.run_view import RunView
     from p2pfl.page.server import ConsoleBackend, Site
     from p2pfl.storage.open_pages import OpenPage
 
@@ -58,6 +61,8 @@ VisibleAllowHost = Annotated[
     typer.Option("--allow-host", metavar="NAME", help=_ALLOW_HOST_HELP, show_default=False, rich_help_panel=OUTPUT),
 ]
 
+_HIDDEN_TIMEOUT_S = 3600.0  # a finished command exits after its page has been hidden for this long
+_RELOAD_TIMEOUT_S = 3.0  # time for a closed page to reconnect, in case it was only reloaded
 _HOST_NAME = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _VIEWER_PERMISSIONS = "read-only, shows the results of runs"
 _OWNER_PERMISSIONS = "keep it private, because it can also run the models and shows file paths"
@@ -162,6 +167,24 @@ def serve_run_page(
             yield
         finally:
             site.finish()
+
+
+def wait_until_closed(console: Console, view: "RunView") -> None:
+    """In a terminal, keep serving an open page after its run has finished, until it is closed or Ctrl-C is pressed."""
+    closed = view.is_closed and not view.has_subscribers  # another browser tab may still be open
+    if not view.was_opened or closed or not writes_to_terminal(console):
+        return
+    console.print()
+    message = "You can try the models on the web page. It stays available until you close it or press Ctrl-C."
+    last_seen = time.monotonic()
+    try:
+        console.print(Text(message, style="bold"))
+        while time.monotonic() - last_seen < (_RELOAD_TIMEOUT_S if view.is_closed else _HIDDEN_TIMEOUT_S):
+            time.sleep(0.5)  # poll, because another thread updates whether the page is open
+            if view.has_subscribers:
+                last_seen = time.monotonic()
+    except KeyboardInterrupt:
+        console.print()
 
 
 def check_page_options(page: str | None, no_page: bool = False, allow_host: Sequence[str] | None = None) -> None:

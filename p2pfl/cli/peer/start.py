@@ -2,7 +2,6 @@
 
 import socket
 from collections.abc import Mapping
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -239,7 +238,6 @@ def command(
         start_monitoring(
             *monitoring_targets, verbose, lambda text: console.print(Text(printable(text))), rotation
         ) as telemetry,
-        ExitStack() as stack,
     ):
         if warning:
             network = _select_insecure_network(console, network, join, warning)
@@ -250,7 +248,7 @@ def command(
             network, peer = ring.name, list(peers)
             context.params["peer"] = peer  # the suggested commands are built from these parameters
             _warn_about_exposed_keys(console, network, join)
-        browser_page = stack.enter_context(
+        browser_page = context.with_resource(
             serve_peer_page(console, peer_name, network, None, True)
             if service
             else serve_peer_page(console, peer_name, network, page, no_page, allow_host)
@@ -370,7 +368,7 @@ def command(
             printer.report_resume(*live_peer.resumed_from)
         elif resume:
             printer.print_message(f"{folder} has no checkpoint yet, so a new run starts")
-        browser_page.attach_run(folder, builder.label_counts)
+        browser_page.attach_run(folder, builder.label_counts, is_resumed=live_peer.resumed_from is not None)
         print_address(console, browser_page.address, is_shared(page, allow_host))
         run = ForegroundRun(live_peer, printer, files, builder.label_counts, telemetry, encrypted=not warning)
         result = run.run()
@@ -398,6 +396,8 @@ def command(
     # Do not restart an isolated peer. Restart a peer that a signal stopped, unless the service manager sent the signal.
     if is_service():
         raise typer.Exit(EXIT_TERMINATED if run.stop_requested else 0)
+    if not (json or run.stop_requested):
+        browser_page.wait_until_closed(console)
     raise typer.Exit(exit_status(result))
 
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from p2pfl.cli.options.page import serve_page
+from p2pfl.cli.options.page import serve_page, wait_until_closed
 from p2pfl.events import RunEvent, Sink, Started
+from p2pfl.storage.run_layout import METRICS_FILE
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
@@ -37,8 +38,9 @@ class PeerPage:
         self._inference_client: InferenceClient | None = None
         self._feed = EventFeed(view)
         self._label_counts: Callable[[], Mapping[str, int]] = dict
+        self._earlier_metrics: Path | None = None
 
-    def attach_run(self, folder: Path, label_counts: Callable[[], Mapping[str, int]]) -> None:
+    def attach_run(self, folder: Path, label_counts: Callable[[], Mapping[str, int]], *, is_resumed: bool) -> None:
         """Show the run folder on the page, and enable predictions with the models saved in that folder.
 
         Args:
@@ -46,14 +48,21 @@ class PeerPage:
         """
         from p2pfl.page.inference.client import InferenceClient
 
-        self._view.update_run(state="waiting", folder=str(folder))
+        self._view.update_run(state="waiting", folder=str(folder), verdict="")
+        self._earlier_metrics = folder / METRICS_FILE if is_resumed else None
         self._label_counts = label_counts
         self._site.models = self._inference_client = InferenceClient(folder)
 
     def show_result(self, summary: PeerSummary, commands: list[str]) -> None:
-        """Mark the run as finished or stopped on the page, and show the suggested follow-up commands."""
+        """Mark the run as finished or stopped on the page, and show its verdict and the follow-up commands."""
+        from p2pfl.page.runs.member_metrics import parse_peer_results
+
         stopped = summary["stopped_by"] or summary["error"]
-        self._view.update_run(state="stopped" if stopped else "finished", next=commands)
+        self._view.update_run(state="stopped" if stopped else "finished", next=commands, **parse_peer_results(summary))
+
+    def wait_until_closed(self, console: Console) -> None:
+        """Keep serving the page if it is open, so that the user can read the verdict and try the model."""
+        wait_until_closed(console, self._view)
 
     def close(self) -> None:
         """Stop the inference worker that serves the page's prediction requests."""
@@ -62,10 +71,15 @@ class PeerPage:
 
     def _handle_event(self, event: RunEvent) -> None:
         self._feed(event)
-        if isinstance(event, Started):  # use a thread, because counting millions of samples is slow
-            threading.Thread(target=self._count_labels, daemon=True).start()
+        if isinstance(event, Started):  # use a thread, because millions of samples or rounds take long to read
+            threading.Thread(target=self._show_data_and_history, args=(event.round,), daemon=True).start()
 
-    def _count_labels(self) -> None:
+    def _show_data_and_history(self, first_round: int) -> None:
+        from p2pfl.page.runs.run_tables import MetricsTableReader
+
+        if self._earlier_metrics is not None:
+            self._view.mark_resumed(first_round)
+            MetricsTableReader(self._earlier_metrics, self._view, lambda name: 0).read()
         self._view.set_class_counts(0, self._label_counts())
 
 

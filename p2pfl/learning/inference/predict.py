@@ -113,7 +113,12 @@ def is_inverted(pixels: Pixels, dataset_name: str) -> bool | None:
 
 
 def preprocess_rows(
-    frame: "pd.DataFrame", table: preprocessing.TablePreprocessing, missing: Missing, warn: WarningCallback
+    frame: "pd.DataFrame",
+    table: preprocessing.TablePreprocessing,
+    missing: Missing,
+    warn: WarningCallback,
+    *,
+    check_drift: bool = True,
 ) -> torch.Tensor:
     """Convert table rows to model inputs, and warn about empty cells and differences from the training data.
 
@@ -126,7 +131,7 @@ def preprocess_rows(
         DataError: A column is missing or contains text instead of numbers.
     """
     rows = preprocessing.encode_inputs(frame, table, missing)
-    for warning in drift_warnings(rows, table):
+    for warning in drift_warnings(rows, table) if check_drift else ():
         warn(printable(warning))
     num_empty = int(frame.isna().sum().sum())
     if num_empty:

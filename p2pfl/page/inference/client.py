@@ -92,10 +92,10 @@ class InferenceClient:
             labels: The class names, or an empty list for regression.
             height, width, channels: The input shape of an image model.
             draw, files, examples: Whether the model accepts drawings, image files and test samples.
-            target: The predicted column of a table.
+            target, unit: The predicted column of a table, and its unit if one is declared.
             fields: The input columns. A numeric column is {name, mean, std}, plus `low` and `high` if its range is
                 declared. A binary column is {name, yes}, where `yes` is the fraction of ones. A categorical column is
-                {name, values}.
+                {name, values}. A column with a declared unit also has `unit`.
             caution: A disclaimer to display next to predictions.
         """
         models = self._find_models()
@@ -239,6 +239,7 @@ class _Column(msgspec.Struct):
 class _Table(msgspec.Struct):
     columns: tuple[_Column, ...]
     target: str
+    units: tuple[tuple[str, str], ...] = ()
 
 
 # The first column of the built-in heart dataset. It distinguishes that dataset from a user's file named heart.csv.
@@ -278,10 +279,15 @@ def _describe_inputs(model: _ModelEntry) -> dict[str, Any]:
                 has_declared_range = (
                     metadata.data.partition(":")[0] == _HEART_DATASET and table.columns[0] == _HEART_AGE_COLUMN
                 )
+                units = {name: {"unit": printable(unit)} for name, unit in table.units}
                 return {
                     "kind": "table",
                     "target": table.target,
-                    "fields": [_describe_field(column, has_declared_range) for column in table.columns],
+                    **units.get(table.target, {}),
+                    "fields": [
+                        _describe_field(column, has_declared_range) | units.get(column.name, {})
+                        for column in table.columns
+                    ],
                     **({"examples": True, "caution": _MEDICAL_DISCLAIMER} if has_declared_range else {}),
                 }
         instructions = (

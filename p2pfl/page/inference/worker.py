@@ -21,6 +21,7 @@ from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables import preprocessing
 from p2pfl.data.tables.manual_row import parse_manual_row
 from p2pfl.errors import DataError, P2pflError
+from p2pfl.learning.decision import describe_decision
 from p2pfl.learning.inference import drawings
 from p2pfl.learning.inference.predict import (
     SavedModel,
@@ -35,7 +36,7 @@ from p2pfl.learning.models.load_for_inference import load_for_inference
 from p2pfl.page.inference.held_out import confusion_matrices, sample_test_row
 from p2pfl.page.inference.image_urls import to_data_url
 from p2pfl.page.inference.text_prediction import predict_text
-from p2pfl.printable import printable
+from p2pfl.printable import printable, without_period
 from p2pfl.runtime.processes import nice
 from p2pfl.storage.models.model_files import read_model_metadata
 
@@ -109,6 +110,7 @@ def run_inference(request: InferenceRequest) -> InferenceResponse:
         truth: The true label of a test sample. Table rows also have `row` and `holder` (see
             `held_out.sample_test_row`).
         notes: Messages for the user.
+        deviations: For each number in a table row, its distance from the training mean in standard deviations.
         problems: Validation errors, keyed by form field. If present, this is the only key.
     """
     model = _load_model(request.file)
@@ -125,6 +127,8 @@ def run_inference(request: InferenceRequest) -> InferenceResponse:
     if "problems" in prepared.shown:
         return prepared.shown
     response: InferenceResponse = {**prepared.shown, "together": _predict_sample(model, prepared.inputs)}
+    if rule := describe_decision(model.facts.labels, model.facts.decision_weights):
+        response["notes"] = [*response.get("notes", ()), printable(without_period(rule))]
     if request.alone:
         baseline = _load_model(request.alone)
         # The local-only baseline may scale its columns differently.
@@ -262,6 +266,8 @@ def _prepare_row(model: SavedModel, cells: Any) -> PreparedInput:
     frame, problems = parse_manual_row(texts, table)
     if problems:
         return PreparedInput(inputs=torch.empty(0), shown={"problems": problems})
+    numeric = [column for column in table.columns if isinstance(column, preprocessing.NumericColumn)]
+    deviations = {column.name: float(frame[column.name][0] - column.mean) / column.std for column in numeric}
     notes: list[str] = []
-    inputs = preprocess_rows(frame, table, "mean", notes.append)
-    return PreparedInput(inputs=inputs, shown={"notes": notes})
+    inputs = preprocess_rows(frame, table, "mean", notes.append, check_drift=False)  # the form marks unusual values
+    return PreparedInput(inputs=inputs, shown={"notes": notes, "deviations": deviations})

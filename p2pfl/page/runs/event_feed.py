@@ -27,7 +27,7 @@ from p2pfl.events import (
 )
 from p2pfl.page.runs.live_graph import LiveGraphBuilder
 from p2pfl.page.runs.path_settings import strip_directories
-from p2pfl.page.runs.run_view import Metadata, RunView
+from p2pfl.page.runs.run_view import Metadata, RunView, planned_rounds
 from p2pfl.printable import printable
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.types import PeerId, Seat, Setting
@@ -288,7 +288,7 @@ class EventFeed:
         topology = str(event.settings.get("topology", ""))
         if not self._settings:
             self._settings = event.settings
-            self._rounds = int(event.settings.get("rounds", 0))
+            self._rounds = planned_rounds(*(int(event.settings.get(name, 0)) for name in ("rounds", "stop_after")))
             self._start_point = (event.round, event.time_s)
             previous_settings = self._view.run_metadata().get("settings", {})
             self._view.update_run(
@@ -298,6 +298,8 @@ class EventFeed:
                 settings={**previous_settings, **settings},
             )
             self._view.add_notice(f"round {event.round + 1} started with {self._format_names(indices)}", event.time_s)
+        if event.round and self._local_rounds.get(local_index):
+            self._view.mark_resumed(event.round)
         self._view.update_peer(local_index, round=event.round)
         if not self._members or event.round >= self._last_change:
             self._set_members(event.round, indices, topology)

@@ -13,7 +13,12 @@ from p2pfl.errors import DataError, P2pflError
 from p2pfl.events import RunEvent, Started, Warned, from_json
 from p2pfl.page.runs.event_feed import EventFeed
 from p2pfl.page.runs.file_tailer import FileReplacedError, RotatedFileTailer, to_finite_float
-from p2pfl.page.runs.member_metrics import parse_display_terms, parse_member_results, parse_privacy_results
+from p2pfl.page.runs.member_metrics import (
+    parse_display_terms,
+    parse_member_results,
+    parse_peer_results,
+    parse_privacy_results,
+)
 from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_status import RunStatus, StatusReader
 from p2pfl.page.runs.run_tables import EdgesTableReader, MetricsTableReader
@@ -188,6 +193,8 @@ class _RunReader:
                 self._seats = {name: seat for seat, name in enumerate(members)}
                 for seat in range(0, len(members), self._peer_stride):
                     self._view.update_peer(seat // self._peer_stride, name=printable(members[seat]), state="training")
+            case Started(round=round) if round:
+                self._view.mark_resumed(round)
             case Warned(text=text, reason=reason):
                 self._view.add_notice(printable(text), event.time_s, warning=True, reason=reason)
             case _:
@@ -253,7 +260,8 @@ class _RunReader:
         self._last_read["summary"] = summary
         together = summary.get("accuracy") or summary.get("loss")
         results = {"together": together if isinstance(together, dict) else {"mean": together, "worst": together}}
-        results |= {name: summary[name] for name in ("alone", "pooled") if isinstance(summary.get(name), dict)}
+        baselines = () if status.kind == "peer" else ("alone", "pooled")  # a peer's baseline is part of its verdict
+        results |= {name: summary[name] for name in baselines if isinstance(summary.get(name), dict)}
         by_peer = summary.get("alone_by_peer")
         if self._simulated and "alone" in results:
             by_peer = self._read_local_baseline(summary)
@@ -262,7 +270,7 @@ class _RunReader:
             results["alone_by_peer"] = {
                 index: value for name, value in by_peer.items() if (index := peer_index(name)) is not None
             }
-        self._view.update_run(results=results, words=parse_display_terms(summary))
+        self._view.update_run(results=results, words=parse_display_terms(summary), **parse_peer_results(summary))
         self._view.update_run(
             members=parse_member_results(summary, self._live_peer_index), privacy=parse_privacy_results(summary)
         )

@@ -1,10 +1,12 @@
-"""Reads the per-member results, privacy results and display terms from the summary of a demo."""
+"""Reads a peer's verdict, or a demo's per-member results, privacy results and display terms, from a run summary."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
+from p2pfl.learning.verdict.record import Difference, Verdict, format_metric
 from p2pfl.printable import printable
 
 
@@ -85,6 +87,31 @@ def parse_member_results(summary: Mapping[str, Any], peer_index: Callable[[str],
                 fields["everyone"]["verdict"] = printable(member.everyone.verdict)
             results.append({**fields, **texts, "peer": index})
     return results
+
+
+def parse_peer_results(summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's `best_round` and formatted `verdict` for `RunView.update_run`. Each is None if it is missing."""
+    best = summary.get("best")
+    results = {"best_round": best.get("round") if isinstance(best, Mapping) else None, "verdict": None}
+    with suppress(msgspec.ValidationError, KeyError):  # no verdict, or an edited one
+        verdict = msgspec.convert(summary.get("verdict"), Verdict)
+        differences = {"alone": verdict.versus_alone, "the trivial baseline": verdict.versus_trivial}
+        results["verdict"] = {
+            **{key: printable(getattr(verdict, key) or "") for key in ("sentence", "command", "positive_class")},
+            "table": [[printable(cell) for cell in row] for row in verdict.table()],
+            "notes": [printable(note) for note in verdict.notes],
+            "differences": [
+                {"baseline": name, "text": _format_difference(verdict.metric, difference)}
+                for name, difference in differences.items()
+                if difference is not None
+            ],
+        }
+    return results
+
+
+def _format_difference(metric: str, difference: Difference) -> str:
+    value, low, high = (format_metric(metric, each) for each in (difference.value, difference.low, difference.high))
+    return f"{value}{'' if difference.low is None else f' (95 % interval: {low} to {high})'}, {difference.outcome}"
 
 
 def parse_privacy_results(summary: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -12,7 +12,7 @@ from p2pfl.errors import DataError
 from p2pfl.page.runs.file_tailer import to_finite_float
 from p2pfl.page.runs.member_metrics import parse_display_terms
 from p2pfl.page.runs.path_settings import strip_directories
-from p2pfl.page.runs.run_view import State
+from p2pfl.page.runs.run_view import State, planned_rounds
 from p2pfl.printable import printable
 from p2pfl.storage.run_layout import EVENTS_FILE, METRICS_FILE, RECIPE_FILE, ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.storage.run_lock import is_run_folder_locked
@@ -47,7 +47,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
         title: The display name of the run.
         names: The names of a demo's peers, for seats 0, 1, and so on. Empty until all peers have started.
         round: The number of finished rounds.
-        rounds: The total number of rounds, or 0 for an unlimited run.
+        rounds: The total number of rounds, or 0 for a run that is unlimited or may stop early.
         accuracy: The mean of the peers' latest test accuracies as a fraction, or None if there are none.
         began: The Unix time at which the recipe was written.
         written: The Unix time of the last write to the run's files.
@@ -134,7 +134,7 @@ class StatusReader:
         done = min((int(row["round"]) + 1 for row in peer_rows), default=0)
         durations = [to_finite_float(row.get("wall_time_s")) or 0.0 for row in rows[-50:]]
         self._round_s = max(durations, default=0.0)
-        rounds = _to_count(settings.get("rounds"))
+        rounds = planned_rounds(_to_count(settings.get("rounds")), _to_count(settings.get("stop_after")))
         elapsed_s = to_finite_float(summary.get("wall_s")) if self._has_ended else None
         left_s = (
             sum(durations) / len(durations) * (rounds - done) if durations and rounds and not self._has_ended else None

@@ -123,7 +123,10 @@ class RunView:
 
         - kind ("demo", "peer" or "simulation"), title, headline (a sentence), state (a `State`), topology, settings,
           folder.
-        - round (finished by all peers), rounds (0 if unlimited), measure ("accuracy" or "loss"), elapsed_s, left_s.
+        - round (finished by all peers), rounds (see `planned_rounds`), measure ("accuracy" or "loss"), elapsed_s,
+          left_s.
+        - resumed, best_round: The rounds after which the run was resumed, and its best round, counted from 1.
+        - verdict: See `member_metrics.parse_peer_results`. An empty string while a live peer has yet to compute it.
         - me: The index of the peer that serves the page.
         - written: The Unix time of the last change to the run's files.
         - next: Suggested commands to copy.
@@ -179,6 +182,10 @@ class RunView:
             if self._edge_count > _MAX_EDGES and len(self._links) > 2:
                 self._downsample_edges()
         self._notify_subscribers()
+
+    def mark_resumed(self, round: int) -> None:
+        """Record that the run was resumed after `round` finished rounds."""
+        self.update_run(resumed=sorted({*self.run_metadata().get("resumed", ()), round}))
 
     def defer(self, compute: Callable[[], None]) -> None:
         """Schedule a function to run once before the next update is sent. It never runs if no page is opened."""
@@ -354,6 +361,11 @@ class RunView:
             column: array("d", [stored[index] for index in indices]) for column, stored in self._columns.items()
         }
         self._epoch += 1
+
+
+def planned_rounds(rounds: int, stop_after: int) -> int:
+    """Return the number of rounds that a run will have, or 0 if it is unlimited or may stop early."""
+    return 0 if 0 < stop_after < rounds else rounds
 
 
 def _sanitize_metadata(metadata: Metadata) -> Metadata:

@@ -33,8 +33,8 @@ function RunPage({ id, back }) {
   const { facts, peers } = run.current;
   useEffect(() => {
     const reportClosed = () => fetch(`runs/${encodeURIComponent(id)}/closed`, { method: "POST", keepalive: true });
-    // A finished demo exits when its owner closes the page.
-    if (facts.kind === "demo" && !facts.viewer) addEventListener("pagehide", reportClosed);
+    // A finished demo or peer exits when its owner closes the page.
+    if (["demo", "peer"].includes(facts.kind) && !facts.viewer) addEventListener("pagehide", reportClosed);
     return () => removeEventListener("pagehide", reportClosed);
   }, [id, facts.kind]);
   const fromDisk = "written" in facts; // the page is served by a process other than the peer

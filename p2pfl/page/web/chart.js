@@ -22,13 +22,14 @@ const MAX_ROWS = 200; // maximum number of rows in the table view
  *   variable, and `dash` is a key of DASHES. The optional `displayValues` replace `values` in the legend and the table.
  *   The optional `fillTo` is the index of another series, and the area between the two is shaded.
  * @param {{label: string, value: number, color: string, dash: string}[]} [baselines] Horizontal reference lines.
+ * @param {{label: string, values: number[], color: string, dash: string}[]} [markers] Vertical lines at x values.
  * @param {boolean} [bars] Whether to draw stacked bars. `values` are then cumulative: the top of each segment.
  * @param {boolean} [spanGaps] Whether lines connect across gaps, for metrics that are not measured in every round.
  * @param {number} [now] The x value that is shown during playback.
  * @param {any} version Any value that changes whenever the data changes.
  */
 export function Chart(chart) {
-  const { title, description, file, x, y, lines, baselines = [], bars = false, now, version } = chart;
+  const { title, description, file, x, y, lines, baselines = [], markers = [], bars = false, now, version } = chart;
   const container = useRef(null);
   const plot = useRef(null);
   const propsRef = useRef(chart);
@@ -86,6 +87,7 @@ export function Chart(chart) {
   const entries = [
     ...lines.map((line, index) => `${line.label} ${valueTexts[index]}`),
     ...baselines.map((level) => `${level.label} ${y.format(level.value)}`),
+    ...markers.map(({ label }) => label),
   ];
   const sentence = `${position}: ${entries.join(", ")}`;
 
@@ -113,7 +115,7 @@ export function Chart(chart) {
   const svg = () => {
     const shownLines = lines.filter((line) => !hidden[line.label]);
     const exported = shownLines.map((line) => ({ ...line, fillTo: shownLines.indexOf(lines[line.fillTo]) }));
-    return chartToSvg(plot.current, axisTicks.current, { ...chart, baselines, lines: exported });
+    return chartToSvg(plot.current, axisTicks.current, { ...chart, baselines, markers, lines: exported });
   };
   const save = html`<${SaveButtons}
     name=${file}
@@ -148,6 +150,7 @@ export function Chart(chart) {
             <${LegendSymbol} ...${level} /> ${level.label} <b>${y.format(level.value)}</b>
           </li>`,
       )}
+      ${markers.map((marker) => html`<li key=${marker.label}><${LegendSymbol} ...${marker} /> ${marker.label}</li>`)}
     </ul>
     <div
       class="plot"

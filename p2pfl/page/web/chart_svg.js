@@ -31,7 +31,7 @@ export function createText(left, top, content, attributes = {}) {
  * @param {[number, string][][]} ticks Ticks of the x and y axes, as displayed.
  * @param {object} chart The props of `Chart`, with only the visible series.
  */
-export function chartToSvg(plot, [xTicks, yTicks], { title, x, y, lines, baselines, bars, spanGaps }) {
+export function chartToSvg(plot, [xTicks, yTicks], { title, x, y, lines, baselines, markers, bars, spanGaps }) {
   const ratio = devicePixelRatio;
   const area = Object.fromEntries(Object.entries(plot.bbox).map(([side, length]) => [side, length / ratio]));
   const toX = (value) => area.left + plot.valToPos(value, "x");
@@ -70,6 +70,10 @@ export function chartToSvg(plot, [xTicks, yTicks], { title, x, y, lines, baselin
         ...strokeAttributes(level),
       }),
     ),
+    ...markers.map((marker) => {
+      const d = marker.values.map((value) => `M${roundLength(toX(value))} ${bottom}v${-area.height}`).join("");
+      return svgElement("path", { d, ...strokeAttributes(marker) });
+    }),
   );
 
   const axes = [
@@ -87,7 +91,8 @@ export function chartToSvg(plot, [xTicks, yTicks], { title, x, y, lines, baselin
     createText(area.left + area.width / 2, bottom + 36, x.label, { "text-anchor": "middle" }),
   ];
 
-  const { items, rows } = layoutLegend([...lines, ...baselines], bars, area.left, bottom + 56, plot.width - 12);
+  const entries = [...lines, ...baselines, ...markers];
+  const { items, rows } = layoutLegend(entries, bars, area.left, bottom + 56, plot.width - 12);
   const clipRect = { x: area.left, y: TITLE_HEIGHT + area.top - 2, width: area.width, height: area.height + 4 };
   return createSheet(
     title,

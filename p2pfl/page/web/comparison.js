@@ -8,7 +8,7 @@ import { capitalize, memberNoun, peerName, sampleNoun } from "./format.js";
 
 const MAX_ROWS = 12; // maximum number of peers in the table; more are shown as a dot plot
 const MAX_PLOTTED = 100;
-const DOT_LEGEND = html`: <span class="dot alone" /> alone, <span class="dot" /> together`;
+const DOT_LEGEND = html`<span class="dot-legend"><i class="dot alone" /> alone → <i class="dot" /> together</span>`;
 
 /**
  * A table or dot plot that compares each peer's test metric when trained alone and together.
@@ -95,7 +95,7 @@ export function GainCells({ measure, alone, together }) {
         `
       }
     </td>
-    <td class="number">
+    <td class="number change">
       ${hasBaseline && html`<span class="soft">${measure.format(alone)} → </span>`}
       <strong>${measure.format(together)}</strong>
     </td>

@@ -198,15 +198,16 @@ function describeImbalance(run, { together: { cases, others }, tested_on: tested
   return ` Always predicting “${majorityClass}” gives an accuracy of ${percent(majority / tested)}.`;
 }
 
-/** Definitions of sensitivity, specificity and AUC for readers who are not familiar with them. */
-function MetricDefinitions({ run }) {
-  const { cases, others } = classNames(run);
+/** Definitions of the metrics for two classes. `positive` is the positive class of a peer's verdict, if any. */
+export function MetricDefinitions({ run, positive }) {
+  const { cases, others } = positive ? { cases: `samples of class “${positive}”`, others: "others" } : classNames(run);
   const describeClass = (kind) => (run.facts.words?.classes ? `${sampleNoun(run)}s who are ${kind}` : kind);
   const terms = {
     Sensitivity: `The fraction of ${describeClass(cases)} that the model detects.`,
-    Specificity: `The fraction of ${describeClass(others)} that the model classifies as ${others}.`,
+    Specificity: `The fraction of ${describeClass(others)} that the model classifies correctly.`,
     AUC: `How often the model assigns a higher risk to a positive ${sampleNoun(run)} than to a negative one. A value of
       0.5 is random guessing, and 1 is perfect.`,
+    ...(positive && { "Calibration error": "The mean gap between predicted probabilities and observed frequencies." }),
   };
   return html`
     <dl class="terms">

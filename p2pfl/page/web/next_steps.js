@@ -30,7 +30,8 @@ export function NextSteps({ run }) {
   `;
 }
 
-function Command({ text }) {
+/** A command with a button that copies it. */
+export function Command({ text }) {
   const [copied, setCopied] = useState(false);
   const copy = () =>
     navigator.clipboard.writeText(text).then(

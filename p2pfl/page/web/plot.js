@@ -97,7 +97,7 @@ export function plotOptions(propsRef, zoomRef, axisTicks, container, setCursorIn
     ),
     hooks: {
       init: [(plot) => plot.over.append(playbackShade)],
-      draw: [(plot) => drawBaselines(plot, propsRef.current.baselines ?? [])],
+      draw: [(plot) => drawReferenceLines(plot, propsRef.current)],
       setCursor: [(plot) => setCursorIndex(plot.cursor.left >= 0 ? (plot.cursor.idx ?? null) : null)],
       setSelect: [
         (plot) => {
@@ -140,21 +140,29 @@ function logTicks(min, max) {
   return Array.from({ length: Math.floor((to - from) / step) + 1 }, (_, index) => 10 ** (from + index * step));
 }
 
-function drawBaselines(plot, baselines) {
+function drawReferenceLines(plot, { baselines = [], markers = [] }) {
   const { ctx, bbox, pxRatio = devicePixelRatio } = plot;
   ctx.save();
   ctx.beginPath();
   ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height);
   ctx.clip();
   ctx.lineWidth = 1.5 * pxRatio;
+  const stroke = ({ color, dash }, from, to) => {
+    ctx.strokeStyle = themeColor(color);
+    ctx.setLineDash(DASHES[dash].map((length) => length * pxRatio));
+    ctx.beginPath();
+    ctx.moveTo(...from);
+    ctx.lineTo(...to);
+    ctx.stroke();
+  };
   for (const level of baselines) {
     const top = plot.valToPos(level.value, "y", true);
-    ctx.strokeStyle = themeColor(level.color);
-    ctx.setLineDash(DASHES[level.dash].map((length) => length * pxRatio));
-    ctx.beginPath();
-    ctx.moveTo(bbox.left, top);
-    ctx.lineTo(bbox.left + bbox.width, top);
-    ctx.stroke();
+    stroke(level, [bbox.left, top], [bbox.left + bbox.width, top]);
+  }
+  for (const marker of markers) {
+    for (const left of marker.values.map((value) => plot.valToPos(value, "x", true))) {
+      stroke(marker, [left, bbox.top], [left, bbox.top + bbox.height]);
+    }
   }
   ctx.restore();
 }

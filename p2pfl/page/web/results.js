@@ -20,6 +20,7 @@ export function Results({ run, round, peer }) {
     run,
     peer,
     x: { label: "round", values: curves.rounds(), end: axisEnd(run, curves) },
+    markers: roundMarkers(run),
     now: round + 1,
     version: run.metricsVersion,
   };
@@ -89,6 +90,15 @@ export function Results({ run, round, peer }) {
 /** Format a fraction as a percentage with one decimal place, as `p2pfl demo` does. */
 const precisePercent = (fraction) => `${(100 * fraction).toFixed(1)}\u00a0%`;
 
+/** Return the markers for the rounds after which the run was resumed, and for its best round. */
+function roundMarkers({ facts: { resumed = [], best_round: best } }) {
+  const resumedLabel = resumed.length === 1 ? `resumed after round ${resumed[0]}` : "resumed";
+  return [
+    { label: resumedLabel, values: resumed, color: "--warn", dash: "dashed" },
+    { label: `best round: ${best}`, values: best ? [best] : [], color: "--good", dash: "dotted" },
+  ].filter(({ values }) => values.length);
+}
+
 /** Return the baselines of a chart: all data in one place, each peer alone, and the selected peer alone. */
 function baselineLines(run, isMainMetric, chosen) {
   const { results } = run.facts;
@@ -96,7 +106,7 @@ function baselineLines(run, isMainMetric, chosen) {
   const peerLabel = chosen == null ? null : `${uniquePeerNames(run)[chosen]} alone`;
   return [
     { label: "all data in one place", value: results.pooled?.mean, color: "--ink", dash: "dashed", width: 1.5 },
-    { label: "each peer alone", value: results.alone?.mean, color: "--soft", dash: "dotted", width: 1.5 },
+    { label: `each ${memberNoun(run)} alone`, value: results.alone?.mean, color: "--soft", dash: "dotted", width: 1.5 },
     { label: peerLabel, value: results.alone_by_peer?.[chosen], color: "--accent", dash: "mixed", width: 1.5 },
   ].filter((level) => Number.isFinite(level.value));
 }

@@ -25,12 +25,15 @@ export function RoundTimes({ run, round }) {
   const rounds = run.rounds.slice(Math.max(0, end - MAX_ROUNDS), end);
   const peers = meanTimes(run, rounds);
   if (!peers.length) return null;
-  return html`
-    <p class="meaning">${summarizeTimes(peers)}</p>
+  const charts = html`
     <div class="charts">
       <${TimesByPeer} peers=${peers} rounds=${rounds} file=${fileName(run, "times-by-peer")} />
       ${run.rounds.length > 1 && html`<${TimesByRound} run=${run} round=${round} parts=${parts} />`}
     </div>
+  `;
+  return html`
+    <p class="meaning">${summarizeTimes(peers)}</p>
+    ${run.facts.kind === "peer" ? html`<details><summary>Show the timing charts</summary>${charts}</details>` : charts}
   `;
 }
 

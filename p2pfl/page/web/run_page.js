@@ -27,7 +27,7 @@ export function RunViews({ run, served = true }) {
   const canTry = served && !run.facts.viewer; // only the owner may query the models
   const trySection =
     canTry && html`<${Section} key="try" id="try" name="Try the model" whole><${TryModel} ...${shared} /><//>`;
-  const tryFirst = run.facts.words?.member && hasEnded(run.facts); // a finished scenario demo shows this section early
+  const tryFirst = (run.facts.kind === "peer" || run.facts.words?.member) && hasEnded(run.facts);
   const lastHeading = run.facts.viewer ? "Settings" : "Next steps"; // a viewer gets no commands and no folder
   return html`
     <${Section} key="now" id="now" name="Summary" hideHeading whole>

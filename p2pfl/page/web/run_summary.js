@@ -4,12 +4,16 @@ import { html } from "./lib/preact.js";
 import { Comparison } from "./comparison.js";
 import { runClasses } from "./class_distribution.js";
 import { mean, measureOf } from "./measure.js";
+import { Verdict } from "./verdict.js";
 import {
   capitalize, count, duration, hasEnded, isOffline, memberNoun, names, peerName, sampleNoun, splitByPresence,
 } from "./format.js";
 
 /** The summary at the top of a run's page. `replayed` means that the user selected the displayed `round`. */
 export function RunSummary({ run, round, replayed = false }) {
+  if (run.facts.verdict && hasEnded(run.facts) && !replayed) {
+    return html`<${Verdict} run=${run} ending=${[...describeEnding(run, null), ...describeStopping(run)]} />`;
+  }
   const [lead, ...more] = summarySentences(run, round, replayed);
   const { state, left_s: left, rounds } = run.facts;
   const done = completedRounds(run);
@@ -44,10 +48,10 @@ export function summarySentences(run, round, replayed) {
   else if (replayed)
     sentences.push(`After round ${round + 1}, ${describeRoundMetric(run, round)}`, describeTraining(run));
   else if (hasEnded(run.facts))
-    sentences.push(...describeEnding(run, headlineSentences), ...describeOutcome(run, round));
+    sentences.push(...describeEnding(run, headlineSentences), ...describeOutcome(run, round), ...describeStopping(run));
   else if (state === "running") {
     sentences.push(...(headlineSentences ?? [describeProgress(run), describeTraining(run)]));
-    sentences.push(describeOfflinePeers(run));
+    sentences.push(describeOfflinePeers(run), ...describeStopping(run));
     if (done > 0) sentences.push(`After round ${done}, ${describeRoundMetric(run, done - 1)}`);
   } else {
     const subject = run.peers.length === 1 ? `${capitalize(memberNoun(run))}s` : "They will";
@@ -121,6 +125,17 @@ function describeProgress(run) {
   return `${progress}: ${count(run.peers.length, memberNoun(run))} are training together.`;
 }
 
+/** Return a sentence about the end of a run that stops when it has converged, or none for other runs. */
+function describeStopping(run) {
+  const { state, rounds, settings: { stop_after: patience, rounds: limit } = {} } = run.facts;
+  if (rounds || !patience) return []; // see `run_view.planned_rounds`
+  if (state === "running") {
+    return [`Training stops when the model no longer improves${limit ? `, after at most ${limit} rounds` : ""}.`];
+  }
+  const done = completedRounds(run);
+  return state === "finished" && done !== limit ? [`Training converged and stopped after ${count(done, "round")}.`] : [];
+}
+
 /** Return a sentence that names the offline peers, or "" if none or all of the peers are offline. */
 function describeOfflinePeers(run) {
   const { offline, online } = splitByPresence(run);
@@ -161,6 +176,7 @@ function describeEnding(run, headlineSentences) {
   const { state } = run.facts;
   // The server's headline explains why the run ended, or which baselines are still being trained.
   if (headlineSentences) return headlineSentences;
+  if (state === "finished" && run.facts.verdict === "") return ["Training has finished. Computing the verdict …"];
   if (state === "stopped") return [`This run was stopped after ${count(completedRounds(run), "round")}.`];
   if (state === "broken off")
     return [`This run was interrupted after ${count(completedRounds(run), "round")} because its process ended early.`];

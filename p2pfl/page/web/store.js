@@ -93,7 +93,8 @@ export class Run {
     for (const [from, to, round] of update.moves ?? []) this.moves.push({ from, to, round });
     this.moveCount += update.moves?.length ?? 0;
     this.moves.splice(0, this.moves.length - MAX_MOVES);
-    if (update.whole || update.cells || update.run?.results || this.peers.length !== previousPeerCount) {
+    const hasNewMarks = ["results", "resumed", "best_round"].some((key) => update.run?.[key]);
+    if (update.whole || update.cells || hasNewMarks || this.peers.length !== previousPeerCount) {
       this._cache.clear();
       this.metricsVersion++;
     }

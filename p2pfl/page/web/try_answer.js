@@ -21,7 +21,7 @@ export function Answer({ answer, error, busy, spec, model, words = {} }) {
     <div class="answer">
       <p class="unseen" role="status">${!error && prediction && announcePrediction(answer, words)}</p>
       ${error && html`<p class="problem" role="alert">${capitalize(error)}</p>`}
-      ${!error && prediction && html`<${Predictions} answer=${answer} words=${words} />`}
+      ${!error && prediction && html`<${Predictions} answer=${answer} words=${words} unit=${spec.unit} />`}
       ${!error && !prediction && html`<p class="soft">${busy ? "Loading the model …" : promptText(spec)}</p>`}
       ${prediction?.top && !words.classes && !error && html`<${ClassProbabilities} answer=${answer} spec=${spec} />`}
       ${prediction && !error && html`<${Remarks} answer=${answer} model=${model} />`}
@@ -52,18 +52,18 @@ function positiveProbability({ top }, { classes }) {
   return [percent(top.find((entry) => entry.label === label)?.probability ?? 0), className];
 }
 
-function Predictions({ answer, words }) {
+function Predictions({ answer, words, unit }) {
   const { together, alone } = answer;
   return html`
     <dl class="verdict">
       <div class="together">
         <dt>${alone ? "Trained together" : "Prediction"}</dt>
-        <dd><${PredictionValue} prediction=${together} words=${words} /></dd>
+        <dd><${PredictionValue} prediction=${together} words=${words} unit=${unit} /></dd>
       </div>
       ${alone && html`
         <div class="alone">
           <dt>Trained alone</dt>
-          <dd><${PredictionValue} prediction=${alone} words=${words} /></dd>
+          <dd><${PredictionValue} prediction=${alone} words=${words} unit=${unit} /></dd>
         </div>
       `}
     </dl>
@@ -78,16 +78,16 @@ function heldOutNote({ holder }, { member = "peer", example = "sample" }) {
   return ` No ${member} has trained on this ${example}${holder ? ` from ${holder}` : ""}.`;
 }
 
-function PredictionValue({ prediction, words }) {
+function PredictionValue({ prediction, words, unit }) {
   if (prediction.top && words.classes) {
     const [probability, className] = positiveProbability(prediction, words);
     return html`<strong>${probability}</strong> <small>likely to be ${className}</small>`;
   }
   if (prediction.top) {
-    return html`<strong>${prediction.label}</strong> <small>${percent(prediction.probability)} confidence</small>`;
+    return html`<strong>${prediction.label}</strong> <small>${percent(prediction.probability)} probability</small>`;
   }
   const value = [prediction.value].flat().map(formatNumber).join(", ");
-  return html`<strong>${value}</strong> <small>${prediction.target ?? ""}</small>`;
+  return html`<strong>${value}</strong> <small>${prediction.target ?? ""}${unit && ` (${unit})`}</small>`;
 }
 
 /** A table with a bar for the predicted probability of each class. */

@@ -3,11 +3,14 @@
 import { html, useEffect, useState } from "./lib/preact.js";
 import { formatNumber } from "./format.js";
 
+const MAX_DEVIATION = 3; // in standard deviations from the mean; a declared range spans 2 to each side
+
 /**
  * The input form for one table row.
  *
- * `spec` describes the model's input, and `submit` sends a query. `answer` is the last reply, with `problems` by field
- * name and the `row` of a test sample. `subject` is the noun for a row, such as "patient".
+ * `spec` describes the model's input, and `submit` sends a query. `answer` is the last reply, with `problems` and
+ * `deviations` by field name, and the `row` of a test sample.
+ * `subject` is the noun for a row, such as "patient".
  */
 export function RowInput({ spec, submit, answer, subject }) {
   const [query, setQuery] = useState(() => (spec.examples ? { example: INITIAL_EXAMPLE } : { row: defaultRow(spec) }));
@@ -24,7 +27,8 @@ export function RowInput({ spec, submit, answer, subject }) {
       `}
       ${spec.fields.map((field, index) => html`
         <${Field} key=${field.name} id="try-${index}" field=${field} value=${row[field.name]}
-          problem=${problems[field.name]} set=${(value) => setQuery({ row: { ...row, [field.name]: value } })} />
+          problem=${problems[field.name]} deviation=${answer?.deviations?.[field.name]}
+          set=${(value) => setQuery({ row: { ...row, [field.name]: value } })} />
       `)}
     </form>
   `;
@@ -33,8 +37,10 @@ export function RowInput({ spec, submit, answer, subject }) {
 const INITIAL_EXAMPLE = 4; // selects an initial patient for whom the models are fairly confident
 const nextExample = ({ example }) => ({ example: example ? example + 1 : Math.floor(Math.random() * 1e6) });
 
-function Field({ id, field, value, problem, set }) {
-  const hint = rangeHint(field);
+function Field({ id, field, value, problem, deviation = 0, set }) {
+  const isUnusual = "std" in field && Math.abs(deviation) > ("low" in field ? 2 : MAX_DEVIATION);
+  const warning = `Unusually ${deviation > 0 ? "high" : "low"} (${rangeHint(field)}). The prediction may be unreliable.`;
+  const hint = isUnusual ? warning : rangeHint(field);
   const shared = {
     id,
     value,
@@ -43,7 +49,7 @@ function Field({ id, field, value, problem, set }) {
   };
   return html`
     <div class="field">
-      <label for=${id}>${field.name}</label>
+      <label for=${id}>${field.name}${field.unit && html` <span class="soft">(${field.unit})</span>`}</label>
       ${"std" in field
         ? html`<input ...${shared} type="text" inputmode="decimal" autocomplete="off"
             onInput=${(event) => set(event.target.value)} />`
@@ -51,7 +57,7 @@ function Field({ id, field, value, problem, set }) {
             <option value="">unknown</option>
             ${fieldChoices(field).map(([value, text]) => html`<option value=${value}>${text}</option>`)}
           </select>`}
-      <small id="${id}-hint" class=${problem ? "problem" : ""}>${problem ?? hint}</small>
+      <small id="${id}-hint" class=${problem ? "problem" : isUnusual ? "unusual" : ""}>${problem ?? hint}</small>
     </div>
   `;
 }
