@@ -8,10 +8,13 @@ import pytest
 
 from p2pfl.bench.playback import heap_mb, synthetic_run
 from p2pfl.page.guard import to_viewer_url
+from p2pfl.page.runs.member_metrics import parse_peer_results
 from p2pfl.page.runs.run_view import RunView
 from p2pfl.page.server import SingleRunSite, serve_page
 from p2pfl.printable import printable
 from tests.support.browser import UNLABELED_CONTROL, open_tab
+from tests.support.messages import mentions
+from tests.support.page_runs import peer_verdict
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
@@ -211,3 +214,26 @@ def test_other_site_cannot_read_or_embed_page(browser: "Browser") -> None:
         assert page.frames[1].locator("#app").count() == 0
         page.goto(address)  # control: direct navigation works in the same browser
         page.get_by_text("alice").first.wait_for()
+
+
+def test_finished_peer_shows_verdict_then_form_with_unit_and_warning(browser: "Browser") -> None:
+    class Site(SingleRunSite):
+        async def infer(self, run: str, query: Mapping[str, Any]) -> Mapping[str, Any]:
+            if "models" in query:
+                fields = [{"name": "weight", "mean": 80.0, "std": 10.0, "unit": "kg"}]
+                return {"models": [{"name": "alice", "round": 3}], "labels": [], "kind": "table", "fields": fields}
+            deviation = (float(query.get("row", {}).get("weight", 80)) - 80) / 10
+            return {"together": {"value": 1.0}, "deviations": {"weight": deviation}, "round": 3}
+
+    view = demo_view(me=0, resumed=[1])
+    summary = {"verdict": peer_verdict(notes=[BOLD], command="p2pfl evaluate --alone"), "best": {"round": 2}}
+    view.update_run(kind="peer", **parse_peer_results(summary))
+    with serve_page(Site(view)) as address, open_tab(browser, viewport=PHONE_VIEWPORT) as page:
+        page.goto(address)
+        page.get_by_label("weight (kg)").fill("120")
+        page.locator("#try").get_by_text("Unusually high").wait_for()
+        assert [section.get_attribute("id") for section in page.locator("section:visible").all()[:2]] == ["now", "try"]
+        assert mentions(page.locator("#now").inner_text(), "0.910", "0.840", "0.020", "evaluate --alone", BOLD)
+        assert mentions(page.locator(".legend").first.inner_text(), "resumed after round 1", "best round: 2")
+        assert page.locator("#times .chart:visible").count() == 0
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

@@ -281,3 +281,20 @@ def test_peer_churn_uses_bounded_memory(monkeypatch) -> None:
     assert view.peer_metadata()[-1]["trouble"] == ""
     sizes = [len(container) for container in vars(feed).values() if isinstance(container, (dict, list, set, tuple))]
     assert max(sizes) <= 20
+
+
+def test_resume_is_marked_but_late_join_is_not() -> None:
+    view = RunView("peer")
+    feed = EventFeed(view)
+    for round in (3, 4):
+        feed(Listening(peer=IDS[0], name="alice", seat="0", addresses=()))
+        feed(Started(peer=IDS[0], settings=RING, round=round, members=NAMES[:2], ids=IDS[:2]))
+        feed(RoundFinished(peer=IDS[0], round=round, steps=1, neighbors=1, missing=0))
+    assert view.run_metadata()["resumed"] == [4]
+
+
+@pytest.mark.parametrize(("stop_after", "rounds"), [(0, 10), (3, 0), (10, 10)])
+def test_maximum_is_not_shown_as_planned_rounds(stop_after: int, rounds: int) -> None:
+    view = RunView("peer")
+    EventFeed(view)(Started(peer=IDS[0], settings={**RING, "stop_after": stop_after}, round=0, members=NAMES[:1]))
+    assert view.run_metadata()["rounds"] == rounds

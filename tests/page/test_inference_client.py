@@ -236,6 +236,18 @@ def test_regression_prediction_uses_unit_of_target(days_model):
     assert [mentions(note, "1 empty cell", "mean") for note in response["notes"]] == [True]
 
 
+def test_unusual_value_is_reported_per_field_without_advice_for_files(days_model):
+    response = run_query(days_model, row={"age": "400", "smokes": "1", "<b>ward</b>": "south"})
+    assert (response["deviations"]["age"], response["notes"]) == (36.0, [])
+
+
+def test_declared_units_are_described(tmp_path):
+    table = {"kind": "table", "columns": COLUMNS, "target": "days", "units": [["age", "years"], ["days", "d"]]}
+    file = save(tmp_path / "ann.safetensors", build_model("logistic", (4,), 1), preparation=table, model="logistic")
+    spec = InferenceClient(Path(file)).describe_models()
+    assert (spec["unit"], [field.get("unit") for field in spec["fields"]]) == ("d", ["years", None, None])
+
+
 def test_validation_errors_are_reported_per_field(days_model):
     response = run_query(days_model, row={"age": "old", "smokes": "1.234,5.6", "<b>ward</b>": "west"})
     assert list(response) == ["problems"]

@@ -2,7 +2,14 @@
 
 import pytest
 
-from p2pfl.page.runs.member_metrics import parse_display_terms, parse_member_results, parse_privacy_results
+from p2pfl.page.runs.member_metrics import (
+    parse_display_terms,
+    parse_member_results,
+    parse_peer_results,
+    parse_privacy_results,
+)
+from tests.support.messages import mentions
+from tests.support.page_runs import peer_verdict
 
 METRICS = {"accuracy": 0.8, "auc": 0.9, "sensitivity": None, "specificity": 1.0, "cases": 0, "others": 5}
 MEMBER = {
@@ -57,3 +64,22 @@ def test_display_terms_are_strings_without_bidi_controls() -> None:
     }
     assert parse_display_terms({}) == {}
     assert parse_display_terms({"words": {"title": 5}}) == {}
+
+
+def test_verdict_is_formatted_with_intervals() -> None:
+    results = parse_peer_results({"verdict": peer_verdict(command="p2pfl evaluate\u202e"), "best": {"round": 7}})
+    verdict = results["verdict"]
+    assert (results["best_round"], verdict["command"], verdict["positive_class"]) == (7, "p2pfl evaluate", "cancer")
+    assert [row[:2] for row in verdict["table"][1:]] == [
+        ["together", "0.910"],
+        ["alone", "0.840"],
+        ["trivial", "0.500"],
+    ]
+    alone, trivial = (difference["text"] for difference in verdict["differences"])
+    assert mentions(alone, "0.070", "0.020", "0.120", "better")
+    assert mentions(trivial, "0.410", "too few rows")
+
+
+@pytest.mark.parametrize("verdict", [None, "good", peer_verdict(scores={})], ids=["none", "text", "no scores"])
+def test_missing_or_edited_verdict_is_omitted(verdict: object) -> None:
+    assert parse_peer_results({"verdict": verdict, "best": 3}) == {"best_round": None, "verdict": None}

@@ -11,13 +11,14 @@ const MODEL_NAMES = { trivial: "trivial baseline" };
 export function Verdict({ run, ending }) {
   const { sentence, table, differences, notes, command, positive_class: positive } = run.facts.verdict;
   const [[, ...metrics], ...models] = table;
+  const subject = capitalize(models[0][0]); // "alone" if the peer never averaged
   const [lead, ...more] = sentence.split(/(?<=\.)\s+/);
   return html`
     <div class="story" id="verdict">
       <div>
         <p class="lead" aria-live="polite">${lead}</p>
         ${[...more, ...ending].map((text) => html`<p>${text}</p>`)}
-        ${differences.map(({ baseline, text }) => html`<p><b>Together minus ${baseline}:</b> ${text}</p>`)}
+        ${differences.map(({ baseline, text }) => html`<p><b>${subject} minus ${baseline}:</b> ${text}</p>`)}
         ${command && html`<p>To compare with training alone, run:</p><${Command} text=${command} />`}
       </div>
       <div>
