@@ -1,12 +1,12 @@
 """Decides from the validation losses of several peers which round is the best, and when a run has converged."""
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import fsum
 from statistics import median
-from typing import Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
-Losses: TypeAlias = Mapping[Hashable, float]  # the sum of the loss over the validation samples, by peer
+Losses: TypeAlias = Mapping[Any, float]  # the sum of the loss over the validation samples, by peer
 MIN_IMPROVEMENT = 1e-3  # a smaller relative decrease of the loss does not count as an improvement
 _Model = TypeVar("_Model")
 

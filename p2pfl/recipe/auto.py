@@ -3,12 +3,13 @@
 The choices depend only on what all peers know: the agreed schema, the number of peers and the explicit settings.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from p2pfl.errors import UsageError
 from p2pfl.recipe.settings import MAX_COUNT, SETTINGS
+from p2pfl.specs import is_function_reference
 from p2pfl.types import AUTO, Setting
 
 # The settings that `auto` may choose. The first of a group decides: if it is explicit, or if the choice conflicts with
@@ -28,6 +29,7 @@ _GROUPS = (
 AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
 VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run with `stop_after` holds out by default
+_STILL_IMPROVING = 0.01  # relative decrease of the loss in the last fifth of a run
 _KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
 _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
 
@@ -139,6 +141,24 @@ def describe_choices(resolved: Mapping[str, Any]) -> str:
         if value and value != MAX_COUNT
     )
     return f"auto: the run uses {', '.join(listed)}"
+
+
+def suggest_auto(settings: Mapping[str, Any], losses: Sequence[float]) -> str:
+    """Return a hint if a finished run without `auto` has diverged or was still improving, or else "".
+
+    Args:
+        losses: The test loss after each evaluated round.
+    """
+    if len(losses) < 2 or settings.get("stop_after") or _is_private(settings):
+        return ""
+    model = str(settings.get("model", ""))
+    advice = "Try --rounds auto" if is_function_reference(model) or model == "own" else "Try --model auto"
+    if not losses[-1] <= 2 * max(min(losses), 1.0):
+        return f"The test loss is far above its lowest value. {advice}, which keeps the best round."
+    earlier = losses[: -max(1, len(losses) // 5)]
+    if losses[-1] < min(earlier) - _STILL_IMPROVING * abs(min(earlier)):
+        return f"The model was still improving. {advice}, which trains until it has converged."
+    return ""
 
 
 def _is_private(settings: Mapping[str, Any]) -> bool:

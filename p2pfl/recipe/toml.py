@@ -16,6 +16,7 @@ import msgspec
 
 from p2pfl.errors import RecipeError
 from p2pfl.printable import shell_quote
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.checks import setting_error
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers
 from p2pfl.recipe.recipe import BASELINE_ALGORITHMS, NetworkRecipe, Recipe
@@ -164,11 +165,12 @@ def read_sweep(path: Path) -> Sweep:
 
 def recipe_template(sweep: bool = False) -> str:
     """Return a TOML template for a recipe or sweep that lists every setting with its default and help text."""
-    defaults = msgspec.structs.asdict(Recipe())
+    defaults = msgspec.structs.asdict(Recipe() if sweep else Recipe(model=AUTO))
     header = (
         "# p2pfl sweep. Any setting may be a list, and each combination is one run. Run: p2pfl sweep THIS-FILE"
         if sweep
-        else "# p2pfl recipe. You can delete settings that keep their default. Run: p2pfl simulate THIS-FILE"
+        else "# p2pfl recipe. You can delete settings that keep their default. Run: p2pfl simulate THIS-FILE\n"
+        '# With model = "auto", p2pfl chooses the settings that are commented out. Uncomment one to fix its value.'
     )
     lines = [header]
     if sweep:
@@ -189,7 +191,8 @@ def recipe_template(sweep: bool = False) -> str:
                 subsequent_indent="# ",
                 break_on_hyphens=False,  # values such as catch-up must stay on one line
             )
-            lines += ["", *text, f"{name} = {_format_value(value)}"]
+            is_automatic = not sweep and name in AUTOMATIC_SETTINGS
+            lines += ["", *text, f"{'# ' * is_automatic}{name} = {_format_value(value)}"]
     return "\n".join(lines) + "\n"
 
 

@@ -117,7 +117,7 @@ class _Supervisor:
             for group, rule in self._rules:
                 if not rule.has_converged:
                     losses = {peer: loss for peer in group if (loss := totals.get(peer)) is not None}
-                    rule.record(report.round, {**losses}, candidates[group])
+                    rule.record(report.round, losses, candidates[group])
             self._has_converged = all(rule.has_converged for _, rule in self._rules)
         scores = dict(zip(VALIDATION_COLUMNS, self._per_peer(results), strict=True))
         weights = [len(part) for part in parts.values()]

@@ -66,6 +66,8 @@ def test_fingerprint_depends_on_every_setting() -> None:
     changed |= {
         "batch_size": 8,
         "alpha": 1.0,
+        "stop_after": 3,
+        "rollback": True,
         "classes": "no,yes",
         "min_peers": 3,
         "patience": 4.0,
@@ -120,6 +122,8 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         "prox = 0.0\n"
         "tune = 0\n"
         "rounds = 15\n"
+        "stop_after = 0\n"
+        "rollback = false\n"
         "seed = 0\n"
         "data_seed = -1\n"
         "init_seed = -1\n"

@@ -15,7 +15,7 @@ from p2pfl.recipe.text_files import read_text
 from p2pfl.specs import join_names, split_path
 from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
 from p2pfl.storage.run_layout import RECIPE_FILE
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import Data
@@ -24,8 +24,6 @@ _VOCABULARY_FILE = "words.txt"
 _CUSTOM_MODEL = "model.py:Model"
 _MAX_PEERS = 5
 _MIN_SAMPLES = 20  # per peer; smaller datasets get fewer peers
-_TARGET_SAMPLES_PER_ROUND = 320  # per peer (ten batches); small partitions get more epochs to reach it
-_MAX_EPOCHS = 10
 
 
 @dataclass(frozen=True)
@@ -136,17 +134,13 @@ def _render_files(folder: Path, user_data: UserDataset | None, data: str | None)
     owners = len(user_data.dataset.holders) if len(user_data.dataset.holders) > 1 else _MAX_PEERS
     peers = max(2, min(_MAX_PEERS, owners, sample_count // _MIN_SAMPLES))
     settings = {
-        "model": "gru" if kind == "text" else _CUSTOM_MODEL,
+        "model": AUTO,
         "data": _data_path_for_recipe(folder, data),
         **user_data.settings,
     }
     if "preparation" in settings:
         settings["preparation"] = _data_path_for_recipe(folder, str(settings["preparation"]))
-    settings |= {"peers": peers, "topology": "ring", "rounds": 20}
-    settings |= {
-        "epochs": max(1, min(_MAX_EPOCHS, _TARGET_SAMPLES_PER_ROUND * peers // max(1, sample_count))),
-        **project_templates.SUGGESTED_SETTINGS,
-    }
+    settings |= {"peers": peers, "rounds": AUTO, **project_templates.SUGGESTED_SETTINGS}
     is_built_in = not is_local_path(data)
     vocabulary = VOCABULARY_OPTION.search(data) if kind == "text" else None
     if vocabulary is not None:  # all peers need the same vocabulary, so it is copied into the project

@@ -77,7 +77,7 @@ _RECIPE_HEADER = """# Settings of this project. A flag such as --rounds 50 overr
 # To see all settings with explanations, run:  p2pfl recipe new all.toml
 """
 _SETTING_COMMENTS: Mapping[str, str] = {
-    "model": "a class in model.py, or a built-in model such as mlp, cnn or logistic",
+    "model": 'a class in model.py, or "auto" to let p2pfl choose the model and how to train it',
     "data": "a function in data.py, or a file or folder such as 'patients.csv'",
     "target": "the column to predict",
     "task": "whether to predict classes or numeric values",
@@ -87,9 +87,9 @@ _SETTING_COMMENTS: Mapping[str, str] = {
     "peers": "number of peers that split the data in a simulation or demo",
     "topology": "communication graph: ring, torus, complete, … (see p2pfl topology list)",
     "alpha": "class balance across peers: 0.1 is very uneven, 100 is nearly even",
-    "rounds": "number of rounds of training and averaging",
+    "rounds": 'number of rounds of training and averaging, or "auto" to stop when converged',
     "epochs": "passes over each peer's local data per round",
-    "optimizer": "uncomment to replace plain SGD (see p2pfl algorithm list)",
+    "optimizer": "uncomment to choose the optimizer (see p2pfl algorithm list)",
     "lr": "uncomment to override the optimizer's default learning rate",
 }
 SUGGESTED_SETTINGS: Mapping[str, str | float] = {
@@ -118,7 +118,7 @@ def render_recipe(settings: Mapping[str, str | int | float], *, has_user_data: b
         **({"data": _USER_DATA_COMMENT} if has_user_data else {"data": _BUILT_IN_DATA_COMMENT} if is_built_in else {}),
     }
     if ".py:" not in str(settings.get("model", ".py:")):
-        comments["model"] = "a built-in model such as gru or transformer, or your own such as 'model.py:Model'"
+        comments["model"] = "auto also chooses how to train; to use your own model, write 'model.py:Model'"
     commented = []
     for name, line in zip(settings, lines, strict=True):
         separator = "\n" if name in ("peers", "rounds") else ""
@@ -148,7 +148,9 @@ def render_readme(
         is_built_in: Whether the data is a built-in dataset, which every machine has and which is split with --part.
     """
     is_built_in = is_built_in or not data_kind
-    files = [("`model.py`", "the model, a PyTorch module")] if has_model_file else []
+    uses_model_file = not data_kind
+    role = "the model" if uses_model_file else "an alternative to `auto` that you can name in `recipe.toml`"
+    files = [("`model.py`", f"a PyTorch module: {role}")] if has_model_file else []
     files += [] if data_kind else [("`data.py`", "a function that returns the training and test data")]
     files.append(("`recipe.toml`", "the training settings" + (" and the location of the data" if data_kind else "")))
     files += (
@@ -161,7 +163,7 @@ def render_readme(
         else "In this example, each machine trains on half of the same dataset. If each machine has its own data, "
         "omit `--part`."
     )
-    if has_model_file:
+    if uses_model_file:
         data_note += " Both machines need the same `model.py`, because a peer never runs code sent by another peer."
     return f"""# {name}
 
@@ -195,14 +197,14 @@ p2pfl start .{data_flags[1]} --join CODE
 ## Use the model
 
 ```sh
-{_usage_command(data_kind, has_model_file, is_classification)}
+{_usage_command(data_kind, uses_model_file, is_classification)}
 ```
 """
 
 
-def _usage_command(data_kind: str, has_model_file: bool, is_classification: bool) -> str:
+def _usage_command(data_kind: str, uses_model_file: bool, is_classification: bool) -> str:
     """Return an example command that makes a prediction with the trained model, or evaluates it."""
-    model_flag = " --model model.py:Model" if has_model_file else ""
+    model_flag = " --model model.py:Model" if uses_model_file else ""
     example_inputs = {
         "table": "NEW.csv",
         "images": "NEW.png",

@@ -33,7 +33,7 @@ from p2pfl.cli.output.printing import (
 )
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_join, shell_quote
-from p2pfl.recipe.auto import is_auto
+from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
@@ -47,7 +47,7 @@ EXAMPLES = """Examples:
 
 p2pfl simulate --topology torus --peers 64 --alpha 0.1 --rounds 100
 p2pfl simulate recipe.toml --seed 1 --references alone,pooled
-p2pfl simulate --data digits --latency 0.05 --loss-rate 0.01
+p2pfl simulate --data digits --model auto --latency 0.05 --loss-rate 0.01
 p2pfl simulate --data digits --alpha 0.1 --algorithm quasi-global-momentum
 p2pfl simulate --metrics mine.py:norm --track tensorboard:runs/curves
 p2pfl simulate --resume --out runs/torus-20260101-120000 --rounds 200
@@ -173,7 +173,10 @@ def command(
     if json:
         print_json(run.summary)
     else:
-        _print_results(console, cast(SimulationSummary, run.summary))
+        losses = [loss for row in run.record.rounds if (loss := row["test_loss"]) is not None]
+        has_hint = not run.summary["stopped"] and run.recipe.model != "point"  # quadratic data has no other model
+        hint = suggest_auto(msgspec.structs.asdict(run.recipe), losses) if has_hint else ""
+        _print_results(console, cast(SimulationSummary, run.summary), hint)
     if not run.record.models_saved:
         resume_command = shell_join(["p2pfl", "simulate", "--resume", "--out", str(folder)])
         raise P2pflError(
@@ -290,7 +293,7 @@ def format_duration(seconds: float) -> str:
     return f"{minutes} min" if minutes < 60 else f"{minutes // 60} h {minutes % 60:02d} min"
 
 
-def _print_results(console: Console, summary: SimulationSummary) -> None:
+def _print_results(console: Console, summary: SimulationSummary, hint: str = "") -> None:
     """Print the statistics and final results of a simulation, followed by suggested next commands."""
     console.print()
     for line in _statistics_lines(summary):
@@ -315,6 +318,8 @@ def _print_results(console: Console, summary: SimulationSummary) -> None:
     if summary["accuracy"] or summary["loss"]:
         console.print(table)
         console.print()
+    if hint:
+        print_prose(console, hint)
     print_line(console, f"Files: {summary['folder']}")
     console.print(Text("Next:", style="bold"))
     if summary["stopped"]:

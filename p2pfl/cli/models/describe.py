@@ -186,7 +186,9 @@ def _print_description(console: Console, description: _Description, out: Path | 
         print_line(console, printable(f"error: {description.error}"), style="red")
     flags = {"preparation": out} if out else {**description.options, "if_present": False}
     target = [] if description.schema.target else ["--target", "COLUMN"]
-    start = shell_join(["p2pfl", "start", "--data", str(description.path), *target, *read_arguments(flags)])
+    start = shell_join(
+        ["p2pfl", "start", "--data", str(description.path), *target, *read_arguments(flags), "--model", "auto"]
+    )
     if out is not None:
         print_line(console, f"Wrote {out}. Edit it if needed, and reuse it for later exports.")
     if not description.error:

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from p2pfl.cli.options.recipe_flags import Settings
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, is_auto
 from p2pfl.recipe.read_options import READ_SETTINGS
 from p2pfl.recipe.relative_paths import VOCABULARY_OPTION
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
@@ -152,6 +153,7 @@ def _network_settings(project_settings: Mapping[str, Setting], overrides: Mappin
         and (
             value != getattr(defaults, name)
             or name in changed_defaults
+            or (name in AUTOMATIC_SETTINGS and is_auto({**project_settings, **overrides}.get("model")))
             or (is_private and name not in ("epsilon", "noise"))
         )
     }

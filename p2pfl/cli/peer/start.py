@@ -39,7 +39,7 @@ from p2pfl.cli.peer.start_page import serve_peer_page
 from p2pfl.cli.peer.start_run import ForegroundRun, exit_status, print_summary
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import pluralize, printable
-from p2pfl.recipe.auto import without_auto
+from p2pfl.recipe.auto import suggest_auto, without_auto
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import ATTACK, DATA, NETWORK, SETTINGS, TRAINING
 from p2pfl.storage.files.rotation import Rotation
@@ -51,9 +51,9 @@ EXAMPLES = """Examples:
 p2pfl network create home && p2pfl start --data mnist10k --part 1/2
 p2pfl start --data mnist10k --part 2/2
 p2pfl start my-project/ --data my-patients.csv
-p2pfl start --network lab --data scans/ --rounds 0 --min-peers 3
+p2pfl start --network lab --data scans/ --model auto --min-peers 3
 p2pfl start --network lab --data scans/ --secure --topology complete --min-peers 4
-p2pfl start --network lab --data rows.csv --target price --peer 192.168.1.20:7470
+p2pfl start --network lab --data rows.csv --target price --model auto --peer 192.168.1.20:7470
 p2pfl start --network lab --part 5/5 --ATTACK-THE-NETWORK sign-flip"""
 
 
@@ -379,6 +379,8 @@ def command(
     else:
         if result.history:
             print_summary(console, run.summary, attack_notice)
+            if not resume_hint and (hint := suggest_auto(result.settings, list(printer.test_losses))):
+                print_line(console, hint)
             kind = builder.read().preparation.get("kind")
             if predict_hint := predict_command(run.summary["model"] or "", kind, str(model or ""), reading):
                 print_line(console, f"to make predictions:  {predict_hint}")

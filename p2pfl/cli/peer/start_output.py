@@ -1,5 +1,6 @@
 """Prints the progress of the peer that `p2pfl start` runs."""
 
+from collections import deque
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -13,6 +14,7 @@ from p2pfl.events import (
     Listening,
     PeerGone,
     PeerJoined,
+    RoundFinished,
     RunEvent,
     Started,
     StateChanged,
@@ -58,6 +60,7 @@ class PeerPrinter:
         self._min_peers = min_peers
         self._discovered_peers: set[str] = set()  # IDs of the discovered peers
         self._has_started = False
+        self.test_losses: deque[float] = deque(maxlen=1000)  # of the latest rounds
 
     def print_message(self, text: str) -> None:
         """Print a message above the progress table."""
@@ -86,6 +89,8 @@ class PeerPrinter:
             case Started(settings=settings, members=members, round=round):
                 self._has_started = True
                 self._print_run_settings(settings, members, round)
+            case RoundFinished(test_loss=loss) if loss is not None:
+                self.test_losses.append(loss)
             case Told(text=text):
                 self.print_message(text)
             case StateChanged(state="finished"):

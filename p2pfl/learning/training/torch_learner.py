@@ -388,8 +388,8 @@ class TorchLearner:
             return Training(steps, self._planned_steps, None, time.perf_counter() - start_time)
         if not math.isfinite(loss):
             raise TrainingError(
-                f"the training loss became {loss} in round {round + 1}. Lower --lr, or check the data for invalid "
-                "values."
+                f"the training loss became {loss} in round {round + 1}. Lower --lr, use --model auto, or check the "
+                "data for invalid values."
             )
         return Training(steps, self._planned_steps, loss, time.perf_counter() - start_time)
 

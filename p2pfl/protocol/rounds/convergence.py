@@ -7,7 +7,6 @@ nobody waits. A member whose report misses the deadline is not waited for again 
 With secure aggregation, each report is masked, and only the sum of all reports of a round can be read.
 """
 
-from collections.abc import Hashable
 from math import inf
 from typing import Annotated
 
@@ -155,7 +154,7 @@ class ConvergenceMonitor:
 
     def _losses(self, reports: dict[PeerId, LossReport], view: RoundView) -> Losses:
         """Return the losses by peer or, with secure aggregation, their sum under the digest of the members."""
-        values: dict[Hashable, int] = {
+        values = {
             peer: int.from_bytes(report.loss)
             for peer, report in reports.items()
             if report.loss and peer in view.positions and report.sum == reports[self._context.me].sum

@@ -9,7 +9,7 @@ from p2pfl.types import PeerId
 
 _LOCAL_DIVERGENCE_WARNING = (
     "this peer's model has diverged, so the peer continues from its previous model and its neighbors ignore the "
-    "diverged one. Lower --lr or check this peer's data."
+    "diverged one. Lower --lr, use --model auto, or check this peer's data."
 )
 _SUM_DIVERGENCE_WARNING = (
     "a neighbor's model has diverged, and secure aggregation hides which one. Sums that include the diverged model "

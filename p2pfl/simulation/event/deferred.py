@@ -402,6 +402,6 @@ def check_finite(round: int, task: TrainingTask, loss: float | None) -> None:
     if diverged or not is_finite(task.out):
         quantity = "training loss" if diverged else "model"
         raise TrainingError(
-            f"the {quantity} of peer {task.peer} is NaN or infinite after round {round + 1}. Lower --lr, or check the "
-            "data for invalid values."
+            f"the {quantity} of peer {task.peer} is NaN or infinite after round {round + 1}. Lower --lr, use --model "
+            "auto, or check the data for invalid values."
         )

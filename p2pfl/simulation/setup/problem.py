@@ -153,6 +153,8 @@ class Problem:
 
     def make_learner(self, peer: int, dtype: torch.dtype, device: torch.device | str = "cpu") -> TorchLearner:
         """Return the learner of a peer, which is configured in the same way as on a live peer."""
+        training = self.recipe.learner_kwargs
+        training.pop("rollback", None)  # see `simulation.early_stopping`
         learner = TorchLearner(
             self.build_as(dtype),
             self.examples(peer) if len(self.parts[peer]) else None,
@@ -164,7 +166,7 @@ class Problem:
             device=device,
             noise_seed=self.recipe.seed,
             mixed_precision=self.recipe.mixed_precision,
-            **{**self.recipe.learner_kwargs, "rollback": False},  # see `simulation.early_stopping`
+            **training,
         )
         learner.leave_out_frozen(not self.recipe.share)
         return learner

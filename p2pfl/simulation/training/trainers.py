@@ -164,6 +164,6 @@ def group_into_blocks(sizes: Sequence[int], block_size: int) -> list[list[int]]:
 def non_finite_loss_error(loss: float, peer: int, round: int) -> TrainingError:
     """Return the `TrainingError` for a peer whose training loss has become NaN or infinite."""
     return TrainingError(
-        f"the training loss of peer {peer} became {loss} in round {round + 1}. Lower --lr, or check the data for "
-        "invalid values."
+        f"the training loss of peer {peer} became {loss} in round {round + 1}. Lower --lr, use --model auto, or "
+        "check the data for invalid values."
     )
