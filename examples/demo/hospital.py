@@ -15,8 +15,13 @@ from p2pfl.demo import SCENARIOS, compare_members
 
 
 def predictors(run):
-    """Return a function that maps a hospital's name to the prediction function of its model."""
-    return lambda name: lambda patients: run.model(name)(patients.batch(torch.arange(len(patients)))[0]).detach()
+    """Return a function that maps a hospital's name to the prediction function of the model that it ends with."""
+
+    def predictor(name):
+        model = run.model(name, personalized=True)
+        return lambda patients: model(patients.batch(torch.arange(len(patients)))[0]).detach()
+
+    return predictor
 
 
 repeats = int(sys.argv[1]) if len(sys.argv) > 1 else 20

@@ -8,7 +8,8 @@ import torch
 
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Evaluation
-from p2pfl.learning.training.fine_tuning import fine_tune
+from p2pfl.learning.training.fine_tuning import fine_tune, personalize
+from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.driver import PeerDriver, RunOutcome
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import ModelSaveResult
@@ -19,6 +20,7 @@ from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.model_files import save_model_source
 from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.models.replaced_models import keep_replaced_model
+from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.vectors.layout import Vector
 
 
@@ -69,6 +71,27 @@ class EndedRun:
                 self._record_model_source(saved_model.file)
         return saved_model
 
+    def personalize(self, common: Vector | None) -> tuple[Vector | None, str]:
+        """Personalize and save the final model if requested, and return it (or None) and a sentence for the user."""
+        learner, files, round = self.driver.learner, self.config.output.files, self.outcome.round
+        if common is None or self.recipe is None or not self.recipe.personalize or not self._may_fine_tune:
+            return None, ""
+        if not isinstance(learner, TorchLearner) or (vector := personalize(learner, common, round)) is None:
+            return None, "Not personalized: no gain was found on validation samples. Use the common model."
+        place = "Result.personalized"
+        if files is not None:
+            files.save_round_model(PERSONALIZED_DIR, vector, learner.layout, self.config.model_metadata(round))
+            if files.personalized_path.is_file():  # otherwise the failure has been reported
+                self._record_model_source(files.personalized_path)
+                place = str(files.personalized_path)
+        return vector, f"Personalizing lowered the validation loss. For data like this peer's, use {place}"
+
+    @property
+    def _may_fine_tune(self) -> bool:
+        """Whether the run ended with a trained model that will not be released to another party."""
+        is_trained = self.outcome.round > 0 and self.outcome.exception is None and self.driver.is_idle
+        return is_trained and self.config.release.gate is None
+
     def _record_model_source(self, model: Path | None) -> None:
         """Record which dataset and run the saved model was trained on, for later privacy checks."""
         gate = self.gate
@@ -91,19 +114,11 @@ class EndedRun:
 
         The result is None if fine-tuning was not requested, or if the model will be released to another party.
         """
-        recipe, learner, outcome = self.recipe, self.driver.learner, self.outcome
-        if (
-            recipe is None
-            or learner is None
-            or model is None
-            or not recipe.tune
-            or self.config.release.gate is not None
-        ):
-            return None
-        if not outcome.round or outcome.exception is not None or not self.driver.is_idle:
+        recipe, learner = self.recipe, self.driver.learner
+        if recipe is None or learner is None or model is None or not recipe.tune or not self._may_fine_tune:
             return None
         learner.load(model)
-        fine_tune(learner, outcome.round, recipe.tune)
+        fine_tune(learner, self.outcome.round, recipe.tune)
         vector = torch.empty_like(model)
         learner.parameters(vector)
         return vector, learner.evaluate()

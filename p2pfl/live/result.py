@@ -43,6 +43,8 @@ class Result:
         best: The best round on the validation set, or None if there is no validation set. With `stop_after`, the
             peers choose it together, and it supplies the final model.
         converged: Whether the run ended before its maximum number of rounds because of `stop_after`.
+        personalized: A copy of `model` that `personalize` adapted to the local data, or None if that showed no gain.
+        personalization: A sentence that states the outcome of `personalize` and which model to use, or an empty string.
     """
 
     name: str
@@ -63,6 +65,8 @@ class Result:
     resumed: bool = False
     best: BestRound | None = None
     converged: bool = False
+    personalized: nn.Module | None = None
+    personalization: str = ""
 
     @property
     def accuracy(self) -> float | None:

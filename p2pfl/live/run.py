@@ -28,6 +28,7 @@ from p2pfl.events import (
     ViewTaken,
 )
 from p2pfl.learning.learner import Learner
+from p2pfl.learning.modules import copy_module
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.access.credentials import NetworkAccess
@@ -85,7 +86,7 @@ from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import Setting
-from p2pfl.vectors.layout import Vector
+from p2pfl.vectors.layout import Vector, load_vector_into_module
 from p2pfl.vectors.state import State
 
 _MAX_BODY_BYTES = 1 << 40
@@ -515,9 +516,13 @@ class LivePeerRun:
         ended = EndedRun(peer, self.driver, core, self.recipe, self._gate, outcome, self._warn)
         vector, evaluation = ended.final_model()
         saved_model = ended.save(vector, has_new_rounds=bool(self._history))
-        module = getattr(learner, "model", None)
+        personal_vector, personalization = ended.personalize(vector if self._history else None)
+        module, personalized = getattr(learner, "model", None), None
         if isinstance(learner, TorchLearner):
             learner.release_model(restores_device=peer.training.restores_device)
+            if personal_vector is not None:
+                personalized = copy_module(learner.model).eval()
+                load_vector_into_module(personalized, learner.layout, personal_vector)
         tally = self._counters.totals(self._isolation.mixed_rounds)
         participants = [member for member in self._members if member.since is not None]
         return Result(
@@ -539,6 +544,8 @@ class LivePeerRun:
             peer.checkpoint is not None,
             ended.best_round(evaluation) or self._best,
             core is not None and core.stopping is not None and core.stopping.has_converged,
+            personalized,
+            personalization,
         )
 
 

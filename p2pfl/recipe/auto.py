@@ -25,6 +25,7 @@ _GROUPS = (
     ("stop_after",),
     ("rounds",),
     ("rollback",),
+    ("personalize",),
 )
 AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
@@ -66,6 +67,7 @@ def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict
     choose = {"table": _for_tables, "image": _for_images, "text": _for_text}[data.kind]
     choices = choose(data, _is_private(settings))
     choices |= {"topology": "complete" if peers <= MAX_COMPLETE_PEERS else "random-regular:k=8", "rollback": True}
+    choices["personalize"] = not settings.get("tune")
     if "epochs" in settings or "steps" in settings:
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
     # With epochs, large peers already count more. With a robust rule, a dishonest peer could claim any sample count.

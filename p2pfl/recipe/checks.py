@@ -73,10 +73,11 @@ def _check_differential_privacy(settings: NetworkSettings) -> None:
                 "this setting reacts to exact losses on local data, so it would break differential privacy. Remove "
                 f"{setting}, or remove epsilon and noise.",
             )
-    if settings.tune:
+    if settings.tune or settings.personalize:
+        name = "tune" if settings.tune else "personalize"
         raise setting_error(
-            "tune",
-            "fine-tuning adds no noise, so it would break differential privacy. Remove tune, or remove epsilon and "
+            name,
+            f"fine-tuning adds no noise, so it would break differential privacy. Remove {name}, or remove epsilon and "
             "noise.",
         )
     if settings.epsilon and not settings.rounds:

@@ -211,6 +211,17 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             headline=True,
         ),
     ] = 0
+    personalize: Annotated[
+        bool,
+        SettingInfo(
+            "After the last round, each peer adapts the common model to its local data, and saves the result in "
+            "models/tuned/ if its validation samples show a gain. That model is not sent to other peers.",
+            TRAINING,
+            LIVE_COMMANDS,
+            changeable=("live", "simulated"),
+            since="0.2.0",
+        ),
+    ] = False
     rounds: Annotated[
         _Count,
         SettingInfo(

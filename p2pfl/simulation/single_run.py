@@ -24,7 +24,7 @@ from p2pfl.simulation.baselines import drop_incomplete_baselines
 from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
-from p2pfl.simulation.results.fine_tuning import fine_tune_models
+from p2pfl.simulation.results.fine_tuning import fine_tune_models, personalize_models
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
@@ -37,7 +37,7 @@ from p2pfl.storage.models.model_files import read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.summary import SimulationSummary
+from p2pfl.telemetry.run_folder.summary import SimulationSummary, describe_personalization
 from p2pfl.telemetry.trackers.tracker import Tracker
 from p2pfl.vectors.layout import ModelLayout
 
@@ -156,15 +156,19 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
     )
     if previous_summary.get("references"):
         summary["references"] = previous_summary["references"]
-    personalized = fine_tune_models(problem, ending.vectors, layout, ending.round) if problem.recipe.tune else None
-    summary["tuned"] = None if personalized is None else fine_tuned_metrics(personalized.evaluations)
+    tuned = fine_tune_models(problem, ending.vectors, layout, ending.round) if problem.recipe.tune else None
+    summary["tuned"] = None if tuned is None else fine_tuned_metrics(tuned.evaluations)
+    personalized: dict[int, torch.Tensor] = {}
+    if problem.recipe.personalize:
+        personalized = personalize_models(problem, ending.vectors, layout, ending.round)
+        summary["personalization"] = describe_personalization([problem.names[i] for i in personalized], problem.peers)
     final: Mapping[str, Any] = summary
     if options.folder is not None and begin.round and not record.rounds:
         final = _summary_without_new_rounds(
             summary, RunFolder(options.folder).summary_or_empty(), stopped=record.stopped
         )
     run = SimulatedRun(
-        problem, final, ending.vectors, layout, options.folder, record, own=personalized, memory=ending.memory
+        problem, final, ending.vectors, layout, options.folder, record, {}, tuned, ending.memory, personalized
     )
     write_models(run, options.save_models)
     record.write_summary(run.summary)

@@ -15,6 +15,7 @@ SIMULATION_TABLES = (METRICS_FILE, EDGES_FILE, ROUNDS_FILE)
 SIMULATION_FILES = (EVENTS_FILE, *SIMULATION_TABLES)
 
 MODELS_DIR = "models"  # the final models, and one subfolder per saved round
+PERSONALIZED_DIR = "tuned"  # the subfolder of MODELS_DIR with the personalized models
 LOCAL_ONLY_DIR = "alone"  # models from local-only training, for comparison
 CHECKPOINTS_DIR = "checkpoints"
 BASELINES_DIR = "references"  # one run folder per baseline

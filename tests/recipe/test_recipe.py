@@ -94,6 +94,7 @@ def test_fingerprint_depends_on_every_setting() -> None:
         "buffers": "mix",
         "prox": 0.1,
         "tune": 5,
+        "personalize": True,
         "optimizer": "sgd:momentum=.9",
         "lr_schedule": "cosine",
         "loss": "mse",
@@ -121,6 +122,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         'buffers = "refuse"\n'
         "prox = 0.0\n"
         "tune = 0\n"
+        "personalize = false\n"
         "rounds = 15\n"
         "stop_after = 0\n"
         "rollback = false\n"

@@ -320,6 +320,8 @@ def _print_results(console: Console, summary: SimulationSummary, hint: str = "")
         console.print()
     if hint:
         print_prose(console, hint)
+    if summary.get("personalization"):
+        print_prose(console, summary["personalization"])
     print_line(console, f"Files: {summary['folder']}")
     console.print(Text("Next:", style="bold"))
     if summary["stopped"]:

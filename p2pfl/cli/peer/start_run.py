@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 EXIT_NEVER_AVERAGED = 3  # exit status of a run that never averaged with another peer
-_RESULT_KEYS: Final = ("peers", "members", "isolated", "accuracy", "loss", "metrics")  # last-round summary keys
+_RESULT_KEYS: Final = ("peers", "members", "isolated", "accuracy", "loss", "metrics", "personalization")
 
 
 class ForegroundRun:
@@ -153,6 +153,7 @@ class ForegroundRun:
             "metrics_address": self._telemetry.metrics_address,
             "folder": str(self._files.folder),
             "model": str(result.file) if result.file is not None else None,
+            "personalization": result.personalization,
             "error": result.error or None,
             "stopped_by": self._stopped_by or None,
         }
@@ -221,3 +222,5 @@ def print_summary(console: Console, summary: PeerSummary, attack_notice: str) ->
         console.print(Text(format_best_round(summary["best"])))
     if summary["model"]:
         print_line(console, f"model: {summary['model']}")
+    if summary.get("personalization"):
+        print_line(console, summary["personalization"])

@@ -39,8 +39,9 @@ class MovingAverage:
 
 
 def validation_fraction(train: Examples | None, requested: float, recipe: NetworkRecipe) -> float:
-    """Return the fraction of the training samples to hold out. Without a request, only `stop_after` needs any."""
-    if requested or not recipe.stops_early or train is None or getattr(train, "is_stream", False):
+    """Return the fraction of the training samples to hold out. `stop_after` and `personalize` have a default."""
+    is_needed = recipe.stops_early or recipe.personalize
+    if requested or not is_needed or train is None or getattr(train, "is_stream", False):
         return requested
     try:
         validation_mask(train, VALIDATION_FRACTION, recipe.seed_for("data"))

@@ -1,10 +1,23 @@
 """Personalizes a peer's model by fine-tuning it on local data after the last round, without sending the result."""
 
+from contextlib import suppress
 from itertools import count
 
+import torch
+from scipy.special import stdtr
+
+from p2pfl.data.examples import Examples
+from p2pfl.errors import TrainingError
 from p2pfl.learning.learner import HasOptimizerState, Learner
 from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.vectors.layout import Vector
+
+# The further steps of each candidate, and its level in a paired t-test. Noise passes one of the last three in 5 %.
+_CANDIDATES = ((0, 0.5), (10, 0.05 / 3), (20, 0.05 / 3), (70, 0.05 / 3))
+_MIN_GAIN = 0.005  # a smaller relative gain in validation loss is not worth a second model
+_MAX_BIAS_SAMPLES = 1000  # enough to estimate a bias
+_GROUPS = 32  # the number of groups of samples on which two models are compared
 
 
 def fine_tune(learner: Learner, round: int, steps: int) -> None:
@@ -37,3 +50,35 @@ def fine_tune(learner: Learner, round: int, steps: int) -> None:
             return  # the peer has no training data
         steps -= result.steps
         round += 1
+
+
+def personalize(learner: TorchLearner, common: Vector, round: int) -> Vector | None:
+    """Return a version of the model after `round` rounds that fits the local samples better, or None if there is none.
+
+    The first candidate only shifts the outputs, so any fall of the validation loss confirms it. The others fine-tune
+    all parameters, so their validation loss must be significantly lower. The learner ends with the common model.
+    """
+    train, validation = learner.training_examples, learner.validation_examples
+    if train is None or validation is None:
+        return None
+    learner.load(common)
+    best, best_losses = None, _group_losses(learner, validation)
+    with suppress(Exception):  # the model may have no bias, and a custom one may fail in evaluation mode
+        learner.fit_output_bias(train.subset(torch.arange(0, len(train), 1 + len(train) // _MAX_BIAS_SAMPLES)))
+    with suppress(TrainingError):  # a candidate that diverges is discarded
+        for stage, (steps, significance) in enumerate(_CANDIDATES):
+            fine_tune(learner, round // 2 + stage, steps)  # after the last round, a schedule may have a rate of 0
+            gains = best_losses - (losses := _group_losses(learner, validation))
+            t_value = float(gains.mean() / gains.std()) * len(gains) ** 0.5 if len(gains) > 1 else 0.0
+            if gains.mean() > _MIN_GAIN * best_losses.mean().abs() and stdtr(len(gains) - 1, -t_value) < significance:
+                best, best_losses = torch.empty_like(common), losses
+                learner.parameters(best)
+    learner.load(common)
+    return best
+
+
+def _group_losses(learner: TorchLearner, examples: Examples) -> torch.Tensor:
+    """Return the model's mean loss on each of up to `_GROUPS` interleaved groups of samples, or NaN if not finite."""
+    groups = (torch.arange(start, len(examples), _GROUPS) for start in range(min(_GROUPS, len(examples))))
+    losses = (learner.evaluate_on(examples.subset(group), {}).loss for group in groups)
+    return torch.tensor([torch.nan if loss is None else loss for loss in losses])

@@ -201,8 +201,8 @@ class TorchLearner:
         self._local_evaluator: Evaluator | None = None  # for `own_loss`
         self._rolls_back = rollback and privacy is None
         self._first_loss: float | None = None  # of the first model, for detecting divergence
-        self.validation_examples: Examples | None = None
         self.rounds = 0
+        self.validation_examples: Examples | None = None
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
 
     @property
@@ -435,6 +435,25 @@ class TorchLearner:
             self._local_evaluator = Evaluator(self._loss, samples, self._batch_size, caches=True)
         loss = self._local_evaluator({}).loss
         return math.inf if loss is None else loss
+
+    def fit_output_bias(self, examples: Examples) -> None:
+        """Fit the model's last bias to the samples, with a standard normal prior on its change."""
+        from scipy.optimize import minimize  # unlike torch.optim, it does not take seconds to load
+
+        bias = [tensor for name, tensor in self.model.named_parameters() if name.endswith("bias")][-1]
+        start = bias.detach().clone()
+
+        def objective(change: Any) -> tuple[float, Any]:
+            bias.detach().copy_(start + start.new_tensor(change).view_as(start))
+            total, gradient = change @ change / 2, change
+            for inputs, targets, size in examples.batches(torch.arange(len(examples)), self._batch_size):
+                loss = self._loss(*self._prepare(inputs, targets)) * size
+                total, gradient = total + loss.item(), gradient + torch.autograd.grad(loss, bias)[0].flatten().tolist()
+            return total, gradient
+
+        self.model.eval()
+        with preserve_rng_state(self._device, seed=0):
+            objective(minimize(objective, [0.0] * bias.numel(), jac=True, method="L-BFGS-B", options={"maxfun": 10}).x)
 
     def mislead(self, labels: Callable[[torch.Tensor, int], torch.Tensor]) -> None:
         """Train on poisoned labels from now on, to simulate a Byzantine peer.

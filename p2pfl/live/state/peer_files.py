@@ -31,7 +31,7 @@ from p2pfl.storage.models.model_files import (
 )
 from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.storage.models.training_records import TrainingRecord
-from p2pfl.storage.run_layout import METRICS_FILE, MODEL_SUFFIX
+from p2pfl.storage.run_layout import METRICS_FILE, MODEL_SUFFIX, PERSONALIZED_DIR
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import PeerId, Setting
@@ -64,6 +64,7 @@ class PeerFiles:
         self._name = name
         self._warn = warn
         self.model_path = self._run_folder.model_file(file_stem(name))
+        self.personalized_path = self._run_folder.model_file(file_stem(name), PERSONALIZED_DIR)
         self.generations = CheckpointFiles(self._run_folder.checkpoint_file(file_stem(name)), warn)
         self.record = TrainingRecord(warn)  # the rows that the saved models were trained on
         self._versions = self._read_versions()
@@ -124,6 +125,9 @@ class PeerFiles:
 
     def _save(self, path: Path, vector: Vector, layout: ModelLayout, facts: ModelMetadata) -> None:
         save_model(path, vector, layout, facts)
+        if path == self.model_path:
+            with suppress(OSError):
+                self.personalized_path.unlink()  # it was derived from the replaced model
         self.record.save_as(path)
 
     def has_model(self, round: int) -> bool:

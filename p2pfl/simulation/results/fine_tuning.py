@@ -9,7 +9,7 @@ import torch
 from p2pfl.averaging.shares.frozen_weights import complete_vector
 from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.learner import Evaluation
-from p2pfl.learning.training.fine_tuning import fine_tune
+from p2pfl.learning.training.fine_tuning import fine_tune, personalize
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import ModelLayout, Vector
@@ -57,3 +57,16 @@ def _fine_tune_peer(problem: Problem, peer: int, vector: Vector, layout: ModelLa
     fine_tune(learner, round, recipe.tune)
     learner.parameters(vector)
     return learner.evaluate()
+
+
+def personalize_models(problem: Problem, vectors: torch.Tensor, layout: ModelLayout, round: int) -> dict[int, Vector]:
+    """Return the personalized model of each peer whose validation samples show a gain, by peer index."""
+    recipe, models = problem.recipe, {}
+    with single_threaded():
+        for peer, part in enumerate(problem.validation_parts if recipe.algorithm != "pooled" else ()):
+            learner = problem.make_learner(peer, vectors.dtype, choose_device_for_dtype(recipe.device, recipe.dtype))
+            learner.leave_out_frozen(layout.whole is not None)
+            learner.validation_examples = problem.data.train.subset(torch.from_numpy(part)) if len(part) else None
+            if (model := personalize(learner, vectors[peer], round)) is not None:
+                models[peer] = model
+    return models

@@ -20,7 +20,15 @@ from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import integer_buffers
 from p2pfl.storage.models.replaced_models import keep_replaced_model
-from p2pfl.storage.run_layout import EDGES_FILE, MEAN_MODEL, METRICS_FILE, ROUNDS_FILE
+from p2pfl.storage.run_layout import (
+    EDGES_FILE,
+    MEAN_MODEL,
+    METRICS_FILE,
+    MODEL_SUFFIX,
+    MODELS_DIR,
+    PERSONALIZED_DIR,
+    ROUNDS_FILE,
+)
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import TOGETHER, comparison_rows, describe_run, results_html
 from p2pfl.telemetry.run_folder.tables import PARTITION_COLUMNS, ROUNDS_COLUMNS
@@ -50,6 +58,7 @@ class SimulatedRun:
         references: The baseline runs by name: alone, pooled or fedavg.
         own: The peers' locally fine-tuned models, or None if the run had no fine-tuning.
         memory: The final state of the algorithm and the learners, which includes each peer's integer buffers.
+        personalized: The parameter vectors that `personalize` found, without frozen parameters, by peer index.
     """
 
     problem: Problem
@@ -61,6 +70,7 @@ class SimulatedRun:
     references: Mapping[str, "SimulatedRun"] = field(default_factory=dict)
     own: TunedModels | None = None
     memory: StateTensors = field(default_factory=dict, repr=False)
+    personalized: Mapping[int, torch.Tensor] = field(default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
         attributes = self.__dict__
@@ -128,11 +138,12 @@ class SimulatedRun:
         ]
         return pd.DataFrame(rows, columns=list(PARTITION_COLUMNS))
 
-    def model(self, peer: str | int | None = None) -> nn.Module:
+    def model(self, peer: str | int | None = None, *, personalized: bool = False) -> nn.Module:
         """Return a peer's final model as a module in evaluation mode, or the average model if `peer` is None.
 
         Args:
             peer: The name or index of the peer.
+            personalized: Whether to return the peer's personalized model if it has one.
 
         Raises:
             UsageError: The peer does not exist.
@@ -149,6 +160,7 @@ class SimulatedRun:
                     "average model."
                 )
             vector = (self.trained[0] if self.own is None else self.own.trained)[index]
+            vector = self.personalized.get(index, vector) if personalized else vector
         module = self.problem.build()
         layout = self.layout if peer is None else self.trained[1]
         load_vector_into_module(module, layout, vector)
@@ -205,8 +217,14 @@ def write_models(run: SimulatedRun, each: bool | None) -> None:
     for file in folder.model_files() if run.record.first_round and run.record.rounds else ():
         keep_replaced_model(file, run.record.warn)
     try:
+        for stale in (run.folder / MODELS_DIR / PERSONALIZED_DIR).glob(f"*{MODEL_SUFFIX}"):
+            stale.unlink()
         layout = _with_buffers(run.layout, run, 0)
         run.problem.save_model(folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"])
+        for index, vector in run.personalized.items() if each is not False else ():
+            name, layout = run.peers[index], _with_buffers(run.trained[1], run, index)
+            file = folder.model_file(name, PERSONALIZED_DIR)
+            run.problem.save_model(file, vector, layout, run.summary["rounds"], name)
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NotRequired, TypedDict
 
-from p2pfl.printable import escape_html, html_table
+from p2pfl.printable import escape_html, format_names, html_table, pluralize
 
 TOGETHER = "together"
 
@@ -39,6 +39,7 @@ class RunSummary(TypedDict):
     failures: Mapping[str, int]  # number of lost or rejected shares, by reason
     error: str | None
     folder: str | None
+    personalization: NotRequired[str]  # a sentence that states the outcome of `personalize`
 
 
 class PeerSummary(RunSummary):
@@ -118,6 +119,14 @@ class SimulationSummary(RunSummary):
 def mean_and_worst(values: Sequence[float], worst: Callable[[Sequence[float]], float] = min) -> MeanAndWorst | None:
     """Return the mean and the worst of a sequence of values, or None if it is empty."""
     return {"mean": sum(values) / len(values), "worst": worst(values)} if values else None
+
+
+def describe_personalization(names: Sequence[str], peers: int) -> str:
+    """Return a sentence that states which of several peers have a personalized model, given their names."""
+    if not names:
+        return "Not personalized: no gain was found on validation samples. Use the common model."
+    helped = f"{len(names)} of {pluralize(peers, 'peer')} ({format_names(names)})"
+    return f"Personalizing lowered the validation loss of {helped}. For their own data, use the files in models/tuned/."
 
 
 def comparison_rows(summary: Mapping[str, Any]) -> tuple[str, list[tuple[str, str, str]]]:

@@ -17,7 +17,7 @@ _RUN_KINDS = {"live": "live run", "simulated": "simulation"}
 _RELATED_PAGES = {
     **dict.fromkeys(("step_s", "latency", "bandwidth", "churn", "engine"), "[simulation reference](simulation.md)"),
     **dict.fromkeys(("target", "task", "missing", "ignore"), "[reference of data formats](data_formats.md)"),
-    **dict.fromkeys(("share", "buffers", "tune", "metrics"), "[training reference](training.md)"),
+    **dict.fromkeys(("share", "buffers", "tune", "personalize", "metrics"), "[training reference](training.md)"),
 }
 
 
