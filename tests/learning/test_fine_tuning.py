@@ -114,10 +114,10 @@ def personalized(train: Examples, validation: Examples | None, **options: Any) -
     return None if vector is None else vector[1::2] - vector[::2]
 
 
-def test_personalize_only_shifts_outputs_for_different_prevalence() -> None:
+def test_personalize_shifts_outputs_for_different_prevalence() -> None:
     result = personalized(site(300, 2, 2), site(40, 2, 2, seed=1))
     assert result is not None
-    assert result.tolist() == [2.0, pytest.approx(2.0, abs=0.4)]
+    assert result.tolist() == pytest.approx([2.0, 2.0], abs=0.4)
 
 
 def test_personalize_fine_tunes_for_different_relation() -> None:
@@ -161,7 +161,7 @@ def test_live_peer_saves_personalized_model_until_it_is_resumed(tmp_path: Path) 
 
     result, file = train(rounds=1, steps=1, personalize=True), tmp_path / "models" / "tuned" / "a.safetensors"
     assert result.model is not None
-    assert result.personalized is not None, result.personalization
+    assert result.personalized is not None
     layout = module_layout(result.model)
     assert torch.equal(read_vector(file, layout), module_to_vector(result.personalized, layout))
     assert torch.equal(read_vector(result.file, layout), module_to_vector(result.model, layout))

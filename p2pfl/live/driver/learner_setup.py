@@ -366,7 +366,7 @@ class LearnerSetup:
         self, recipe: NetworkRecipe
     ) -> tuple[DatasetLike | None, DatasetLike | None, Examples | None]:
         """Return the training, test and validation data. The validation data is None unless it was requested."""
-        if not self.validation and not recipe.stops_early:
+        if not (self.validation or recipe.stops_early or recipe.personalize):
             return *self.datasets, None
         data = to_learner_datasets(*self.datasets)
         if not (fraction := validation_fraction(data.train, self.validation, recipe)):
