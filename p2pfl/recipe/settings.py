@@ -218,7 +218,6 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "models/tuned/ if its validation samples show a gain. That model is not sent to other peers.",
             TRAINING,
             LIVE_COMMANDS,
-            changeable=("live", "simulated"),
             since="0.2.0",
         ),
     ] = False

@@ -149,17 +149,17 @@ def test_simulation_saves_personalized_models_beside_common_ones(tmp_path: Path)
         assert torch.equal(saved, module_to_vector(run.model("1", personalized=is_personalized), run.layout))
         assert torch.equal(saved, run.vectors[1]) != is_personalized
     assert "2 of 2 peers" in run.summary["personalization"]
-    p2pfl.simulate(**settings, rounds=3, personalize=False, validation=0.2, resume=True)
-    assert not list(tmp_path.glob("models/tuned/*"))
+    p2pfl.simulate(**settings, rounds=3, personalize=True, validation=0.2, resume=True, save_models=False)
+    assert not list(tmp_path.glob("models/tuned/*"))  # the earlier files were not left behind
 
 
 def test_live_peer_saves_personalized_model_until_it_is_resumed(tmp_path: Path) -> None:
     def train(**settings: Any) -> p2pfl.Result:
         torch.manual_seed(0)
         options = {"network": "n", "insecure": True, "discovery": no_discovery, "min_peers": 1, "out": tmp_path}
-        return asyncio.run(p2pfl.Peer("a", torch.nn.Linear(1, 2), site(200, 0, 3), **options, **settings).run())
+        return asyncio.run(p2pfl.Peer("a", torch.nn.Linear(1, 2), site(200, 0, 2), **options, **settings).run())
 
-    result, file = train(rounds=1, steps=1, personalize=True), tmp_path / "models" / "tuned" / "a.safetensors"
+    result, file = train(rounds=1, lr=0.5, personalize=True), tmp_path / "models" / "tuned" / "a.safetensors"
     assert result.model is not None
     assert result.personalized is not None
     layout = module_layout(result.model)
@@ -168,5 +168,5 @@ def test_live_peer_saves_personalized_model_until_it_is_resumed(tmp_path: Path) 
     assert not torch.equal(read_vector(file, layout), result.vector)
     assert str(file) in result.personalization
     assert load_model_source(file) == load_model_source(result.file) is not None
-    assert train(rounds=2, personalize=False, resume=True).personalized is None
+    assert train(rounds=8, resume=True).personalized is None  # the common model now fits
     assert not file.exists()
