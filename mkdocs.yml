@@ -63,6 +63,7 @@ nav:
           - guides/initial_weights.md
           - guides/data_files.md
           - guides/test_scores.md
+          - guides/images.md
           - guides/text.md
           - guides/gpu.md
           - guides/tracking.md

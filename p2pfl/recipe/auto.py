@@ -31,6 +31,8 @@ AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in g
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
 VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run with `stop_after` holds out by default
 _STILL_IMPROVING = 0.01  # relative decrease of the loss in the last fifth of a run
+_MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for
+_MAX_PHOTO_SIZE = 160  # pixels; takes half the time of the backbone's own 224
 _KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
 _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
 
@@ -54,7 +56,12 @@ def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
 def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     if is_private:
         return {"model": "scattering", "lr": 1.0, "batch_size": 128}
-    return {"model": "cnn", "optimizer": "adamw", "lr": 0.002, "steps": 20, "rounds": 200, "stop_after": 15}
+    channels, *sides = data.input_shape
+    model = "scattering:hidden=512,dropout=0.3"
+    if channels in (1, 3) and min(sides) >= _MIN_PHOTO_SIDE:
+        model = "resnet18" if max(sides) <= _MAX_PHOTO_SIZE else f"resnet18:size={_MAX_PHOTO_SIZE}"
+    training: dict[str, Setting] = {"optimizer": "adamw", "lr": 0.001, "batch_size": 64, "epochs": 1}
+    return {"model": model, **training, "rounds": 50, "stop_after": 8}
 
 
 def _for_text(data: DataProfile, is_private: bool) -> dict[str, Setting]:

@@ -277,7 +277,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         str,
         SettingInfo(
             "Model: auto (also chooses how to train), mlp, mlp:hidden=256-128, cnn, scattering, logistic, tabm, gru, "
-            "transformer, or package.module:function.",
+            "transformer, resnet18, or package.module:function.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,

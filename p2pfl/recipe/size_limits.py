@@ -281,7 +281,7 @@ def _min_parameters(model: str) -> int:
         return parse_model_width(option, options.get(option, default))
 
     match parse_name(model):
-        case "mlp":
+        case "mlp" | "scattering":
             widths = [parse_model_width("hidden", text) for text in options.get("hidden", "128").split("-")]
             return sum(inputs * outputs for inputs, outputs in pairwise([1, *widths, 1]))
         case "cnn":

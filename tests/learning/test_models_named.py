@@ -160,3 +160,11 @@ def test_invalid_model_spec_is_rejected_with_fix(
         build_model(spec, shape, outputs, 0)
     assert mentions(caught.value, *facts)
     assert "\n" not in str(caught.value)
+
+
+def test_scattering_with_hidden_layer_keeps_color() -> None:
+    model = build_model("scattering:hidden=8", (3, 8, 8), 2)
+    assert _shapes(model) == [[8, 27 * (16 + 2)], [8], [2, 8], [2]]
+    image = torch.tensor([1.0, 0.5, 0.0]).view(1, 3, 1, 1).expand(1, 3, 8, 8)
+    means = next(model.children())(image)[0, 27 * 16 : 27 * 17]
+    assert means[::9].tolist() == [4.0, 2.0, 0.0]

@@ -50,7 +50,7 @@ def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
                 "model= in Python."
             )
         _check_file_matches_model(path, facts)
-        model = build_model(facts.model, facts.input_shape, facts.outputs, seed=0)
+        model = build_model(facts.model, facts.input_shape, facts.outputs, downloads=False)
     _size_lazy_layers(path, model)
     layout = _layout_matching_file(path, model)
     load_vector_into_module(model, layout, read_vector(path, layout))
@@ -84,7 +84,9 @@ def _check_file_matches_model(path: Path, facts: ModelMetadata) -> None:
         )
     try:
         with torch.device("meta"):  # allocates no memory, since a file can name a model of any size
-            layout = _layout_matching_file(path, build_model(facts.model, facts.input_shape, facts.outputs, seed=0))
+            layout = _layout_matching_file(
+                path, build_model(facts.model, facts.input_shape, facts.outputs, downloads=False)
+            )
     except (RuntimeError, OverflowError, TypeError) as error:
         raise ModelError(f"{path}: cannot build model {facts.model}: {str(error).partition(chr(10))[0]}") from error
     with open_tensor_file(path) as file:

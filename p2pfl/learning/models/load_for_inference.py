@@ -49,7 +49,9 @@ def _load_module(
     file: Path, facts: ModelMetadata, spec: str | None, input_shape: Sequence[int], outputs: int
 ) -> nn.Module:
     if spec is not None:
-        return load_model(file, build_model(spec, facts.input_shape or input_shape, facts.outputs or outputs, seed=0))
+        return load_model(
+            file, build_model(spec, facts.input_shape or input_shape, facts.outputs or outputs, downloads=False)
+        )
     if read_graph(file) is not None:
         return load_model(file)
     if not facts.model or is_function_reference(facts.model):
@@ -61,7 +63,7 @@ def _load_module(
     try:
         with torch.device("meta"):  # allocates no memory, since a file can name a model of any size
             required_bytes = module_layout(
-                build_model(facts.model, facts.input_shape, facts.outputs, seed=0)
+                build_model(facts.model, facts.input_shape, facts.outputs, downloads=False)
             ).vector_bytes
     except (RuntimeError, OverflowError) as error:
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]

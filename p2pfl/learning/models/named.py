@@ -4,6 +4,7 @@ import difflib
 import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeAlias
 
 import torch
@@ -15,7 +16,7 @@ from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preproce
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
-from p2pfl.learning.models import next_word
+from p2pfl.learning.models import next_word, pretrained
 from p2pfl.learning.models.scattering import Scattering
 from p2pfl.learning.models.tabm import TabM
 from p2pfl.learning.models.text import GRU, Transformer
@@ -33,7 +34,9 @@ _TEXT_MODELS = ("gru", "transformer")
 _DEFAULT_MODELS = ("mlp", "scattering")  # default models of a recipe, without and with differential privacy
 
 
-def build_model(spec: str | Builder, input_shape: Sequence[int], outputs: int, seed: int = 0) -> nn.Module:
+def build_model(
+    spec: str | Builder, input_shape: Sequence[int], outputs: int, seed: int = 0, *, downloads: bool = True
+) -> nn.Module:
     """Build a model with initial weights determined by `seed`, leaving PyTorch's default generator unchanged.
 
     The built-in models, with their options and defaults, are:
@@ -41,7 +44,10 @@ def build_model(spec: str | Builder, input_shape: Sequence[int], outputs: int, s
     - `mlp` (hidden=128, dropout=0): A multilayer perceptron.
     - `cnn` (channels=16, hidden=128, dropout=0): A network with two convolutional layers.
     - `scattering`: A linear layer on fixed image features, for small datasets or strong privacy noise. For inputs other
-      than images, it is the same as `logistic`.
+      than images, it is the same as `logistic`. With hidden=N (and dropout=0), it is a multilayer perceptron on these
+      features and on the brightness and contrast of each channel.
+    - `resnet18` or another pretrained model of timm (unfreeze=0, size, augment=crop): A linear layer on a pretrained
+      backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
     - `tabm` (hidden=96, layers=2, members=4, dropout=0.1): An ensemble with shared weights, for tables.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
@@ -55,6 +61,7 @@ def build_model(spec: str | Builder, input_shape: Sequence[int], outputs: int, s
         input_shape: The shape of one input, without the batch dimension.
         outputs: The number of classes or of values to predict.
         seed: The seed of the recipe. Peers with the same seed start from identical weights.
+        downloads: Whether a pretrained model gets its published weights. Not needed if saved weights are loaded next.
 
     Raises:
         ModelError: The name or an option is unknown, or the model does not support the shapes.
@@ -71,7 +78,7 @@ def build_model(spec: str | Builder, input_shape: Sequence[int], outputs: int, s
             return _call_builder(spec, getattr(spec, "__name__", "the model function"), shape, outputs)
         if spec.partition(":")[0] not in _BUILDERS and is_function_reference(spec):
             return _call_builder(_import_builder(spec), spec, shape, outputs)
-        return _build_builtin(spec, shape, outputs)
+        return _build_builtin(spec, shape, outputs, downloads)
 
 
 def default_model_for(data: str, spec: str, target: str | None = None) -> str:
@@ -134,19 +141,21 @@ def adapt_model_spec(data: Data, spec: str) -> str:
     return f"{name}:{options}" if options else name
 
 
-def _build_builtin(spec: str, shape: tuple[int, ...], outputs: int) -> nn.Module:
+def _build_builtin(spec: str, shape: tuple[int, ...], outputs: int, downloads: bool) -> nn.Module:
     try:
         parsed = parse(spec)
     except UsageError as error:
         raise ModelError(f"{without_period(error)}. An example of a valid model is mlp:hidden=256-128.") from error
-    if parsed.name not in _BUILDERS:
+    if parsed.name not in _BUILDERS and not pretrained.is_pretrained_name(parsed.name):
         close_matches = difflib.get_close_matches(parsed.name, _BUILDERS, n=1)
         hint = f"Did you mean {close_matches[0]}? " if close_matches else ""
         names = ", ".join(name for name in _BUILDERS if name != "point")  # `point` is only for quadratic datasets
         raise ModelError(
-            f"unknown model {parsed.name!r}. {hint}Choose one of auto, {names}, or specify package.module:function."
+            f"unknown model {parsed.name!r}. {hint}Choose one of auto, {names}, a pretrained model such as resnet18 "
+            "(with the timm extra installed), or specify package.module:function."
         )
-    builder, valid_options = _BUILDERS[parsed.name]
+    build_pretrained = partial(pretrained.build_pretrained, parsed.name, downloads)
+    builder, valid_options = _BUILDERS.get(parsed.name, (build_pretrained, pretrained.OPTIONS))
     for option in parsed.options:
         if option not in valid_options:
             options_hint = f"Valid options: {', '.join(valid_options)}" if valid_options else "It takes no options"
@@ -218,9 +227,10 @@ def _build_logistic(shape: tuple[int, ...], outputs: int, options: Mapping[str, 
 
 def _build_scattering(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
     if not _is_image_shape(shape):
-        return _build_logistic(shape, outputs, options)
-    features = Scattering(shape)
-    return nn.Sequential(features, nn.Linear(features.features, outputs))
+        return (_build_mlp if "hidden" in options else _build_logistic)(shape, outputs, options)
+    widths = [parse_model_width("hidden", text) for text in options["hidden"].split("-")] if "hidden" in options else []
+    features = Scattering(shape, with_moments=bool(widths))
+    return nn.Sequential(features, *_dense_layers(features.features, widths, outputs, _parse_dropout(options)))
 
 
 def _build_mlp(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
@@ -329,7 +339,7 @@ def _parse_dropout(options: Mapping[str, str]) -> float:
 _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]], nn.Module], tuple[str, ...]]] = {
     "mlp": (_build_mlp, ("hidden", "dropout")),
     "cnn": (_build_cnn, ("channels", "hidden", "dropout")),
-    "scattering": (_build_scattering, ()),
+    "scattering": (_build_scattering, ("hidden", "dropout")),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
     "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout")),

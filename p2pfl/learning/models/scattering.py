@@ -19,18 +19,20 @@ _FILTER_SIZE = 7  # filter height and width in pixels
 _ENVELOPE_STD = 1.5  # standard deviation of the filter envelope along the wave direction, in pixels
 _FREQUENCY = 1.5  # radians per pixel, which responds to lines about two pixels wide
 _MAX_CELLS_PER_SIDE = 7  # maximum number of pooling cells along each side
+_MOMENT_SCALE = 4  # gives the moments of pixels from 0 to 1 about the spread of the normalized features
 _TARGET_IMAGE_SIZE = 28  # larger images are first downsampled to about this many pixels per side
 
 
 class Scattering(nn.Module):
     """A fixed scattering transform that maps images [k, channels, height, width] to features [k, features].
 
-    Each feature map is normalized to zero mean and unit variance within each image.
+    Each feature map is normalized to zero mean and unit variance within each image. That removes color and
+    contrast, so `with_moments` appends the mean and the standard deviation of each map.
     """
 
     filters: torch.Tensor  # [2 * directions, 1, size, size], with alternating real and imaginary parts
 
-    def __init__(self, shape: Sequence[int]) -> None:
+    def __init__(self, shape: Sequence[int], *, with_moments: bool = False) -> None:
         """Create the transform for images of shape [channels, height, width] with at least 8×8 pixels."""
         super().__init__()
         channels, *sides = shape
@@ -41,7 +43,8 @@ class Scattering(nn.Module):
             min(_MAX_CELLS_PER_SIDE, sides[1] // width // 2),
         )
         self._kinds = channels * (1 + _NUM_ORIENTATIONS)
-        self.features = self._kinds * math.prod(self._cells)
+        self._with_moments = with_moments
+        self.features = self._kinds * (math.prod(self._cells) + 2 * with_moments)
         self.register_buffer("filters", _gabor_filters(), persistent=False)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
@@ -53,7 +56,12 @@ class Scattering(nn.Module):
         cells = [_average_cells(maps, self._cells) for maps in (images, magnitude)]
         # Use shape[0], because torch.export would turn len() into a constant and fix the batch size of the graph.
         feature_maps = torch.cat(cells, 1).reshape(inputs.shape[0], self._kinds, -1)
-        return functional.group_norm(feature_maps, self._kinds).flatten(1)
+        features = functional.group_norm(feature_maps, self._kinds).flatten(1)
+        if not self._with_moments:
+            return features
+        mean = feature_maps.mean(2, keepdim=True)
+        moments = torch.cat([mean[:, :, 0], ((feature_maps - mean).square().mean(2) + 1e-12).sqrt()], 1)
+        return torch.cat([features, _MOMENT_SCALE * moments], 1)
 
 
 def _average_cells(maps: torch.Tensor, cells: tuple[int, int]) -> torch.Tensor:
