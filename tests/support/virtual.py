@@ -325,7 +325,8 @@ class VirtualNetwork:
                 if changed is not None:
                     average, out = out, out + changed
                 excluded = effect.parties if diverged else ()
-                self.feed_later(node, Mixed(round, out, distance, 0.1, diverged=excluded, average=average), 0.1)
+                mixed = Mixed(round, out, distance, 0.1, diverged=excluded, average=average, candidate=out)
+                self.feed_later(node, dataclasses.replace(mixed, validation_loss=node.validation_loss(round)), 0.1)
             case AllowSnapshot(token, newcomer):
                 self.feed_later(node, SnapshotAllowed(token, newcomer, payload_hash(node.bodies[token].vector)), 0.001)
             case Rekey():

@@ -113,6 +113,7 @@ class VirtualPeer:
     codes: dict[str, str] = field(default_factory=dict)  # digests of custom functions, keyed by setting
     scale_sums: list[MaskScales] = field(default_factory=list)
     train_s: Callable[[int], float] = lambda round: 1.0
+    validation_loss: Callable[[int], float | None] = lambda round: None
     prepare_s: float = 0.0
     start_round: int = 0
     progress: tuple[str, int] = ("", 0)  # the core's current state and round
@@ -236,6 +237,8 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         recover=bool(values.get("recover", False)),
         totals=bool(values.get("totals", False)),
         exchange=str(values.get("exchange", "average")),
+        stop_after=int(values.get("stop_after", 0)),
+        is_robust=bool(values.get("robust", False)),
         balanced=bool(values.get("balanced", False)),
         timetable=Timetable(int(values["rounds"]), bool(values.get("overlap", False))),
     )

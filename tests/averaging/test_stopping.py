@@ -1,0 +1,32 @@
+"""Tests for the rule that selects the best round from the peers' validation losses."""
+
+from p2pfl.averaging.stopping import StoppingRule
+
+
+def decide(rounds, patience=2, **options) -> tuple[int, bool]:
+    rule = StoppingRule(patience, **options)
+    for round, losses in enumerate(rounds):
+        rule.record(round, losses, f"model {round}")
+    assert rule.best_model == f"model {rule.best_round}"
+    return rule.best_round, rule.has_converged
+
+
+def test_converges_after_patience_rounds_without_a_clear_improvement() -> None:
+    rounds = [{"a": 2.0}, {"a": 1.0}, {"a": 0.9999}, {"a": 1.5}]
+    assert decide(rounds[:3]) == (1, False)
+    assert decide(rounds) == (1, True)
+    assert decide([{"a": -1.0}, {"a": -2.0}, {"a": -2.0001}]) == (1, False)
+
+
+def test_compares_rounds_only_on_peers_that_reported_both() -> None:
+    assert decide([{"a": 1.0, "b": 9.0}, {"a": 2.0}]) == (0, False)
+    assert decide([{"a": 2.0}, {"a": 1.0, "b": 9.0}]) == (1, False)
+
+
+def test_prefers_the_latest_round_without_losses() -> None:
+    assert decide([{"a": 1.0}, {}, {}, {}]) == (3, False)
+
+
+def test_robust_rule_follows_the_majority() -> None:
+    rounds = [{"a": 2.0, "b": 2.0, "c": 0.0}, {"a": 1.0, "b": 1.0, "c": 1e9}]
+    assert (decide(rounds)[0], decide(rounds, is_robust=True)[0]) == (0, 1)

@@ -1,0 +1,79 @@
+"""Tests for training until convergence and for rollback, in one learner, in live peers and in simulations."""
+
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.errors import TrainingError, UsageError
+from p2pfl.events import Told
+from p2pfl.learning.training.converged import MovingAverage
+from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.recipe.toml import read_recipe
+from p2pfl.release.log import open_release_log
+from tests.support.linear_learners import never_stop
+
+
+def regression(rows=120, seed=0):
+    generator = torch.Generator().manual_seed(seed)
+    inputs = torch.randn(rows, 3, generator=generator)
+    return inputs, inputs.sum(1, keepdim=True) + 0.3 * torch.randn(rows, 1, generator=generator)
+
+
+def test_moving_average_forgets_early_models_quickly_and_returns_copies() -> None:
+    average = MovingAverage()
+    results = [average.update(torch.tensor([value])) for value in (8.0, 0.0, 0.0)]
+    assert torch.cat(results).tolist() == pytest.approx([8.0, 2.0, 0.8])
+
+
+def test_learner_repeats_a_diverging_round_with_a_lower_learning_rate() -> None:
+    def learner(rollback):
+        return TorchLearner(
+            torch.nn.Linear(3, 1), regression(), regression(seed=1), lr=300, steps=30, rollback=rollback
+        )
+
+    with pytest.raises(TrainingError, match="--model auto"):
+        learner(False).train(0, None, never_stop)
+    recovering = learner(True)
+    assert [recovering.train(round, None, never_stop).lowered_lr for round in (0, 1)] == [pytest.approx(0.3), None]
+    assert recovering.evaluate().loss < 0.2
+
+
+@pytest.mark.parametrize("engine", ["matrix", "event"])
+def test_simulation_recovers_converges_and_saves_the_best_round(engine, tmp_path) -> None:
+    data = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 3, "engine": engine}
+    run = p2pfl.simulate(**data, rounds="auto", stop_after=3, lr=300.0, steps=5, out=tmp_path)
+    summary = run.summary
+    assert (summary["converged"], summary["stopped"], summary["ended_early"]) == (True, False, None)
+    assert summary["rounds"] == summary["best"]["round"] + 3 + 1
+    assert any("diverged in round 1" in text for text in summary["warnings"])
+    inputs, targets = data["test"]
+    losses = [torch.nn.functional.mse_loss(run.model(peer)(inputs), targets).item() for peer in range(3)]
+    assert summary["loss"]["worst"] == pytest.approx(max(losses), rel=1e-5)
+    assert max(losses) < 0.2
+    with pytest.raises(UsageError, match="converged"):
+        p2pfl.simulate(**data, out=tmp_path, resume=True)
+
+
+def test_simulated_auto_run_repeats_from_its_recipe_file(tmp_path) -> None:
+    data = {"train": regression(), "test": regression(seed=1)}
+    first = p2pfl.simulate(**data, model="auto", peers=2, rounds=2, steps=2, out=tmp_path)
+    recipe = read_recipe(tmp_path / "recipe.toml")
+    assert recipe.model.startswith("tabm")
+    assert torch.equal(p2pfl.simulate(recipe, **data).vectors, first.vectors)
+
+
+@pytest.mark.system
+def test_live_peers_adopt_auto_keep_the_best_model_and_log_their_losses(tmp_path) -> None:
+    told = []
+    network = p2pfl.LocalNetwork(sinks=(lambda event: isinstance(event, Told) and told.append(event.text),))
+    train, test = regression(), regression(seed=1)
+    network.add("a", "auto", train, test, stop_after=2, lr=0.05, out=tmp_path, gate=lambda account: account)
+    network.add("b", "auto", regression(seed=2), test)
+    first, second = network.run().values()
+    assert (first.converged, first.round, first.best.round) == (True, first.best.round + 3, second.best.round)
+    assert first.settings["model"].startswith("tabm")
+    assert sum("tabm" in text and "lr 0.05" in text for text in told) == 2
+    saved = p2pfl.load_model(first.file)
+    assert torch.nn.functional.mse_loss(saved(test[0]), test[1]).item() == pytest.approx(first.loss, rel=1e-5)
+    assert [entry.what for entry in open_release_log().entries].count("validation") == 1
+    assert p2pfl.Peer("a", "auto", train, network="local", out=tmp_path, resume=True, insecure=True).finished(None)
