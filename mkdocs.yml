@@ -54,6 +54,7 @@ nav:
   - Guides:
       - Get started:
           - guides/demos.md
+          - guides/auto.md
           - guides/notebook.md
           - guides/in_process.md
           - guides/web_page.md

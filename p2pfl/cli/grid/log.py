@@ -114,7 +114,7 @@ def _zero_epsilon(run: str) -> float:
 
 def _is_request_result(entry: "ReleaseLogEntry") -> bool:
     """Return whether a log entry records a result that was released for another peer's request."""
-    return bool(entry.request) and entry.what not in ("schema", "scales")
+    return bool(entry.request) and entry.what not in ("schema", "scales", "validation")
 
 
 def _load_display_names(entries: "list[ReleaseLogEntry]", runs: "list[RunReleaseSummary]") -> "DisplayNames":

@@ -20,7 +20,7 @@ from p2pfl.types import PeerId
 _MAX_LISTED = 4  # names or column selections listed per sentence
 _YES_NO = {True: "yes", False: "no"}
 _PRETRAINED_NOTE = "The run started from a model file, whose contents are not covered by this epsilon"
-_METADATA_KINDS = ("schema", "scales")
+_METADATA_KINDS = ("schema", "scales", "validation")
 
 EpsilonLookup: TypeAlias = Callable[[str], float]  # maps a run ID to its epsilon in the privacy ledger
 
