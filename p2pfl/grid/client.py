@@ -109,7 +109,7 @@ class Network(Session):
         loss: "Loss | None" = None,
         *,
         data: "str | FoundDatasets",
-        rounds: int = 20,
+        rounds: int | str = 20,
         name: str = "",
         purpose: str = "",
         optimizer: str | None = None,
@@ -127,11 +127,12 @@ class Network(Session):
 
         Args:
             model: A module, which is sent as a graph of supported operations with its weights, or a model name such as
-                `mlp` or `cnn`.
+                `mlp` or `cnn`. With `auto`, the model and all settings that you omit are chosen from the datasets'
+                schema and the owners' policies.
             loss: "cross-entropy", "mean-squared-error", "binary-cross-entropy", or a function of (outputs, targets).
                 The default depends on the task.
             data: A query that selects the datasets, as in `search`, or the result of `search`.
-            rounds: The number of training rounds.
+            rounds: The number of training rounds. Owners never stop early, so "auto" means 20.
             name: The name of the run, which is shown to the owners. Defaults to the model's name.
             purpose: The purpose of the training, which is shown to the owners.
             optimizer: "sgd", "sgd:momentum=.9" or "adam". The default depends on the data and the privacy settings.

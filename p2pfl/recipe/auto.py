@@ -70,10 +70,15 @@ def _for_text(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     return {"model": "gru", "optimizer": "adamw", "lr": 0.003, "steps": 20, "rounds": 200, "stop_after": 15}
 
 
+def choose_topology(peers: int) -> str:
+    """Return the topology that `auto` uses for this number of peers."""
+    return "complete" if peers <= MAX_COMPLETE_PEERS else "random-regular:k=8"
+
+
 def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict[str, Setting]:
     choose = {"table": _for_tables, "image": _for_images, "text": _for_text}[data.kind]
     choices = choose(data, _is_private(settings))
-    choices |= {"topology": "complete" if peers <= MAX_COMPLETE_PEERS else "random-regular:k=8", "rollback": True}
+    choices |= {"topology": choose_topology(peers), "rollback": True}
     choices["personalize"] = not settings.get("tune")
     if "epochs" in settings or "steps" in settings:
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}

@@ -157,6 +157,13 @@ def test_form_requires_purpose_and_ranges_that_cannot_be_queried():
         validate_proposal_form(ProposalForm(ids=[], purpose=" "), three, pulse)
 
 
+@pytest.mark.parametrize(("epsilon", "model"), [(4, "linear model"), (0, "neural network")])
+def test_auto_is_preselected_and_preview_names_its_model(epsilon, model):
+    first = proposal_options([make_card("north")], PATIENTS)["models"][0]["value"]
+    form = ProposalForm(ids=[], purpose="to plan beds", model=first, epsilon=epsilon)
+    assert (first, model in " ".join(preview_for_owners(form, PATIENTS, "sofia"))) == ("auto", True)
+
+
 def test_preview_shows_what_owners_will_read():
     form = ProposalForm(ids=[], purpose="to plan beds", model="logistic", epsilon=4)
     preview = " ".join(preview_for_owners(form, PATIENTS, "sofia"))

@@ -129,6 +129,12 @@ def test_invalid_settings_raise_protocol_error() -> None:
             request(NO_NOISE_POLICY, proposal(**settings))
 
 
+@pytest.mark.parametrize("setting", [{"stop_after": 5}, {"rollback": True}, {"personalize": True}, {"model": "auto"}])
+def test_unresolved_or_loss_dependent_settings_are_rejected(setting: dict) -> None:
+    with pytest.raises(ProtocolError, match="impossible settings"):
+        request(NO_NOISE_POLICY, proposal(**setting))
+
+
 def test_secure_sum_size_depends_on_topology() -> None:
     def sum_size(**settings: str | int | bool) -> int:
         return request(NO_NOISE_POLICY, proposal(**settings)).asked.summed

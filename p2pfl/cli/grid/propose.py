@@ -14,20 +14,20 @@ from p2pfl.cli.output import printing
 from p2pfl.errors import UsageError
 from p2pfl.printable import printable
 from p2pfl.recipe.settings import DATA, TRAINING
+from p2pfl.types import AUTO
 
 if TYPE_CHECKING:
     from p2pfl.grid.training.run_records import RunRecord
 
 PROPOSAL_PANEL = "Proposal"
-_DEFAULT_ROUNDS = 20
 EXAMPLES = """Examples:
 
-p2pfl propose --data "#mnist" --model cnn --rounds 20 --wait
+p2pfl propose --data "#mnist" --model auto --wait
 p2pfl propose --data "#xray" --model mymodels:lungs --rounds 30 --epsilon 4 --purpose "a study of pneumonia"
 p2pfl propose recipe.toml --data "#mnist #train" """.rstrip()
 
 
-@with_settings("propose", rounds=str(_DEFAULT_ROUNDS))
+@with_settings("propose", rounds="20")
 def command(
     *,
     recipe: options.Recipe = None,
@@ -119,20 +119,24 @@ def command(
         settings["min_peers"] = owners
     settings = {**_read_recipe_settings(recipe), **settings}
     resolved_recipe = build_network_recipe(settings)  # reject invalid settings before contacting any owner
-    model, rounds = str(settings.pop("model", resolved_recipe.model)), int(settings.pop("rounds", 0)) or _DEFAULT_ROUNDS
+    model, rounds = str(settings.pop("model", resolved_recipe.model)), settings.pop("rounds", 0)
+    recipe_optimizer = str(settings.pop("optimizer", "")) or None
     with connect(key_ring.name, peers=tuple(peer or ()), interface=interface) as client:
         with console.status(f"sending the proposal to the owners of {data!r} …"):
             run = client.propose(
                 model,
                 loss,
                 data=data,
-                rounds=rounds,
+                rounds=rounds if isinstance(rounds, int) and rounds else AUTO,
                 name=name,
                 purpose=purpose,
-                optimizer=optimizer,
+                optimizer=optimizer or recipe_optimizer,
                 ranges=_parse_ranges(range or ()),
                 **settings,
             )
+        if run.choices:
+            choices = ", ".join(f"{setting} {value}" for setting, value in run.choices.items())
+            printing.print_line(console, printable(f"auto: the proposal uses {choices}"))
         record = follow_run(console, run) if wait else run.refresh()
     print_run(console, record, json)
     if record.state == "incomplete":
@@ -169,10 +173,13 @@ def _read_recipe_settings(recipe: Path | None) -> dict[str, Any]:
         return {}
     import msgspec
 
+    from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, explicit_settings, is_auto
     from p2pfl.recipe.recipe import NetworkRecipe
     from p2pfl.recipe.toml import read_recipe
 
     settings, defaults = msgspec.structs.asdict(read_recipe(recipe).network), msgspec.structs.asdict(NetworkRecipe())
+    if is_auto(settings["model"]):  # the file records which of the defaults are explicit
+        settings, defaults = explicit_settings(settings), defaults | dict.fromkeys(AUTOMATIC_SETTINGS)
     return {key: value for key, value in settings.items() if value != defaults[key]}
 
 

@@ -9,10 +9,9 @@ from p2pfl.desk.scientist.datasets import DatasetGroup, policy_permissions
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.questions.grouping import MIN_OWNERS
+from p2pfl.grid.training.auto_proposal import DEFAULT_EPSILON, DEFAULT_ROUNDS, choose_model
 from p2pfl.printable import format_names, pluralize
-
-DEFAULT_ROUNDS = 20
-_DEFAULT_EPSILON = 4.0
+from p2pfl.types import AUTO
 
 
 class FormOption(NamedTuple):
@@ -23,6 +22,7 @@ class FormOption(NamedTuple):
     says: str
 
 
+_AUTO_MODEL = FormOption(AUTO, "Chosen automatically", "Selects a model that suits the data and the privacy budget.")
 _TABLE_MODELS = (
     FormOption(
         "logistic",
@@ -99,8 +99,8 @@ def proposal_options(cards: DatasetGroup, schema: Schema) -> dict[str, Any]:
     return {
         "models": [choice._asdict() for choice in _model_options(schema)],
         "budgets": [choice._asdict() for choice in budgets],
-        "epsilon": _DEFAULT_EPSILON
-        if _DEFAULT_EPSILON in allowed_epsilons
+        "epsilon": DEFAULT_EPSILON
+        if DEFAULT_EPSILON in allowed_epsilons
         else max(allowed_epsilons, default=max_epsilon),
         "rounds": DEFAULT_ROUNDS,
         "ranges": list(schema.columns_without_range),
@@ -136,7 +136,8 @@ def validate_proposal_form(form: ProposalForm, cards: DatasetGroup, schema: Sche
 
 def preview_for_owners(form: ProposalForm, schema: Schema, proposer: str) -> list[str]:
     """Return sentences that preview a training proposal from the data owners' point of view."""
-    model = next((choice.title for choice in _model_options(schema) if choice.value == form.model), form.model)
+    name = choose_model(schema, is_private=bool(form.epsilon)).partition(":")[0] if form.model == AUTO else form.model
+    model = next((choice.title for choice in _model_options(schema) if choice.value == name), name)
     features_text = (
         (f"The model uses {format_names([column.name for column in schema.columns if column.width])}")
         if schema.columns
@@ -155,7 +156,7 @@ def preview_for_owners(form: ProposalForm, schema: Schema, proposer: str) -> lis
 
 
 def _model_options(schema: Schema) -> Sequence[FormOption]:
-    return _IMAGE_MODELS if schema.is_image else _TABLE_MODELS
+    return (_AUTO_MODEL, *(_IMAGE_MODELS if schema.is_image else _TABLE_MODELS))
 
 
 def _can_query_statistics(cards: DatasetGroup) -> bool:

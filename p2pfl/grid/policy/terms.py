@@ -11,7 +11,7 @@ from p2pfl.privacy.aggregation.masks import MIN_SENDERS
 from p2pfl.privacy.aggregation.recovery import recovery_threshold
 from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
 from p2pfl.storage.budget.ledger import Ledger, Limit
-from p2pfl.types import PeerId
+from p2pfl.types import AUTO, PeerId
 
 if TYPE_CHECKING:
     from p2pfl.recipe.recipe import NetworkRecipe  # imports PyTorch, which listing requests does not need
@@ -39,6 +39,7 @@ def compute_terms(
         MissingExtra: If the differential privacy library is not installed.
     """
     from p2pfl.privacy.differential import plan_privacy
+    from p2pfl.recipe.auto import is_auto
     from p2pfl.recipe.from_settings import build_network_recipe, received_settings_error
 
     if problem := received_settings_error(proposal.recipe):
@@ -53,6 +54,11 @@ def compute_terms(
             "impossible settings",
             "data owners support only sample-level differential privacy. Remove the dp_unit setting.",
         )
+    if is_auto(recipe.model) or proposal.recipe.get("rounds") == AUTO:
+        raise ProtocolError("impossible settings", "owners approve only concrete settings. Replace auto with a value.")
+    if unsupported := [name for name in ("stop_after", "rollback", "personalize") if getattr(recipe, name)]:
+        # These need exact losses, in which an untrusted model could encode samples.
+        raise ProtocolError("impossible settings", f"data owners do not support {unsupported[0]}. Remove that setting.")
     batch = min(recipe.batch_size, max(1, samples))
     steps = recipe.steps or recipe.epochs * -(-samples // batch)
     noise = 0.0

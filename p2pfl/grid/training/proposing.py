@@ -22,6 +22,7 @@ from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.node.session import Session
 from p2pfl.grid.policy.proposal import SCHEMA_KEY, Proposal
 from p2pfl.grid.questions.found_datasets import FoundDatasets, any_member_reachable, search
+from p2pfl.grid.training.auto_proposal import DEFAULT_ROUNDS, choose_for_proposal
 from p2pfl.grid.training.common_schema import are_equivalent, compatible_schema
 from p2pfl.grid.training.losses_and_optimizers import LOSSES, default_optimizer_and_settings, parse_optimizer_options
 from p2pfl.grid.training.owner_questions import answer_owner
@@ -35,7 +36,7 @@ from p2pfl.learning.models.named import build_model
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.from_settings import RequestedSettings
 from p2pfl.safe_graph.export import export, export_loss
-from p2pfl.types import PeerId, Setting
+from p2pfl.types import AUTO, PeerId, Setting
 
 Loss: TypeAlias = str | Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -49,10 +50,13 @@ class ProposedRun:
 
     Attributes:
         id: The run ID, which is the same on all nodes. A unique prefix of it also identifies the run.
+        choices: The model, optimizer and settings that were proposed for the model "auto". Otherwise empty, as in a
+            handle from `Network.run`.
     """
 
     def __init__(self, session: Session, run: RunRecord, model: nn.Module | None = None) -> None:
         self.id = run.id
+        self.choices: Mapping[str, Setting] = {}
         self._session = session
         self._record = run
         self._model = model
@@ -199,7 +203,7 @@ def propose(
     loss: Loss | None,
     data: str | FoundDatasets,
     *,
-    rounds: int,
+    rounds: int | str,
     name: str,
     purpose: str,
     optimizer: str | None,
@@ -212,10 +216,12 @@ def propose(
     online, entries, schema = _select_datasets(session, matches, data)
     chosen = _largest_per_owner(entries)
     explicit_settings: Mapping[str, Setting] = {key: value for key, value in settings.items() if value is not None}
+    if is_automatic := model == AUTO:
+        model, optimizer, explicit_settings = choose_for_proposal(schema, chosen, optimizer, explicit_settings)
     if optimizer is None:
         optimizer, explicit_settings = default_optimizer_and_settings(schema, explicit_settings)
     run_settings = RequestedSettings.from_arguments(
-        rounds=rounds, **{"min_peers": min(2, len(chosen)), **explicit_settings}
+        rounds=DEFAULT_ROUNDS if rounds == AUTO else rounds, **{"min_peers": min(2, len(chosen)), **explicit_settings}
     ).settings
     if int(run_settings["min_peers"]) > len(chosen):
         raise UsageError(_too_few_owners_message(int(run_settings["min_peers"]), data, chosen))
@@ -242,7 +248,9 @@ def propose(
         if are_equivalent([entry.schema for entry in entries])
         else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
     )
-    return ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
+    run = ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
+    run.choices = {"model": default_name, "optimizer": optimizer, **run_settings} if is_automatic else {}
+    return run
 
 
 def build_proposal(

@@ -12,7 +12,7 @@ import {
 /** The summary at the top of a run's page. `replayed` means that the user selected the displayed `round`. */
 export function RunSummary({ run, round, replayed = false }) {
   if (run.facts.verdict && hasEnded(run.facts) && !replayed) {
-    return html`<${Verdict} run=${run} ending=${[...describeEnding(run, null), ...describeStopping(run)]} />`;
+    return html`<${Verdict} run=${run} ending=${[...describeEnding(run, null), ...describeAutomation(run)]} />`;
   }
   const [lead, ...more] = summarySentences(run, round, replayed);
   const { state, left_s: left, rounds } = run.facts;
@@ -22,6 +22,7 @@ export function RunSummary({ run, round, replayed = false }) {
       <div>
         <p class="lead" aria-live=${hasEnded(run.facts) && !replayed ? "polite" : "off"}>${lead}</p>
         ${more.map((sentence) => html`<p>${sentence}</p>`)}
+        ${describeAutomation(run).map((sentence) => html`<p class="soft">${sentence}</p>`)}
         ${
           state === "running" &&
           rounds > 0 &&
@@ -48,10 +49,10 @@ export function summarySentences(run, round, replayed) {
   else if (replayed)
     sentences.push(`After round ${round + 1}, ${describeRoundMetric(run, round)}`, describeTraining(run));
   else if (hasEnded(run.facts))
-    sentences.push(...describeEnding(run, headlineSentences), ...describeOutcome(run, round), ...describeStopping(run));
+    sentences.push(...describeEnding(run, headlineSentences), ...describeOutcome(run, round));
   else if (state === "running") {
     sentences.push(...(headlineSentences ?? [describeProgress(run), describeTraining(run)]));
-    sentences.push(describeOfflinePeers(run), ...describeStopping(run));
+    sentences.push(describeOfflinePeers(run));
     if (done > 0) sentences.push(`After round ${done}, ${describeRoundMetric(run, done - 1)}`);
   } else {
     const subject = run.peers.length === 1 ? `${capitalize(memberNoun(run))}s` : "They will";
@@ -125,15 +126,20 @@ function describeProgress(run) {
   return `${progress}: ${count(run.peers.length, memberNoun(run))} are training together.`;
 }
 
-/** Return a sentence about the end of a run that stops when it has converged, or none for other runs. */
+/** Return the sentences about what p2pfl decided by itself: when the run stops, and the settings of `auto`. */
+function describeAutomation(run) {
+  const choices = run.notices.find(({ text }) => text.startsWith("auto: ")); // see `recipe.auto.describe_choices`
+  return [describeStopping(run), choices && `With ${choices.text.replace(":", ",")}.`].filter(Boolean);
+}
+
 function describeStopping(run) {
   const { state, rounds, settings: { stop_after: patience, rounds: limit } = {} } = run.facts;
-  if (rounds || !patience) return []; // see `run_view.planned_rounds`
+  if (rounds || !patience) return ""; // see `run_view.planned_rounds`
   if (state === "running") {
-    return [`Training stops when the model no longer improves${limit ? `, after at most ${limit} rounds` : ""}.`];
+    return `Training stops when the model no longer improves${limit ? `, after at most ${limit} rounds` : ""}.`;
   }
   const done = completedRounds(run);
-  return state === "finished" && done !== limit ? [`Training converged and stopped after ${count(done, "round")}.`] : [];
+  return state === "finished" && done !== limit ? `Training converged and stopped after ${count(done, "round")}.` : "";
 }
 
 /** Return a sentence that names the offline peers, or "" if none or all of the peers are offline. */

@@ -17,9 +17,10 @@ export function Verdict({ run, ending }) {
     <div class="story" id="verdict">
       <div>
         <p class="lead" aria-live="polite">${lead}</p>
-        ${[...more, ...ending].map((text) => html`<p>${text}</p>`)}
+        ${more.length > 0 && html`<p>${more.join(" ")}</p>`}
         ${differences.map(({ baseline, text }) => html`<p><b>${subject} minus ${baseline}:</b> ${text}</p>`)}
         ${command && html`<p>To compare with training alone, run:</p><${Command} text=${command} />`}
+        ${ending.map((text) => html`<p class="soft">${text}</p>`)}
       </div>
       <div>
         <div class="scrolls" tabindex="0" role="region" aria-label="Scores on this peer’s test samples">
