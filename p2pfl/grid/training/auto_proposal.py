@@ -19,7 +19,7 @@ DEFAULT_EPSILON = 4.0
 
 def choose_model(schema: Schema, *, is_private: bool) -> str:
     """Return the name of the model that `auto` proposes, with or without differential privacy."""
-    return "scattering" if schema.is_image else "logistic" if is_private else "mlp:hidden=64-64"
+    return "scattering" if schema.is_image else "logistic" if is_private else "mlp:hidden=64"
 
 
 def choose_for_proposal(
@@ -35,9 +35,11 @@ def choose_for_proposal(
     if limits and not settings.keys() & {"epsilon", "noise"}:
         choices["epsilon"] = min(DEFAULT_EPSILON, *limits)
     is_private = any({**choices, **settings}.get(name) for name in ("epsilon", "noise"))
-    if not (schema.is_image or is_private):
-        choices |= {"batch_size": 64} if "epochs" in settings else {"batch_size": 64, "steps": 10}
+    if schema.is_image and not is_private:
+        choices |= {"batch_size": 64} if optimizer else {"batch_size": 64, "lr": 0.5}
+    elif not is_private:
+        choices |= {"batch_size": 64} if "epochs" in settings else {"batch_size": 64, "steps": 15}
         # Adam would undo the protection that clipping gives. Momentum needs the plain algorithm and a constant rate.
         if optimizer is None and not settings.keys() & {"lr", "lr_schedule", "algorithm"}:
-            optimizer, choices["lr"] = "sgd:momentum=.9", 0.1
+            optimizer, choices["lr"] = "sgd:momentum=.9", 0.2
     return choose_model(schema, is_private=is_private), optimizer, {**choices, **settings}

@@ -220,8 +220,9 @@ def propose(
         model, optimizer, explicit_settings = choose_for_proposal(schema, chosen, optimizer, explicit_settings)
     if optimizer is None:
         optimizer, explicit_settings = default_optimizer_and_settings(schema, explicit_settings)
+    rounds = DEFAULT_ROUNDS if rounds == AUTO else rounds
     run_settings = RequestedSettings.from_arguments(
-        rounds=DEFAULT_ROUNDS if rounds == AUTO else rounds, **{"min_peers": min(2, len(chosen)), **explicit_settings}
+        rounds=rounds, **{"min_peers": min(2, len(chosen)), **explicit_settings}
     ).settings
     if int(run_settings["min_peers"]) > len(chosen):
         raise UsageError(_too_few_owners_message(int(run_settings["min_peers"]), data, chosen))
@@ -249,7 +250,8 @@ def propose(
         else {**run_settings, SCHEMA_KEY: msgspec.json.encode(schema).decode()},
     )
     run = ProposedRun(session, session.run_coroutine(lambda: ask_owners(node, proposal, weights, chosen)), model)
-    run.choices = {"model": default_name, "optimizer": optimizer, **run_settings} if is_automatic else {}
+    if is_automatic:
+        run.choices = {"model": default_name, "optimizer": optimizer, "rounds": rounds, **explicit_settings}
     return run
 
 
