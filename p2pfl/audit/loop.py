@@ -49,7 +49,13 @@ def recipe_training_loop(problem: Problem) -> TrainingLoop:
 
     def learner(examples: Examples, recipe: NetworkRecipe, noise_seed: int) -> TorchLearner:
         return TorchLearner(
-            problem.build(), examples, loss=problem.loss, seat=SEAT, noise_seed=noise_seed, **recipe.learner_kwargs
+            problem.build(),
+            examples,
+            loss=problem.loss,
+            class_names=problem.data.labels,
+            seat=SEAT,
+            noise_seed=noise_seed,
+            **recipe.learner_kwargs,
         )
 
     return TrainingLoop(learner)

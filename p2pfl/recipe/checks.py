@@ -3,7 +3,7 @@
 from p2pfl.averaging.attacks.named import make_attack
 from p2pfl.averaging.compression.named import NO_COMPRESSION
 from p2pfl.averaging.method import Method
-from p2pfl.averaging.optimizers.losses import named_loss
+from p2pfl.averaging.optimizers.losses import named_loss, parse_class_weights
 from p2pfl.averaging.optimizers.named import make_lr_schedule, make_optimizer, optimizer_incompatibility
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
@@ -49,6 +49,7 @@ def check_compatibility(settings: NetworkSettings, method: Method) -> None:
     if settings.overlap:
         _check_overlap(settings, method, is_private)
     _check_optimizer(settings, method)
+    parse_class_weights(settings.class_weight, is_private=is_private)
     _check_ignored_settings(settings, method)
 
 

@@ -335,6 +335,16 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             since="0.2.0",
         ),
     ] = "auto"
+    class_weight: Annotated[
+        str,
+        SettingInfo(
+            "Class weights in the training loss: balanced (by each peer's own class counts), or weights such as "
+            "yes=5,no=1. Other classes have weight 1.",
+            TRAINING,
+            ("simulate", "sweep", "start", "demo"),
+            since="0.2.0",
+        ),
+    ] = ""
     batch_size: Annotated[_PositiveInt, SettingInfo("Number of samples per batch.", TRAINING, PROPOSAL_COMMANDS)] = 32
     alpha: Annotated[
         _NonNegativeFloat,

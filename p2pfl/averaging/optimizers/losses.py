@@ -6,6 +6,7 @@ and targets and returns the mean loss.
 """
 
 import inspect
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +20,7 @@ from p2pfl.specs import create_from_spec, parse_name, plugins
 
 LossFunction: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]  # (outputs, targets) -> mean loss
 AUTO = "auto"  # choose the loss from the targets, or use the loss that the model computes
+BALANCED = "balanced"  # weight the classes inversely to their numbers of samples
 
 
 @dataclass(frozen=True)
@@ -56,6 +58,33 @@ def named_loss(spec: str) -> NamedLoss | None:
         return None
     _resolve_loss(spec)
     return NamedLoss(spec)
+
+
+def parse_class_weights(spec: str, *, is_private: bool) -> dict[str, float]:
+    """Return the weights by class name in `NAME=WEIGHT,…`, or no weights for `balanced` and the empty string.
+
+    Raises:
+        RecipeError: If the spec is malformed, or is `balanced` in a run with differential privacy.
+    """
+    if spec == BALANCED and is_private:
+        raise RecipeError(
+            "class_weight balanced uses the number of samples in each class, which differential privacy does not "
+            "cover. State the weights instead, such as --class-weight yes=5."
+        )
+    weights: dict[str, float] = {}
+    for entry in spec.split(",") if spec not in ("", BALANCED) else ():
+        name, _, text = (part.strip() for part in entry.rpartition("="))
+        try:
+            weight = float(text)
+        except ValueError:
+            weight = math.nan
+        if not name or name in weights or not 0 < weight < math.inf:
+            raise RecipeError(
+                f"class_weight has the invalid entry {entry!r}. Use balanced, or name each class at most once with a "
+                "weight above 0, such as yes=5,no=1."
+            )
+        weights[name] = weight
+    return weights
 
 
 def cross_entropy(smoothing: float = 0.0) -> LossFunction:

@@ -378,6 +378,7 @@ class LearnerBuilder:
             data.test if len(data.test) else None,
             loss=loss_for_dataset(self.name),
             metrics=task_metrics(data),
+            class_names=data.labels,
             seat=self.seat,
             **recipe.learner_kwargs,
             device=self.device,

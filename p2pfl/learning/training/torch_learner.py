@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,7 +15,7 @@ from torch import nn
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.averaging.optimizers.optimizer import OptimizerConfig
-from p2pfl.data.examples import Examples
+from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import to_examples, to_learner_datasets, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.model_call import extract_logits
@@ -34,6 +34,7 @@ from p2pfl.learning.learner import (
     is_classification,
 )
 from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.learning.step.class_weights import class_weighted_loss
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.evaluation import Evaluator
 from p2pfl.learning.step.flat_module import FlatModule, UnsharedTensorSnapshot, check_no_unfrozen_parameters
@@ -101,6 +102,8 @@ class TorchLearner:
         named_loss: NamedLoss | None = None,
         mixed_precision: str = "",
         rollback: bool = False,
+        class_weight: str = "",
+        class_names: Sequence[str] = (),
     ) -> None:
         """Set up a module for training.
 
@@ -143,6 +146,9 @@ class TorchLearner:
             mixed_precision: "bfloat16" or "float16" to compute in that dtype where PyTorch considers it safe, as
                 `torch.autocast` does. The weights stay in float32.
             rollback: Whether to repeat a round that diverges, from its initial model and with a lower learning rate.
+            class_weight: The class weights in the training loss: "balanced", or a string such as "yes=5,no=1".
+                Evaluation is not weighted.
+            class_names: The names that `class_weight` refers to, if `train` does not have them.
 
         Raises:
             ModelError: The module cannot be averaged, or two optimizers are specified.
@@ -176,7 +182,11 @@ class TorchLearner:
         self._flat = FlatModule(model, self._device, buffers)
         self.model = self._flat.module
         check_mixed_precision(mixed_precision, self.layout.torch_dtype)
-        self._loss = BatchLoss(model, loss, mixed_precision)
+        self._loss = self._training_loss = BatchLoss(model, loss, mixed_precision)
+        if class_weight and self._train is not None:
+            names = class_names or (train.labels if isinstance(train, Data) else datasets.labels)
+            weighted = class_weighted_loss(loss, class_weight, self._train, names, is_private=privacy is not None)
+            self._training_loss = BatchLoss(model, weighted, mixed_precision)
         self._local_class_names, self._buffer_mode = datasets.labels, buffers
         self._modifies_frozen = False  # whether `try_first_batch` saw the model modify frozen parameters
         self._metrics = dict(metrics or {})
@@ -333,7 +343,7 @@ class TorchLearner:
         return PrivateTraining(
             settings,
             self._train,
-            self._loss,
+            self._training_loss,
             self._optimizer,
             batch_size=self._batch_size,
             steps=self._planned_steps,
@@ -403,7 +413,7 @@ class TorchLearner:
         # have only one sample, so such a batch is skipped.
         min_size = self._batch_size if drop_last else 2 if self._flat.buffers else 1
         for inputs, targets, _ in self._batches.of_round(round, min_size):
-            yield self._optimizer.minimize(partial(self._loss, *self._prepare(inputs, targets)))
+            yield self._optimizer.minimize(partial(self._training_loss, *self._prepare(inputs, targets)))
 
     def evaluate(self) -> Evaluation:
         result = Evaluation() if self._test is None else self.evaluate_on(self._test)
@@ -447,7 +457,7 @@ class TorchLearner:
             bias.detach().copy_(start + start.new_tensor(change).view_as(start))
             total, gradient = change @ change / 2, change
             for inputs, targets, size in examples.batches(torch.arange(len(examples)), self._batch_size):
-                loss = self._loss(*self._prepare(inputs, targets)) * size
+                loss = self._training_loss(*self._prepare(inputs, targets)) * size
                 total, gradient = total + loss.item(), gradient + torch.autograd.grad(loss, bias)[0].flatten().tolist()
             return total, gradient
 

@@ -127,6 +127,8 @@ def _convex_loss_kind(problem: Problem) -> Literal["classes", "numbers"] | None:
     """Return "classes" if the loss is cross-entropy, "numbers" if it is mean squared error, and otherwise None."""
     targets, loss = problem.data.train.targets, problem.loss
     name = loss.spec if isinstance(loss, NamedLoss) else "other" if loss is not None else "auto"
+    if problem.recipe.class_weight:
+        return None
     if targets.is_floating_point():
         return "numbers" if name in ("auto", "mse") else None
     return "classes" if targets.ndim == 1 and name in ("auto", "cross-entropy") else None

@@ -162,6 +162,7 @@ class Problem:
             loss=self.loss,
             schedule=self.scheduler,
             metrics=task_metrics(self.data, self.loss),
+            class_names=self.data.labels,
             seat=str(peer),
             device=device,
             noise_seed=self.recipe.seed,
