@@ -23,24 +23,25 @@ class StoppingRule(Generic[_Model]):
         is_robust: Whether the median peer decides, instead of the sum, which one dishonest peer can dominate.
         best_round: The zero-based round with the lowest loss, or -1 before the first round.
         best_model: The model of that round.
+        best_losses: The losses of that round.
         has_converged: Whether `patience` rounds have passed since the best round.
     """
 
     patience: int
     is_robust: bool = False
-    best_round: int = field(default=-1, init=False)
-    best_model: _Model | None = field(default=None, init=False)
-    has_converged: bool = field(default=False, init=False)
-    _best_losses: Losses = field(default_factory=dict, init=False)
+    best_round: int = -1
+    best_model: _Model | None = None
+    best_losses: Losses = field(default_factory=dict)
+    has_converged: bool = False
 
     def record(self, round: int, losses: Losses, model: _Model) -> None:
         """Record the finite losses and the model of a round. Rounds must be recorded in increasing order."""
         if self._improves(losses):
-            self.best_round, self.best_model, self._best_losses = round, model, losses
+            self.best_round, self.best_model, self.best_losses = round, model, losses
         self.has_converged = round - self.best_round >= self.patience
 
     def _improves(self, losses: Losses) -> bool:
-        pairs = [(loss, self._best_losses[peer]) for peer, loss in losses.items() if peer in self._best_losses]
+        pairs = [(loss, self.best_losses[peer]) for peer, loss in losses.items() if peer in self.best_losses]
         if not pairs:
             return True
         margins = [new - best + MIN_IMPROVEMENT * abs(best) for new, best in pairs]

@@ -29,6 +29,7 @@ from p2pfl.events import (
 )
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.modules import copy_module
+from p2pfl.learning.training.converged import pack_selection
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.access.credentials import NetworkAccess
@@ -462,8 +463,11 @@ class LivePeerRun:
         layout, peer_id = learner.layout, self._access.peer
         me = next((member for member in self._members if member.peer == peer_id), None)
         settings, stopping = dict(self._settings), self._core.stopping if self._core is not None else None
+        resumed_vector, selection = vector, None
         if stopping and stopping.best_model is not None and (stopping.has_converged or round == settings["rounds"]):
-            settings["rounds"], vector = round, stopping.best_model  # a converged run is complete
+            settings["rounds"], resumed_vector = round, stopping.best_model  # a converged run is complete
+        elif stopping and self.driver.moving_average:
+            selection = pack_selection(self.driver.moving_average, stopping)
         checkpoint = CheckpointMetadata(
             peer=peer_id,
             seat=peer.training.seat,
@@ -484,7 +488,7 @@ class LivePeerRun:
         is_best = self._best is not None and self._best.round == round
         for folder in peer.output.keep.folder_names(round, best=is_best):
             self._pending_writes.append(partial(files.save_round_model, folder, vector, layout, facts))
-        saved = CheckpointContents(checkpoint, vector, state, algorithm, facts)
+        saved = CheckpointContents(checkpoint, resumed_vector, state, algorithm, facts, selection)
 
         def write() -> bool:
             with device_lock(learner if layout.frozen or layout.rest else None):  # these are read from the device

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from p2pfl.graphs.topology import Topology
     from p2pfl.privacy.release_chain import HashChainSuffix
     from p2pfl.vectors.layout import Vector
+    from p2pfl.vectors.state import State
 
 _Result = TypeVar("_Result")
 _CACHE_SIZE = 32  # maximum number of results cached by `ProtocolRules.cached`
@@ -146,6 +147,7 @@ class Prepared:
     frozen: FrozenWeights = NO_FROZEN_WEIGHTS
     code: Mapping[str, str] = field(default_factory=dict)  # digests of custom functions, by setting name
     initial: InitialWeights | None = None  # weights from a file, which replace `vector` if the run selects them
+    selection: State | None = None  # see `CheckpointContents.selection`
     # With `auto`, the fields above describe this peer's provisional choices. Those of the peer that starts the run win.
     request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
     max_peers: int = 0  # the largest number of peers that the choices suit, or 0 for any number

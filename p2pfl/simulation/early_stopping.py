@@ -29,7 +29,10 @@ from p2pfl.simulation.setup.engine_interface import (
     StateTensors,
 )
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.state.checkpoints import read_rounds_before
 from p2pfl.vectors.layout import ModelLayout, module_to_vector
+
+_STATE_PREFIX = "selection/"  # of the tensors that this module adds to a checkpoint
 
 
 def run_supervised(
@@ -46,6 +49,7 @@ def run_supervised(
     if not recipe.stops_early and not recipe.rollback:
         return engine.run(problem, record, begin)
     supervisor = _Supervisor(problem, record, begin, layout)
+    begin = supervisor.last_good
     for _ in range(MAX_ROLLBACKS if recipe.rollback else 0):
         try:
             return supervisor.with_best_models(engine.run(problem, supervisor, begin))
@@ -65,15 +69,42 @@ class _Supervisor:
 
     def __init__(self, problem: Problem, record: SimulationRecorder, begin: InitialState, layout: ModelLayout) -> None:
         self._problem, self._record, self._layout = problem, record, layout
-        self.last_good, self.pending_warning = begin, ""
+        memory = {name: tensor for name, tensor in begin.memory.items() if not name.startswith(_STATE_PREFIX)}
+        self.last_good, self.pending_warning = replace(begin, memory=memory), ""
         recipe, peers = problem.recipe, list(range(problem.peers))
         groups = [[peer] for peer in peers] if recipe.algorithm == "alone" else [peers]  # alone, each peer decides
         is_robust = recipe.method.rule is not None
         self._rules = [(group, StoppingRule[torch.Tensor](recipe.stop_after, is_robust)) for group in groups]
         self._average = MovingAverage()
         self._validation = [problem.validation_of(peer) for peer in peers]
-        self._has_converged = False
         self._first_loss = self._previous_loss = self._training_loss(module_to_vector(problem.build(), layout))
+        if len(memory) < len(begin.memory):
+            self._restore({name.removeprefix(_STATE_PREFIX): tensor for name, tensor in begin.memory.items()})
+
+    def _state(self) -> StateTensors:
+        """Return the moving averages and the best rounds of all peers for a checkpoint."""
+        best = [rule.best_model for _, rule in self._rules if rule.best_model is not None]
+        if self._average.average is None or not best:
+            return {}
+        losses = [rule.best_losses.get(peer, np.nan) for group, rule in self._rules for peer in group]
+        state = {
+            "average": self._average.average,
+            "count": torch.tensor([self._average.count]),
+            "best": torch.cat(best),
+            "losses": torch.tensor(losses, dtype=torch.float64),
+            "rules": torch.tensor([(rule.best_round, rule.has_converged) for _, rule in self._rules]),
+        }
+        return {_STATE_PREFIX + name: tensor for name, tensor in state.items()}
+
+    def _restore(self, state: StateTensors) -> None:
+        self._average, losses = MovingAverage(state["average"], int(state["count"])), state["losses"].tolist()
+        for (group, rule), (best_round, has_converged) in zip(self._rules, state["rules"].tolist(), strict=True):
+            rule.best_round, rule.has_converged, rule.best_model = best_round, bool(has_converged), state["best"][group]
+            rule.best_losses = {peer: losses[peer] for peer in group if not np.isnan(losses[peer])}
+
+    @property
+    def _has_converged(self) -> bool:
+        return all(rule.has_converged for _, rule in self._rules)
 
     @property
     def stopped(self) -> bool:
@@ -83,7 +114,7 @@ class _Supervisor:
         self._record.warn(text)
 
     def keep(self, round: int, vectors: Callable[[], torch.Tensor], memory: Callable[[], StateTensors] = dict) -> None:
-        self._record.keep(round, vectors, memory)
+        self._record.keep(round, vectors, lambda: {**memory(), **self._state()})
 
     def report(self, report: RoundReport) -> None:
         if report.models is None:
@@ -113,12 +144,11 @@ class _Supervisor:
             results = {peer: self._evaluate(candidates[peer], part) for peer, part in parts.items()}
         totals = {peer: total_loss(result.loss, len(parts[peer])) for peer, result in results.items()}
         # Live peers decide on a round when they finish the next one, so the last round is never the best.
-        if not self._has_converged and report.round + 1 < self._problem.recipe.rounds:
+        if report.round + 1 < self._problem.recipe.rounds:
             for group, rule in self._rules:
                 if not rule.has_converged:
                     losses = {peer: loss for peer in group if (loss := totals.get(peer)) is not None}
                     rule.record(report.round, losses, candidates[group])
-            self._has_converged = all(rule.has_converged for _, rule in self._rules)
         scores = dict(zip(VALIDATION_COLUMNS, self._per_peer(results), strict=True))
         weights = [len(part) for part in parts.values()]
         means = {name: float(np.average(values[[*parts]], weights=weights)) for name, values in scores.items() if parts}
@@ -129,9 +159,13 @@ class _Supervisor:
         """Return the final state with the best models, whose test results replace those of the last round."""
         record, last = self._record, self._record.last
         if last is None or record.stopped or any(rule.best_model is None for _, rule in self._rules):
-            return ending  # a stopped run is resumed from its last models
+            return replace(ending, memory={**ending.memory, **self._state()})  # a stopped run may be resumed
         best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
-        row = dict(record.rounds[max(rule.best_round for _, rule in self._rules) - record.first_round])
+        rows = record.rounds
+        if record.first_round and record.folder is not None:
+            rows = [*read_rounds_before(record.folder, record.first_round), *rows]
+        best_round = max(rule.best_round for _, rule in self._rules)
+        row = next((dict(row) for row in rows if row["round"] == best_round), {})
         if (test := self._problem.test) is not None:
             present = np.flatnonzero(last.present).tolist()
             accuracies, losses = self._per_peer({peer: self._evaluate(best[peer], test) for peer in present})

@@ -1,11 +1,13 @@
 """Tests for training until convergence and for rollback, in one learner, in live peers and in simulations."""
 
+import asyncio
+
 import pytest
 import torch
 
 import p2pfl
 from p2pfl.errors import TrainingError, UsageError
-from p2pfl.events import Told
+from p2pfl.events import RoundFinished, Told
 from p2pfl.learning.training.converged import MovingAverage
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.toml import read_recipe
@@ -52,6 +54,38 @@ def test_simulation_recovers_converges_and_saves_the_best_round(engine, tmp_path
     assert max(losses) < 0.2
     with pytest.raises(UsageError, match="converged"):
         p2pfl.simulate(**data, out=tmp_path, resume=True)
+
+
+@pytest.mark.parametrize("algorithm", ["gossip", "alone"])
+def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, tmp_path) -> None:
+    settings = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 2, "lr": 0.3}
+    settings |= {"rounds": 50, "stop_after": 4, "algorithm": algorithm}
+    whole, rounds = p2pfl.simulate(**settings), []
+    last = whole.summary["rounds"] - 3
+    p2pfl.simulate(**settings, out=tmp_path, progress=rounds.append, stopped=lambda: len(rounds) >= last - 1)
+    resumed = p2pfl.simulate(**settings, out=tmp_path, resume=True)
+    assert resumed.record.first_round == last > whole.summary["best"]["round"]
+    assert resumed.summary["rounds"] == whole.summary["rounds"]
+    assert resumed.summary["best"] == pytest.approx(whole.summary["best"])
+    assert torch.equal(resumed.vectors, whole.vectors)
+
+
+@pytest.mark.system
+def test_resumed_peer_keeps_a_best_round_from_before_the_stop(tmp_path) -> None:
+    def run(out, stop_at=None, resume=False):
+        def stop(event):
+            if isinstance(event, RoundFinished) and event.round + 1 == stop_at:
+                asyncio.get_running_loop().call_soon(peer.stop)
+
+        network = p2pfl.LocalNetwork(sinks=(stop,), rounds=50, stop_after=4, lr=0.3)
+        peer = network.add("a", "logistic", regression(), regression(seed=1), out=out, resume=resume)
+        return network.run()["a"]
+
+    whole = run(None)
+    assert run(tmp_path, stop_at=whole.best.round + 2).round < whole.round
+    resumed = run(tmp_path, resume=True)
+    assert (resumed.round, resumed.best) == (whole.round, whole.best)
+    assert torch.equal(resumed.vector, whole.vector)
 
 
 def test_simulated_auto_run_repeats_from_its_recipe_file(tmp_path) -> None:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import torch
 
@@ -14,10 +15,12 @@ from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.auto import VALIDATION_FRACTION
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.vectors.layout import Vector
+from p2pfl.vectors.state import State
 
 _MIN_AVERAGING_RATE = 0.1  # the weight of the newest model; a lower rate smooths more but lags further behind
 
 
+@dataclass
 class MovingAverage:
     """An exponential moving average of the models after each round.
 
@@ -26,16 +29,23 @@ class MovingAverage:
     Source: Polyak and Juditsky, "Acceleration of stochastic approximation by averaging", 1992.
     """
 
-    def __init__(self) -> None:
-        self._average: torch.Tensor | None = None
-        self._count = 0
+    average: torch.Tensor | None = None
+    count: int = 0  # of the models so far
 
     def update(self, models: torch.Tensor) -> torch.Tensor:
         """Add a round's model [size] or models [peers, size], and return the average as a new tensor."""
-        rate = max(_MIN_AVERAGING_RATE, 3 / (self._count + 3))  # forget the first rounds quickly
-        self._average = models.clone() if self._average is None else self._average.lerp(models, rate)
-        self._count += 1
-        return self._average
+        rate = max(_MIN_AVERAGING_RATE, 3 / (self.count + 3))  # forget the first rounds quickly
+        self.average = models.clone() if self.average is None else self.average.lerp(models, rate)
+        self.count += 1
+        return self.average
+
+
+def pack_selection(moving_average: MovingAverage, rule: StoppingRule[Vector]) -> State | None:
+    """Return a peer's moving average and best round for a checkpoint, or None before the first decision."""
+    if moving_average.average is None or rule.best_model is None:
+        return None
+    facts = {"count": moving_average.count, "best_round": rule.best_round, "best_losses": rule.best_losses}
+    return State({"average": moving_average.average, "best": rule.best_model}, facts)
 
 
 def validation_fraction(train: Examples | None, requested: float, recipe: NetworkRecipe) -> float:

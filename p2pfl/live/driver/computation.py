@@ -114,7 +114,7 @@ class ComputeWorker:
         self.learner_state: State | None = None
         self.algorithm_state: State | None = None
         self.row_sum: float | None = None
-        self._moving_average: MovingAverage | None = None  # set if the run keeps its best round
+        self.moving_average: MovingAverage | None = None  # set if the run keeps its best round
         self._cannot_save_state = False  # set after warning that the learner's state cannot be saved
 
     @property
@@ -145,7 +145,9 @@ class ComputeWorker:
                     return deferred
                 raise
             self.learner, self._loaded_vector = learner, prepared.vector
-            self._moving_average = MovingAverage() if prepared.rules.stop_after else None
+            self.moving_average = MovingAverage() if prepared.rules.stop_after else None
+            if (saved := prepared.selection) is not None:
+                self.moving_average = MovingAverage(saved.tensors["average"], saved.facts["count"])
             self._averaging = prepared.averaging or PeerAverager(make_method(), learner.layout)
             return prepared
 
@@ -309,8 +311,8 @@ class ComputeWorker:
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
             candidate = None
-            if self._moving_average is not None:
-                candidate = self._moving_average.update(mixed if averaging.average is None else averaging.average)
+            if self.moving_average is not None:
+                candidate = self.moving_average.update(mixed if averaging.average is None else averaging.average)
             self._loaded_vector = mixed if candidate is None else candidate
             learner.load(self._loaded_vector)
             if averaging.local_diverged and isinstance(learner, HasOptimizerState):

@@ -18,6 +18,7 @@ import torch
 from p2pfl.errors import BudgetError, SchemaMismatch
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Learner
+from p2pfl.learning.training.converged import MovingAverage
 from p2pfl.live.driver.checkpoint_writer import CheckpointWriter
 from p2pfl.live.driver.computation import ComputeWorker, WorkerHooks
 from p2pfl.live.driver.control_links import Clearance, ControlLinks
@@ -345,6 +346,11 @@ class PeerDriver:
     def loaded_vector(self) -> Vector | None:
         """The parameter vector loaded in the learner, or None if the learner is busy or has trained since loading."""
         return self._worker.loaded_vector
+
+    @property
+    def moving_average(self) -> MovingAverage | None:
+        """The moving average of the peer's model, or None unless the run has `stop_after`."""
+        return self._worker.moving_average
 
     def known_addresses(self, peer: PeerId) -> list[str]:
         """Return the addresses at which this peer has successfully connected to another peer."""

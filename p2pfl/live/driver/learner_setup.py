@@ -58,7 +58,7 @@ from p2pfl.storage.models.checkpoint import CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.types import Seat
 from p2pfl.vectors.layout import Vector, vector_digest
-from p2pfl.vectors.state import Stateful
+from p2pfl.vectors.state import State, Stateful
 
 Build: TypeAlias = Callable[[NetworkRecipe], Learner]  # called in a worker thread once the network's recipe is known
 
@@ -303,7 +303,7 @@ class LearnerSetup:
             _check_steps_hidden(recipe)
         if averaging.method.rule is not None and averaging.method.rule.asks_losses:
             check_supports_local_loss(learner, averaging.method.rule.name)
-        vector, round, seats = self._load_initial_state(learner, averaging, recipe)
+        vector, round, seats, selection = self._load_initial_state(learner, averaging, recipe)
         averaging.store_private_tensors(vector)
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
@@ -336,6 +336,7 @@ class LearnerSetup:
             frozen=frozen,
             code=self._code_digests(recipe),
             initial=initial,
+            selection=selection,
         ), learner
 
     def check_initial_model(self, recipe: NetworkRecipe) -> tuple[bool, str]:
@@ -399,11 +400,12 @@ class LearnerSetup:
 
     def _load_initial_state(
         self, learner: Learner, averaging: PeerAverager, recipe: NetworkRecipe
-    ) -> tuple[Vector, int, tuple[Seat, ...]]:
+    ) -> tuple[Vector, int, tuple[Seat, ...], State | None]:
         """Initialize the learner from a checkpoint, or keep its current weights.
 
         Returns:
-            The initial parameter vector, the round to start at, and the seats that took part in the previous round.
+            The initial parameter vector, the round to start at, the seats that took part in the previous round, and
+            the state of the selection of the best round.
         """
         if self.resumed is not None:
             checkpoint, generations = self.resumed
@@ -418,7 +420,7 @@ class LearnerSetup:
                 learner.restore(saved.learner)
             if saved.algorithm is not None:
                 averaging.restore(without_frozen(learner.layout, saved.algorithm.tensors), saved.vector)
-            return saved.vector, saved.metadata.round, saved.metadata.seats
+            return saved.vector, saved.metadata.round, saved.metadata.seats, saved.selection
         vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
         learner.parameters(vector)
-        return vector, 0, ()
+        return vector, 0, (), None

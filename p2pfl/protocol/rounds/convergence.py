@@ -66,6 +66,9 @@ class ConvergenceMonitor:
     def __init__(self, context: RoundContext, network: str, exchange: KeyExchange | None) -> None:
         self._context, self._network, self._exchange = context, network, exchange
         self.rule: StoppingRule[Vector] = StoppingRule(context.rules.stop_after, context.rules.is_robust)
+        if (saved := context.prepared.selection) is not None:
+            self.rule.best_round, self.rule.best_losses = saved.facts["best_round"], saved.facts["best_losses"]
+            self.rule.best_model = saved.tensors["best"]
         self.deadline: float | None = None
         self._reports: dict[int, dict[PeerId, LossReport]] = {}
         self._undecided: tuple[int, Vector, RoundView] | None = None  # the last reported round, its model and members

@@ -56,6 +56,7 @@ class CheckpointContents:
     model_metadata: ModelMetadata | None = (
         None  # lets the checkpoint serve as a model file (written but never read back)
     )
+    selection: State | None = None  # the moving average and the best round of an unfinished run with `stop_after`
 
 
 class CheckpointFiles:
@@ -169,7 +170,8 @@ def _serialize(contents: CheckpointContents, layout: ModelLayout) -> list[bytes 
     if contents.model_metadata is not None:
         metadata[MODEL_METADATA_KEY] = msgspec.json.encode(contents.model_metadata).decode()
     state_tensors: dict[str, torch.Tensor] = {}
-    for kind, state in (("learner", contents.learner), ("algorithm", contents.algorithm)):
+    states = {"learner": contents.learner, "algorithm": contents.algorithm, "selection": contents.selection}
+    for kind, state in states.items():
         if state is not None:
             metadata[kind] = msgspec.json.encode(state.facts).decode()
             state_tensors |= {f"{EXTRA_TENSOR_PREFIX}{kind}/{name}": tensor for name, tensor in state.tensors.items()}
@@ -216,6 +218,7 @@ def _read_contents(path: Path, layout: ModelLayout) -> CheckpointContents:
             vector,
             _decode_state("learner", metadata, state_tensors),
             _decode_state("algorithm", metadata, state_tensors),
+            selection=_decode_state("selection", metadata, state_tensors),
         )
 
 
