@@ -13,7 +13,10 @@ from p2pfl.data.examples import Data, Examples
 from p2pfl.errors import ModelError
 from p2pfl.recipe.recipe import NetworkRecipe
 
+Weights = Sequence[float] | UnsetType  # one factor per class, see `ModelMetadata.decision_weights`
+
 _RARE_FRACTION = 0.2  # a class is rare below this fraction of an equal share, which is 10 % for two classes
+_MAX_CLASSES = 100  # among more classes, such as words, some are always rare
 _MIN_COUNT = 5  # smaller counts are mostly chance, and would give extreme weights
 
 
@@ -27,7 +30,7 @@ def class_counts(examples: Examples) -> list[int]:
 def rare_classes(counts: Sequence[int]) -> list[int]:
     """Return the indices of the classes that occur, but far less often than if all classes were equally frequent."""
     limit = _RARE_FRACTION * sum(counts) / max(1, sum(count > 0 for count in counts))
-    return [index for index, count in enumerate(counts) if 0 < count < limit]
+    return [index for index, count in enumerate(counts) if 0 < count < limit and len(counts) <= _MAX_CLASSES]
 
 
 def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkRecipe) -> tuple[float, ...] | UnsetType:
@@ -38,12 +41,12 @@ def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkR
     One of two classes is weighted up to an equal share. One of more classes is only weighted up to the limit of
     rarity, because a class that is rare at one site is often common at the others.
     """
-    if not getattr(recipe, "stops_early", False) or recipe.privacy is not None:
+    if not recipe.stops_early or recipe.privacy is not None:
         return UNSET
     by_label = dict(zip(data.labels, class_counts(data.train), strict=False))
     counts = [by_label.get(label, 0) for label in labels]
     rare = rare_classes(counts)
-    if not rare or data.preparation.get("kind") == "next word":
+    if not rare:
         return UNSET
     target = sum(counts) / len(counts) * (1 if len(counts) == 2 else _RARE_FRACTION)
     return tuple(
@@ -52,11 +55,8 @@ def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkR
     )
 
 
-def decide(probabilities: torch.Tensor, weights: Sequence[float] | UnsetType) -> torch.Tensor:
+def decide(probabilities: torch.Tensor, weights: Weights) -> torch.Tensor:
     """Return the predicted class of each row of `probabilities` [n, classes]: the largest probability times weight.
-
-    Args:
-        weights: `ModelMetadata.decision_weights`. Without weights, the most likely class is predicted.
 
     Raises:
         ModelError: There is not one weight per class.
@@ -68,7 +68,7 @@ def decide(probabilities: torch.Tensor, weights: Sequence[float] | UnsetType) ->
     return (probabilities * probabilities.new_tensor(weights)).argmax(1)
 
 
-def describe_decision(labels: Sequence[str], weights: Sequence[float] | UnsetType) -> str:
+def describe_decision(labels: Sequence[str], weights: Weights) -> str:
     """Return a sentence that explains a model's decision weights, or an empty string if they have no effect."""
     weighted = [] if weights is UNSET else [pair for pair in zip(labels, weights, strict=False) if pair[1] > 1]
     if len(labels) == 2 and weighted:

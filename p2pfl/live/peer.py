@@ -3,8 +3,10 @@
 import asyncio
 import base64
 import secrets
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -28,7 +30,7 @@ from p2pfl.learning.learner import (
     OptimizerFactory,
     ScheduleFactory,
 )
-from p2pfl.learning.modules import check_is_model
+from p2pfl.learning.modules import check_is_model, copy_module
 from p2pfl.learning.step.loss import check_mixed_precision
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
@@ -41,6 +43,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import NetworkAccess, as_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory, no_discovery
+from p2pfl.live.comparison import Comparison
 from p2pfl.live.driver.attacker import attack_warning
 from p2pfl.live.driver.learner_setup import Build, LearnerSetup
 from p2pfl.live.local_progress import PeerProgressSink, log_data_warning
@@ -117,6 +120,7 @@ class Peer:
         metrics: MetricFunctions | None = None,
         validation: float = 0.0,
         keep: str = "",
+        alone: bool = False,
         device: str = "auto",
         mixed_precision: str = "",
         seat: str | None = None,
@@ -176,6 +180,8 @@ class Peer:
                 functions of (outputs, targets), which are applied to the entire test set.
             validation: The fraction of the training samples to hold out for selecting the best round.
             keep: The rounds whose models are also saved, for example "10,20,best" or "every=10".
+            alone: Whether to also train a model on the local data only, after the run, for `Result.verdict`. This takes
+                about as long as the run's own training, and nothing about it is sent.
             device: The compute device: "auto", "cpu", "cuda" or "mps".
             mixed_precision: "bfloat16" or "float16" to train with automatic mixed precision on this peer. The weights
                 remain float32, so other peers may choose differently.
@@ -257,6 +263,9 @@ class Peer:
                 "module, pass tensors or a Dataset as train."
             )
         check_is_model(model)
+        if alone and not isinstance(model, nn.Module | LearnerBuilder):
+            raise UsageError("alone=True cannot be used if model is a function. Pass a module or a model name.")
+        self._trains_alone, self._cancels_alone = alone, threading.Event()
         check_mixed_precision(mixed_precision, torch.float32)  # the model's dtype is checked when it is built
         if not name or len(name) > 64:
             raise UsageError("the peer name must have 1 to 64 characters")
@@ -338,6 +347,7 @@ class Peer:
             attack=self.attacks,
             share_cores=share_cores,
             earlier=earlier,
+            untrained=copy_module(model) if alone and isinstance(model, nn.Module) else None,
         )
 
     def run_sync(self, rounds: int | None = None) -> Result:
@@ -365,6 +375,7 @@ class Peer:
             UsageError: If this machine has no key for the network, or another process is using this peer's identity.
             FolderInUse: If another peer with the same name is using the folder `out`.
         """
+        self._cancels_alone.clear()
         checkpoint, files = self._config.checkpoint, self._config.output.files
         required = dict(self._requested_settings) if rounds is None else {**self._requested_settings, "rounds": rounds}
         settings = files.resume_settings(checkpoint, required) if checkpoint and files else required
@@ -379,7 +390,17 @@ class Peer:
             check_attack(recipe, recipe.method, self.attacks)
             self._warn(attack_warning(self.attacks), ATTACKS)
         with nullcontext() if files is None else files.locked():
-            return await self._run_with_identity_retry(settings, required, on_result)
+            result = await self._run_with_identity_retry(settings, required, on_result)
+            if self._trains_alone and not self._cancels_alone.is_set() and result.verdict is not None:
+                comparison = self.comparison()
+                training = asyncio.to_thread(comparison.add_alone, self._cancels_alone.is_set)
+                await run_with_graceful_stop(training, self._cancels_alone.set)
+                result = replace(result, verdict=comparison.verdict())
+            return result
+
+    def comparison(self) -> Comparison:
+        """Return the scores behind `Result.verdict`: those of the last run, or else of the saved run to resume."""
+        return self._run.comparison if self._run is not None else Comparison.of_saved_run(self._config, self._warn)
 
     async def _run_with_identity_retry(
         self, settings: dict[str, Setting], required: dict[str, Setting], on_result: Callable[[Result], None] | None
@@ -437,6 +458,7 @@ class Peer:
             by: The source of the stop request, such as a signal name. It is recorded in the run's final event.
         """
         self._stopped_by = by
+        self._cancels_alone.set()
         if self._is_running and self._run is not None:
             self._stop_requested = True
             self._run.driver.stop(by)

@@ -8,6 +8,7 @@ from torch import nn
 
 from p2pfl.events import RoundFinished
 from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.verdict.record import Verdict
 from p2pfl.printable import html_table
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.storage.models.model_files import RunTotals
@@ -45,6 +46,8 @@ class Result:
         converged: Whether the run ended before its maximum number of rounds because of `stop_after`.
         personalized: A copy of `model` that `personalize` adapted to the local data, or None if that showed no gain.
         personalization: A sentence that states the outcome of `personalize` and which model to use, or an empty string.
+        verdict: The comparison with a trivial baseline and, if `Peer` was given `alone=True`, with local-only training.
+            None without test samples, after an error, and for a custom module without `alone=True`.
     """
 
     name: str
@@ -67,6 +70,7 @@ class Result:
     converged: bool = False
     personalized: nn.Module | None = None
     personalization: str = ""
+    verdict: Verdict | None = None
 
     @property
     def accuracy(self) -> float | None:

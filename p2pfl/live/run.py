@@ -27,6 +27,7 @@ from p2pfl.events import (
     Told,
     ViewTaken,
 )
+from p2pfl.learning.decision import class_counts, rare_classes
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.modules import copy_module
 from p2pfl.learning.training.converged import pack_selection
@@ -34,6 +35,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.access.discovery import DiscoveryService
+from p2pfl.live.comparison import Comparison
 from p2pfl.live.driver.attacker import make_attacker
 from p2pfl.live.driver.computation import WorkerHooks, device_lock
 from p2pfl.live.driver.cores import threads_per_peer
@@ -99,7 +101,10 @@ class LivePeerRun:
     Attributes:
         transport: The transport for incoming and outgoing connections.
         recipe: The network's recipe, or None until the model and data are built.
+        comparison: The test results of the peer's models. Set when the run ends.
     """
+
+    comparison: Comparison
 
     def __init__(
         self,
@@ -141,7 +146,8 @@ class LivePeerRun:
         self._history: deque[RoundFinished] = deque(maxlen=config.output.history_size)
         self._state = "waiting"
         files = config.output.files
-        self._best = files.best_round_before(config.checkpoint.round) if config.checkpoint and files else None
+        self._best: BestRound | None = None
+        self._has_rare_class = False
         self._pending_writes: deque[Callable[[], None]] = deque()  # pending writes of per-round models
         self._available_threads = torch.get_num_threads() if config.share_cores else 0
         self._threads = 0  # compute threads, 0 for PyTorch's default
@@ -342,6 +348,10 @@ class LivePeerRun:
         if prepared.request_fingerprint and prepared.effective_settings:
             settings, self._is_auto = prepared.effective_settings, True
         recorder.add_own_rows(learner)
+        if isinstance(learner, TorchLearner) and learner.training_examples is not None:
+            self._has_rare_class = bool(rare_classes(class_counts(learner.training_examples)))
+        if peer.checkpoint is not None and peer.output.files is not None:
+            self._best = peer.output.files.best_round_before(peer.checkpoint.round, by_loss=self._has_rare_class)
         self._schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._is_persistent:
             column_scales.store_scales(peer.connection.network, model.scales(effect.summed_columns))
@@ -425,7 +435,7 @@ class LivePeerRun:
             self._history.append(event)
             metrics = {"round": event.round, "test_accuracy": event.test_accuracy, "test_loss": event.test_loss}
             candidate = BestRound.of({**metrics, **event.metrics})
-            if candidate is not None and candidate.beats(self._best):
+            if candidate is not None and candidate.beats(self._best, by_loss=self._has_rare_class):
                 self._best = candidate
         elif isinstance(event, StateChanged):
             self._state = event.state
@@ -521,13 +531,16 @@ class LivePeerRun:
         vector, evaluation = ended.final_model()
         saved_model = ended.save(vector, has_new_rounds=bool(self._history))
         personal_vector, personalization = ended.personalize(vector if self._history else None)
+        tally = self._counters.totals(self._isolation.mixed_rounds)
+        self.comparison = Comparison(peer, self._settings, outcome.round, tally.mixed > 0)
+        if vector is not None and self._history and outcome.exception is None and self.driver.is_idle:
+            self.comparison.score(learner, vector, personal_vector)
         module, personalized = getattr(learner, "model", None), None
         if isinstance(learner, TorchLearner):
             learner.release_model(restores_device=peer.training.restores_device)
             if personal_vector is not None:
                 personalized = copy_module(learner.model).eval()
                 load_vector_into_module(personalized, learner.layout, personal_vector)
-        tally = self._counters.totals(self._isolation.mixed_rounds)
         participants = [member for member in self._members if member.since is not None]
         return Result(
             peer.name,
@@ -550,6 +563,7 @@ class LivePeerRun:
             core is not None and core.stopping is not None and core.stopping.has_converged,
             personalized,
             personalization,
+            verdict=self.comparison.verdict(),
         )
 
 

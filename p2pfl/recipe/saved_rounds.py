@@ -1,5 +1,6 @@
 """Parses the `keep` setting, which selects the rounds whose models are saved, and tracks the best round."""
 
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -74,7 +75,7 @@ def parse_keep_setting(text: str, validation: float) -> SavedRounds:
 
 @dataclass(frozen=True)
 class BestRound:
-    """The round with the highest validation accuracy, or the lowest validation loss if there is no accuracy.
+    """The round with the highest validation accuracy, or with the lowest validation loss. See `beats`.
 
     Attributes:
         round: The round number, starting at 1.
@@ -93,18 +94,21 @@ class BestRound:
             return None
         return cls(int(row["round"] or 0) + 1, metrics)
 
-    def beats(self, other: "BestRound | None") -> bool:
-        """Return whether this round has a strictly better validation score than `other`, or `other` is None."""
-        return other is None or self._score > other._score
+    def beats(self, other: "BestRound | None", *, by_loss: bool = False) -> bool:
+        """Return whether this round has a strictly better validation score than `other`, or `other` is None.
+
+        Args:
+            by_loss: Whether to ignore the accuracy, which rewards a model for never predicting a rare class.
+        """
+        return other is None or self._score(by_loss) > other._score(by_loss)
 
     @property
     def summary(self) -> dict[str, int | float | None]:
         """The round number and its metrics, as stored in the run's summary."""
         return {"round": self.round, **self.figures}
 
-    @property
-    def _score(self) -> float:
+    def _score(self, by_loss: bool) -> float:
         accuracy, loss = self.figures["validation_accuracy"], self.figures["validation_loss"]
-        return accuracy if accuracy is not None else -(loss or 0.0)
+        return accuracy if accuracy is not None and not by_loss else -math.inf if loss is None else -loss
 
     told = summary  # name in release 0.1.0

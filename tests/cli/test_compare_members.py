@@ -12,17 +12,18 @@ from p2pfl.data.examples import NO_CLASS, Data, Examples
     ("gained", "lost", "expected"),
     [
         (0, 0, "no clear difference"),
-        (5, 0, "no clear difference"),  # 2 / 32 = .0625
-        (6, 0, "gains"),  # 2 / 64 = .031
+        (4, 0, "no clear difference"),
+        (6, 0, "gains"),
         (0, 6, "loses"),
-        (9, 2, "no clear difference"),  # 2 · 67 / 2048 = .065
-        (10, 2, "gains"),  # 2 · 79 / 4096 = .039
+        (8, 2, "no clear difference"),
+        (10, 2, "gains"),
         (2600, 2400, "gains"),
         (2550, 2450, "no clear difference"),
     ],
 )
 def test_verdict_requires_statistical_significance(gained, lost, expected):
-    assert verdict(gained, lost) == expected
+    together = torch.tensor([True] * gained + [False] * lost + [True] * 100)
+    assert verdict(together, torch.cat([~together[:-100], together[-100:]])) == expected
 
 
 def test_binary_metrics_include_auc_sensitivity_and_specificity():

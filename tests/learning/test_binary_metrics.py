@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2pfl.learning.inference.binary_metrics import compute_binary_metrics, positive_class_index, wilson_interval
+from p2pfl.learning.inference.binary_metrics import calibration_error, compute_binary_metrics, positive_class, wilson_interval
 
 
 def _outputs(scores):
@@ -29,10 +29,20 @@ def test_metrics_match_hand_computed_values():
         (("benign", "malignant"), "malignant"),
         (("cat", "dog"), "dog"),
         (("normal", "notable"), "notable"),
+        (("cancer", "no_cancer"), "cancer"),
+        (("cancer", "cancer-free"), "cancer"),
+        (("non-smoker", "smoker"), "smoker"),
+        (("diabetic", "nondiabetic"), "diabetic"),
+        (("Spam", "notSpam"), "Spam"),
+        (("melanoma", "nevus"), "melanoma"),
+        (("healthy", "not healthy"), "not healthy"),
+        (("abnormal", "normal"), "abnormal"),
+        (("-1", "1"), "1"),
+        (("NEGATIVE", "POSITIVE"), "POSITIVE"),
     ],
 )
 def test_positive_class_is_chosen_by_label_name(labels, case):
-    assert labels[positive_class_index(labels)] == case
+    assert labels[positive_class(labels)[0]] == case
 
 
 def test_first_class_can_be_positive():
@@ -65,3 +75,14 @@ def test_wilson_interval_matches_reference_values():
     assert wilson_interval(5, 10) == pytest.approx((0.2366, 0.7634), abs=1e-4)
     assert wilson_interval(0, 10) == pytest.approx((0, 0.2775), abs=1e-4)
     assert wilson_interval(0, 0) is None
+
+
+def test_rarer_class_is_positive_unless_names_decide():
+    assert positive_class(("churned", "stayed"), [10, 90]) == (0, "rarity")
+    assert positive_class(("no", "yes"), [10, 90]) == (1, "name")
+
+
+def test_calibration_error_compares_probability_with_frequency():
+    outputs = torch.tensor([[0.25, 0.75]] * 4).log()
+    assert calibration_error(outputs, torch.tensor([1, 1, 1, 0])) == pytest.approx(0, abs=1e-6)
+    assert calibration_error(outputs, torch.tensor([1, 0, 0, 0])) == pytest.approx(0.5)

@@ -23,7 +23,7 @@ def compare_keyboards(data: str | Data, holder: str, together: Path, alone: Path
     Returns:
         A dictionary with the accuracy of the writer's word counts by themselves ("counts"), and of each model combined
         with those counts ("alone", "together"). It also contains the numbers of training and test samples
-        ("trained_on", "tested_on") and, if `alone` is provided, the result of McNemar's test ("verdict").
+        ("trained_on", "tested_on") and, if `alone` is provided, the result of a significance test ("verdict").
 
     Raises:
         DataError: The dataset cannot be loaded.
@@ -40,8 +40,5 @@ def compare_keyboards(data: str | Data, holder: str, together: Path, alone: Path
     result: dict[str, Any] = {"trained_on": len(writer_data.train), "tested_on": len(test)}
     result |= {name: {"accuracy": float(hits.double().mean())} for name, hits in correct.items()}
     if "alone" in correct:
-        together_correct, alone_correct = correct["together"], correct["alone"]
-        result["verdict"] = verdict(
-            int((together_correct & ~alone_correct).sum()), int((alone_correct & ~together_correct).sum())
-        )
+        result["verdict"] = verdict(correct["together"], correct["alone"])
     return result

@@ -1,7 +1,6 @@
 """Compares each member's collaboratively trained model with its local-only model on test data."""
 
 from collections.abc import Callable, Mapping
-from math import comb
 from typing import Any, Literal, TypeAlias
 
 import msgspec
@@ -9,30 +8,17 @@ import torch
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.learning.inference.binary_metrics import compute_binary_metrics
+from p2pfl.learning.verdict.difference import paired_difference
 
 Verdict: TypeAlias = Literal["gains", "loses", "no clear difference"]
 Outputs: TypeAlias = Callable[[Examples], torch.Tensor]  # maps a batch of samples to a model's outputs
 
-SELDOM = 20  # a difference is significant if its p-value is below 1 / SELDOM
 
-
-def verdict(gained: int, lost: int) -> Verdict:
-    """Decide whether a new model is significantly better or worse than an old one, using McNemar's exact test.
-
-    Only test samples that exactly one of the models classifies correctly count. If the models are equally good, each
-    such sample favors either model with probability 1/2. The test is two-sided, at the 5 % level.
-
-    Args:
-        gained: Number of samples that only the new model classifies correctly.
-        lost: Number of samples that only the old model classifies correctly.
-
-    Source: McNemar, "Note on the sampling error of the difference between correlated proportions", 1947.
-    """
-    disagreements = gained + lost
-    tail = sum(comb(disagreements, count) for count in range(min(gained, lost) + 1))
-    if 2 * tail * SELDOM >= 2**disagreements:  # integer arithmetic avoids overflow
-        return "no clear difference"
-    return "gains" if gained > lost else "loses"
+def verdict(together: torch.Tensor, alone: torch.Tensor) -> Verdict:
+    """Decide whether training together is significantly better or worse, given each model's correct predictions."""
+    samples = torch.arange(len(together))
+    outcome = paired_difference(together.double() - alone.double(), samples, 0 * samples).outcome
+    return "gains" if outcome == "better" else "loses" if outcome == "worse" else "no clear difference"
 
 
 def compare_members(
@@ -94,11 +80,8 @@ def _compare_outputs(
 ) -> dict[str, Any]:
     result: dict[str, Any] = {"tested_on": len(targets), "together": figures(together_outputs, targets)}
     if alone_outputs is not None:
-        together_correct, alone_correct = _is_correct(together_outputs, targets), _is_correct(alone_outputs, targets)
         result["alone"] = figures(alone_outputs, targets)
-        result["verdict"] = verdict(
-            int((together_correct & ~alone_correct).sum()), int((alone_correct & ~together_correct).sum())
-        )
+        result["verdict"] = verdict(_is_correct(together_outputs, targets), _is_correct(alone_outputs, targets))
     return result
 
 

@@ -131,10 +131,7 @@ def _explain_gains(members: Sequence[Mapping[str, Any]], scenario: Scenario) -> 
     if all("verdict" in member for member in members):
         verdicts = _summarize_verdicts(members)
         lines.append(verdicts[0].upper() + verdicts[1:])
-        lines.append(
-            "A difference is clear if it is statistically significant (p < 0.05, exact McNemar test on the "
-            f"{scenario.example}s that only one of the two models gets right)."
-        )
+        lines.append("A difference is clear if it is statistically significant (p < 0.05 in a paired test).")
     lines += filter(None, (_class_imbalance_note(member, scenario) for member in members[:_MAX_ROWS]))
     if scenario.classes and all("auc" in member["together"] for member in members):
         label, class_name = list(scenario.classes.items())[1]

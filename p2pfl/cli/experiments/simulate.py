@@ -25,6 +25,7 @@ from p2pfl.cli.output.printing import (
     OVERLAP_NOTICE,
     format_best_round,
     format_bytes,
+    format_majority,
     format_percent,
     print_json,
     print_line,
@@ -349,6 +350,9 @@ def _statistics_lines(summary: SimulationSummary) -> list[str]:
         lines.append(f"Final custom metrics (per-peer metrics are averaged): {metrics_text}.")
     if best := summary.get("best"):
         lines.append(format_best_round(best))
+    accuracy, majority = summary["accuracy"], summary.get("trivial")
+    if accuracy and majority and (accuracy["mean"] <= majority + 1e-6 or majority >= 0.8):
+        lines.append(format_majority(accuracy["mean"], majority))
     skew = summary["heterogeneity"]
     if skew["total_variation"] is not None:
         lines.append(

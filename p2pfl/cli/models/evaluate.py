@@ -70,7 +70,7 @@ def command(
         typer.Option(
             metavar="CLASS",
             help="Positive class of a binary classifier, such as ill, for computing sensitivity and specificity.",
-            show_default="inferred from the class names",
+            show_default="inferred from the class names, or else the rarer class",
         ),
     ] = None,
     use_all: Annotated[bool, typer.Option("--all", help="Use all rows, even those that were trained on.")] = False,
@@ -78,6 +78,7 @@ def command(
 ) -> None:
     """Evaluate a saved model on the rows that it was not trained on."""
     from p2pfl.cli.models.evaluate_rows import row_noun, select_evaluation_rows
+    from p2pfl.learning.decision import describe_decision
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata
@@ -96,13 +97,13 @@ def command(
     if is_chat_data:
         _check_compatibility(file, metadata, dataset)
     if is_chat_data or dataset.preparation.get("predicts") == "next word":
-        _positive_class_index(case, ())
+        _check_case(case, ())
         evaluate_next_word_model(
             file, metadata, partial(load_for_inference, file, metadata, model), data, *select_rows(), json
         )
         return
     positions, labels, note = _check_compatibility(file, metadata, dataset)
-    positive_index = _positive_class_index(case, labels if dataset.task == "classification" else ())
+    chosen_case = _check_case(case, labels if dataset.task == "classification" else ())
     if note:
         typer.echo(f"p2pfl: {note}", err=True)
     dataset, selection = select_rows()
@@ -118,6 +119,8 @@ def command(
         "accuracy": None,
         "confusion": None,
         "two_classes": None,
+        "trivial": None,
+        "decision": describe_decision(labels, metadata.decision_weights),
         "labels": labels,
         "target": None,
         "mse": None,
@@ -125,9 +128,10 @@ def command(
         "r2": None,
     }
     if dataset.task == "classification":
-        report |= _classification_metrics(file, outputs, dataset.test.targets, positions, len(labels))
+        true = dataset.test.targets.new_tensor(positions)[dataset.test.targets]
+        report |= _classification_metrics(file, outputs, true, metadata, len(labels))
         if len(labels) == 2:
-            report["two_classes"] = _binary_metrics(outputs, dataset, positions, labels, positive_index)
+            report["two_classes"] = _binary_metrics(outputs, true, metadata, labels, chosen_case)
     else:
         report |= _regression_metrics(file, outputs, dataset.test.targets, dataset.preparation)
     if json:
@@ -297,37 +301,34 @@ def _check_compatibility(file: Path, metadata: "ModelMetadata", data: "Data") ->
 
 
 def _classification_metrics(
-    file: Path, outputs: "torch.Tensor", targets: "torch.Tensor", positions: list[int], classes: int
+    file: Path, outputs: "torch.Tensor", true: "torch.Tensor", metadata: "ModelMetadata", classes: int
 ) -> dict[str, Any]:
     import torch
+
+    from p2pfl.learning.decision import decide
 
     if outputs.ndim != 2 or outputs.shape[1] != classes:
         raise ModelError(
             f"{file} produces outputs of shape {_format_shape(outputs.shape[1:])} per sample, but there are {classes} "
             "classes"
         )
-    true = torch.tensor(positions)[targets]
-    predicted = outputs.argmax(1)
+    predicted = decide(outputs.double().softmax(1), metadata.decision_weights)
     return {
         "loss": float(torch.nn.functional.cross_entropy(outputs, true)),
         "accuracy": float((predicted == true).double().mean()),
+        "trivial": int(true.bincount().max()) / len(true),
         "confusion": confusion_matrix(predicted, true, classes),
     }
 
 
-def _positive_class_index(name: str | None, labels: Sequence[str]) -> int:
-    """Return the index of the positive class of a binary classifier.
-
-    `name` is the value of --case and is matched case-insensitively. If it is None, the class is inferred from the
-    labels.
+def _check_case(name: str | None, labels: Sequence[str]) -> int | None:
+    """Return the index of the class that --case names, matched case-insensitively, or None without --case.
 
     Raises:
         UsageError: `name` is set, but the model does not have exactly two classes or has no such class.
     """
-    from p2pfl.learning.inference.binary_metrics import positive_class_index
-
     if name is None:
-        return positive_class_index(labels) if len(labels) == 2 else 1
+        return None
     if len(labels) != 2:
         raise UsageError(
             f"--case {name!r} requires a model with two classes, but this model has {len(labels) or 'none'}. Remove "
@@ -344,29 +345,27 @@ def _positive_class_index(name: str | None, labels: Sequence[str]) -> int:
 
 
 def _binary_metrics(
-    outputs: "torch.Tensor", data: "Data", positions: list[int], labels: Sequence[str], positive_index: int
+    outputs: "torch.Tensor", true: "torch.Tensor", metadata: "ModelMetadata", labels: Sequence[str], case: int | None
 ) -> dict[str, Any]:
-    """Return a binary classifier's AUC, sensitivity and specificity for the class at `positive_index`.
+    """Return a binary classifier's metrics. The positive class is inferred unless `case` is its index.
 
     Sensitivity and specificity come with 95 % confidence intervals.
     """
     import msgspec
-    import torch
 
-    from p2pfl.learning.inference.binary_metrics import compute_binary_metrics, wilson_interval
+    from p2pfl.learning.inference import binary_metrics as binary
 
-    target = data.preparation.get("target")
-    metrics, label = (
-        compute_binary_metrics(outputs, torch.tensor(positions)[data.test.targets], positive_index),
-        labels[positive_index],
-    )
+    index, reason = binary.positive_class(labels, true.bincount().tolist()) if case is None else (case, "")
+    target, label = metadata.preparation.get("target"), labels[index]
+    metrics = binary.compute_binary_metrics(outputs, true, index, metadata.decision_weights)
     sample_counts = {"sensitivity": metrics.cases, "specificity": metrics.others}
     intervals = {
-        f"{name}_range": wilson_interval(round((getattr(metrics, name) or 0) * count), count)
+        f"{name}_range": binary.wilson_interval(round((getattr(metrics, name) or 0) * count), count)
         for name, count in sample_counts.items()
     }
     case_label = f"{printable(str(target))} = {label}" if target else label
-    return {"case": case_label, **msgspec.to_builtins(metrics), **intervals}
+    others = {"case_reason": reason, "calibration_error": binary.calibration_error(outputs, true)}
+    return {"case": case_label, **msgspec.to_builtins(metrics), **intervals, **others}
 
 
 def _regression_metrics(
@@ -388,6 +387,7 @@ def _regression_metrics(
         "target": preprocessing.get("target"),
         "mse": mse * target_std**2,
         "mae": float(error.abs().mean()) * target_std,
+        "trivial": float((targets - targets.mean(0)).abs().mean()) * target_std,
         "r2": 1 - mse / variance if variance else None,
     }
 

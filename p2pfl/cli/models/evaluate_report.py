@@ -30,6 +30,7 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
     line.append(f"   {pluralize(report['examples'], unit_name)} from {printable(report['data'])}", style="not bold")
     console.print(line)
     if report["confusion"] is None:
+        console.print(Text(f"Always predicting the mean gives MAE {report['trivial']:.4g}{unit}."))
         if report["r2"] is not None:
             console.print(
                 Text(
@@ -40,6 +41,8 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
         return
     if report["two_classes"] is not None:
         console.print(Text(_format_binary_metrics(report["two_classes"])))
+    majority = printing.format_majority(report["accuracy"], report["trivial"])
+    printing.print_prose(console, f"{majority} {report['decision']}".strip())
     confusion, labels = report["confusion"], report["labels"]
     table = _confusion_table(confusion, labels)
     is_too_wide = Measurement.get(console, console.options.update(width=10_000), table).maximum > console.width
@@ -55,9 +58,11 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
 def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
     auc = "–" if metrics["auc"] is None else f"{metrics['auc']:.3f}"
     sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
+    choice = f"; the cases are chosen by {reason}, or by --case" if (reason := metrics["case_reason"]) else ""
     return (
-        f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
-        f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}"
+        f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}   calibration error "
+        f"{printing.format_percent(metrics['calibration_error'])}\n{metrics['cases']} cases "
+        f"({metrics['case']}), {metrics['others']} others{choice}{_format_confidence_intervals(metrics)}"
     )
 
 

@@ -132,6 +132,13 @@ def resume_command(context: typer.Context, network: str, folder: Path) -> str:
     )
 
 
+def alone_command(context: typer.Context, network: str, folder: Path) -> str:
+    """Return the command that trains the local-only baseline of a saved run, with the user's original options."""
+    own = ["--alone", "only", "--out", str(folder), "--network", network, "--no-page"]
+    without = ("alone", "resume", "out", "network", "join", "page", "no_page", "allow_host")
+    return shell_join(["p2pfl", "start", *own, *passed_arguments(context, without)])
+
+
 def service_arguments(context: typer.Context, network: str, name: str, folder: Path) -> list[str]:
     """Return the `p2pfl` arguments with which a service starts or resumes a run from any working directory.
 

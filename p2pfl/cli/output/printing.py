@@ -66,6 +66,12 @@ def format_bytes(size: int) -> str:
     return f"{size / 1e6:.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
 
 
+def format_majority(accuracy: float, majority: float) -> str:
+    """Return a sentence that compares an accuracy with the fraction of samples in the majority class."""
+    comparison = "is no higher than" if accuracy <= majority + 1e-6 else "compares with"
+    return f"The accuracy {comparison} the {format_percent(majority)} of always predicting the majority class."
+
+
 def format_best_round(best: Any) -> str:
     """Return a sentence that reports the best round by validation score, with its validation and test scores."""
     scores = []

@@ -23,6 +23,7 @@ from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder
 from p2pfl.cli.options.service import AsService, install_and_report, is_service
 from p2pfl.cli.options.service_units import EXIT_TERMINATED
 from p2pfl.cli.options.suggested_commands import (
+    alone_command,
     join_command,
     predict_command,
     resume_command,
@@ -37,6 +38,7 @@ from p2pfl.cli.output.tables import print_column_summary
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.cli.peer.start_page import serve_peer_page
 from p2pfl.cli.peer.start_run import ForegroundRun, exit_status, print_summary
+from p2pfl.cli.peer.start_verdict import add_baseline, print_verdict, wants_baseline
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import pluralize, printable
 from p2pfl.recipe.auto import suggest_auto, without_auto
@@ -174,6 +176,16 @@ def command(
     no_page: NoPage = False,
     validation: Annotated[float, setting_option("validation", visible=False)] = 0.0,
     keep: Annotated[list[str] | None, setting_option("keep", visible=False)] = None,
+    alone: Annotated[
+        Literal["auto", "yes", "no", "only"],
+        typer.Option(
+            metavar="WHEN",
+            help="Whether to train a model on this peer's data only, for comparison: auto (if that takes less than "
+            "about 30 s), yes, no, or only (for the saved run in --out, without other peers).",
+            hidden=True,
+            rich_help_panel=OUTPUT,
+        ),
+    ] = "auto",
     track: options.Track = None,
     metrics: options.MetricsOrAddress = None,
     log_json: options.LogJson = None,
@@ -220,6 +232,7 @@ def command(
         )
     if insecure:
         interface = interface or "127.0.0.1"
+    resume = resume or alone == "only"
     warning = _check_options(tuple(peer or ()), interface, insecure, init, out, resume)
     checks.check_secure_has_tls(settings, insecure)
     check_page_options(page, no_page, allow_host)
@@ -357,6 +370,11 @@ def command(
             if not (json or no_page):
                 console.print(Text("page:    p2pfl page"))
             return
+        alone_hint = alone_command(context, network, folder)
+        if alone == "only":
+            add_baseline(console, live_peer.comparison(), summary := RunFolder(folder).read_summary(), folder)
+            print_json(summary) if json else print_verdict(console, summary.get("verdict"))
+            return
         if (
             "rounds" in fixed or fixed != settings or is_service()
         ):  # otherwise, other members may have added rounds by now
@@ -370,8 +388,12 @@ def command(
             printer.print_message(f"{folder} has no checkpoint yet, so a new run starts")
         browser_page.attach_run(folder, builder.label_counts, is_resumed=live_peer.resumed_from is not None)
         print_address(console, browser_page.address, is_shared(page, allow_host))
-        run = ForegroundRun(live_peer, printer, files, builder.label_counts, telemetry, encrypted=not warning)
+        run = ForegroundRun(
+            live_peer, printer, files, builder.label_counts, telemetry, encrypted=not warning, alone_command=alone_hint
+        )
         result = run.run()
+        if result.verdict and result.mixed and not run.stop_requested and wants_baseline(alone, result):
+            add_baseline(console, live_peer.comparison(), run.summary, folder)
         resume_hint = resume_command(context, network, folder) if run.can_resume else ""
         browser_page.show_result(run.summary, [resume_hint] if resume_hint else [])
     if json:
@@ -384,6 +406,7 @@ def command(
             kind = builder.read().preparation.get("kind")
             if predict_hint := predict_command(run.summary["model"] or "", kind, str(model or ""), reading):
                 print_line(console, f"to make predictions:  {predict_hint}")
+            print_verdict(console, run.summary["verdict"])
         else:
             checkpoint_notice = (
                 (f"Stopped without finishing a new round. The checkpoint is still at round {result.round}.")

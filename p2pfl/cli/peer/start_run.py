@@ -12,6 +12,7 @@ from p2pfl.cli.options.monitoring import Telemetry
 from p2pfl.cli.output.printing import format_best_round, format_bytes, format_percent, print_line
 from p2pfl.cli.output.shutdown import on_shutdown_signal
 from p2pfl.cli.peer.start_output import PeerPrinter
+from p2pfl.cli.peer.start_verdict import record_verdict
 from p2pfl.printable import pluralize
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 
 EXIT_NEVER_AVERAGED = 3  # exit status of a run that never averaged with another peer
-_RESULT_KEYS: Final = ("peers", "members", "isolated", "accuracy", "loss", "metrics", "personalization")
+_RESULT_KEYS = ("peers", "members", "isolated", "accuracy", "loss", "metrics", "personalization", "alone", "verdict")
 
 
 class ForegroundRun:
@@ -46,6 +47,7 @@ class ForegroundRun:
         telemetry: Telemetry,
         *,
         encrypted: bool,
+        alone_command: str = "",
     ) -> None:
         """Set up the run without starting the peer. Call `run` to start the peer."""
         self._peer = peer
@@ -53,7 +55,7 @@ class ForegroundRun:
         self._files = files
         self._label_counts = label_counts
         self._telemetry = telemetry
-        self._encrypted = encrypted
+        self._encrypted, self._alone_command = encrypted, alone_command
         self.stop_requested = False
         self._stopped_by = ""
         self._result: Result | None = None
@@ -99,6 +101,7 @@ class ForegroundRun:
     def _write_summary(self, result: "Result") -> None:
         """Write the run summary before the peer's network connections are closed."""
         self._result, self.summary = result, self._build_summary(result)
+        record_verdict(self.summary, result.verdict, self._alone_command)
         folder = RunFolder(self._files.folder)
         if result.resumed and not result.history:
             _copy_previous_results(self.summary, folder.summary_or_empty())

@@ -22,6 +22,7 @@ from p2pfl.grid.training.owner_loop import CheckedTraining
 from p2pfl.grid.training.table_preprocessing import load_proposal_data
 from p2pfl.grid.training.training_records import TrainingRecord, read_training
 from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.converged import train_alone
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.peer import Peer
 from p2pfl.recipe.from_settings import build_network_recipe, effective_settings
@@ -209,11 +210,8 @@ def _has_static_neighbors(proposal: Proposal) -> bool:
 def _train_local_baseline(checked: CheckedTraining, recipe: NetworkRecipe, stopped: Flag) -> dict[str, float]:
     """Train a baseline on this owner's data only, and return its test metrics, or {} if training was stopped."""
     learner: TorchLearner = checked.build_local_learner(recipe)
-    for round in range(recipe.rounds):
-        learner.train(round, None, stopped.is_set)
-        if stopped.is_set():
-            return {}
-    return _metrics_dict(learner.evaluate())
+    train_alone(learner, recipe, recipe.rounds, stopped.is_set)
+    return {} if stopped.is_set() else _metrics_dict(learner.evaluate())
 
 
 def _metrics_dict(evaluation: Evaluation) -> dict[str, float]:

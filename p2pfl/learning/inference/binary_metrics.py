@@ -1,4 +1,4 @@
-"""Computes the binary classification metrics used in medicine: AUC, sensitivity and specificity."""
+"""Computes the binary classification metrics used in medicine: AUC, sensitivity, specificity and calibration."""
 
 import re
 from collections.abc import Sequence
@@ -7,10 +7,14 @@ from math import sqrt
 import msgspec
 import torch
 
-# Matches class names that usually denote the negative class.
-_NEGATIVE_CLASS_PATTERN = re.compile(
-    r"(no|non|not|none|without|absent|false|negative|healthy|well|normal|benign|controls?|nein|kein|gesund|sain|sano)\b",
-    re.IGNORECASE,
+from p2pfl.learning.decision import Weights, decide
+
+_WORD = re.compile(r"-?\d+|[A-Z]+(?![a-z])|[^\W\d_][^\W\dA-Z_]*")  # also splits camelCase and snake_case
+_NEGATIONS = re.compile("no[nt]?|none|never|without|free|absent|neg(ative)?|false|nein|nicht|keine?|ohne|sans|sin")
+_NEGATIVE_WORDS = re.compile("0|-1|n|healthy|well|normal|benign|nevus|controls?|alive|surviv.*|ham|ok|gesund|sain|sano")
+_POSITIVE_WORDS = re.compile(
+    "1|y|yes|ja|oui|true|pos(itive)?|present|cases?|ill|sick|diseased?|abnormal|malignant|cancer|tumou?r|melanoma|"
+    "dead|died|death|spam|fraud"
 )
 
 
@@ -27,31 +31,41 @@ class BinaryMetrics(msgspec.Struct, frozen=True):
     specificity: float | None  # true negative rate
 
 
-def positive_class_index(labels: Sequence[str]) -> int:
-    """Return the index of the positive class among two class names.
+def positive_class(labels: Sequence[str], counts: Sequence[int] = ()) -> tuple[int, str]:
+    """Return the index of the positive class among two, and what it was chosen by: "name", or else "rarity"."""
+    first, second = _polarity(labels[0], labels[1]), _polarity(labels[1], labels[0])
+    if first != second:
+        return int(second > first), "name"
+    return int(len(counts) < 2 or counts[1] <= counts[0]), "rarity"
 
-    The second class is positive unless only its name looks negative. Class names are sorted alphabetically, so
-    "control" comes after "case" and "not ill" comes after "ill".
-    """
-    return 0 if _NEGATIVE_CLASS_PATTERN.match(labels[1]) and not _NEGATIVE_CLASS_PATTERN.match(labels[0]) else 1
+
+def _polarity(label: str, other: str) -> int:
+    """Return 1 if a class name denotes a finding, -1 if it denotes its absence, and 0 if it is neutral."""
+    words, other_words = ([word.lower() for word in _WORD.findall(name)] for name in (label, other))
+    prefix = "".join(words).removesuffix("".join(other_words))  # as in nonsmoker beside smoker
+    is_negated = any(map(_NEGATIONS.fullmatch, [*words, prefix]))
+    sign = -1 if any(map(_NEGATIVE_WORDS.fullmatch, words)) else int(any(map(_POSITIVE_WORDS.fullmatch, words)))
+    return -(sign or 1) if is_negated else sign
 
 
-def compute_binary_metrics(outputs: torch.Tensor, targets: torch.Tensor, positive_class: int = 1) -> BinaryMetrics:
+def compute_binary_metrics(
+    outputs: torch.Tensor, targets: torch.Tensor, positive_class: int = 1, weights: Weights = ()
+) -> BinaryMetrics:
     """Compute the AUC, sensitivity and specificity of a binary classifier.
 
     Args:
         outputs: Model outputs of shape [n, 2]. The more likely class has the larger value.
         targets: Class indices (0 or 1) of shape [n] and dtype int64.
         positive_class: The index of the positive class.
+        weights: The model's decision weights.
     """
     is_positive = targets == positive_class
     positives, negatives = int(is_positive.sum()), int((~is_positive).sum())
-    scores = (outputs[:, positive_class] - outputs[:, 1 - positive_class]).double()
-    predicted_positive = outputs.argmax(1) == positive_class
+    predicted_positive = decide(outputs.double().softmax(1), weights) == positive_class
     return BinaryMetrics(
         positives,
         negatives,
-        _auc(scores, is_positive) if positives and negatives else None,
+        float(placements(outputs, targets)[is_positive].mean()) if positives and negatives else None,
         int((predicted_positive & is_positive).sum()) / positives if positives else None,
         int((~predicted_positive & ~is_positive).sum()) / negatives if negatives else None,
     )
@@ -71,11 +85,21 @@ def wilson_interval(count: int, total: int) -> tuple[float, float] | None:
     return max(0.0, center - half_width), min(1.0, center + half_width)
 
 
-def _auc(scores: torch.Tensor, is_positive: torch.Tensor) -> float:
-    """Compute the area under the ROC curve from the ranks of the scores, counting ties as one half."""
-    _, inverse, counts = torch.unique(scores, return_inverse=True, return_counts=True)
-    last_ranks = counts.cumsum(0).double()
-    ranks = (last_ranks - (counts - 1) / 2)[inverse]
-    positives = int(is_positive.sum())
-    correctly_ordered_pairs = float(ranks[is_positive].sum()) - positives * (positives + 1) / 2
-    return correctly_ordered_pairs / (positives * (len(scores) - positives))
+def placements(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    """Return for each sample the fraction of the other class that it is ranked correctly against. Ties count half.
+
+    The mean over either class is the AUC.
+    """
+    scores, result = (outputs[:, 1] - outputs[:, 0]).double(), torch.empty(len(targets), dtype=torch.float64)
+    for is_own, signed in ((targets == 1, scores), (targets != 1, -scores)):
+        others = signed[~is_own].sort().values
+        below, not_above = (torch.searchsorted(others, signed[is_own], right=right) for right in (False, True))
+        result[is_own] = (below + not_above).double() / (2 * len(others))
+    return result
+
+
+def calibration_error(outputs: torch.Tensor, targets: torch.Tensor) -> float:
+    """Return the mean gap between predicted probability and observed frequency, over ten ranges of probability."""
+    probabilities = outputs.double().softmax(1)[:, 1].nan_to_num()
+    gaps = (10 * probabilities).long().clamp(max=9).bincount(probabilities - targets)
+    return float(gaps.abs().sum()) / len(targets)

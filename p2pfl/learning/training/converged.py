@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import takewhile
 
 import torch
 
@@ -96,3 +97,19 @@ def train_until_converged(
     if rule.best_model is not None:
         learner.load(rule.best_model)
     return round
+
+
+def train_alone(
+    learner: TorchLearner,
+    recipe: NetworkRecipe,
+    rounds: int,
+    stopped: Callable[[], bool],
+    on_round: Callable[[int], None] = lambda round: None,
+) -> None:
+    """Train the local-only baseline of a run: until convergence if the recipe says so, or else for `rounds` rounds."""
+    if recipe.stops_early:
+        train_until_converged(learner, recipe, stopped, on_round)
+        return
+    for round in takewhile(lambda _: not stopped(), range(rounds)):
+        learner.train(round, None, stopped)
+        on_round(round + 1)

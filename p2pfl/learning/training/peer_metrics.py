@@ -62,7 +62,7 @@ class PeerMetricsCallback:
             "round": lambda: learner.rounds,
         }
         if metric.gets == "outputs":
-            tensors: Mapping[str, torch.Tensor] = _test_outputs_and_targets(learner)
+            tensors: Mapping[str, torch.Tensor] = outputs_and_targets(learner, learner.test_examples)
             providers |= {name: partial(map_tensors, torch.clone, values) for name, values in tensors.items()}
         return providers
 
@@ -86,15 +86,15 @@ def _inputs_and_targets(learner: "TorchLearner", dataset: Examples | None) -> tu
     return learner.batch_for_model(dataset)
 
 
-def _test_outputs_and_targets(learner: "TorchLearner") -> dict[str, torch.Tensor]:
-    """Return the model's outputs on the test set together with the targets."""
+def outputs_and_targets(learner: "TorchLearner", test: Examples | None) -> dict[str, torch.Tensor]:
+    """Return the model's outputs on a test set together with the targets."""
     captured: dict[str, torch.Tensor] = {}
 
     def capture(outputs: torch.Tensor, targets: torch.Tensor) -> float:
         captured.update(outputs=outputs, targets=targets)
         return 0.0
 
-    if learner.test_examples is None:
+    if test is None:
         raise DataError("metrics that take model outputs need a test set, but this peer has none. Pass one with test=.")
-    learner.evaluate_on(learner.test_examples, {"outputs": capture})
+    learner.evaluate_on(test, {"outputs": capture})
     return captured

@@ -335,6 +335,16 @@ class TorchLearner:
         if self._private_training is not None:
             self._private_training.record_steps(round, steps)
 
+    def remove_noise(self) -> None:
+        """Train without privacy noise from now on, which is only safe for a model that never leaves the machine.
+
+        Each sample's gradient is still clipped, because the learning rate was chosen for clipped gradients.
+        """
+        if self._private_training is not None and self.plan is not None:
+            self._private_training.close()
+            clipping = replace(self.plan.wanted, epsilon=0.0, noise=0.0)
+            self._private_training = self._create_private_training(clipping, 0) if clipping.unit == "sample" else None
+
     def _create_private_training(self, settings: PrivacySettings, rounds: int) -> "PrivateTraining | None":
         if self._train is None:
             return None

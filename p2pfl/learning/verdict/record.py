@@ -4,8 +4,23 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from p2pfl.printable import pluralize
+
 Outcome: TypeAlias = Literal["better", "worse", "no clear difference", "too few rows"]
 MAE = "mean absolute error"
+
+_VERSUS_ALONE = {
+    "better": "Training together was worth it",
+    "worse": "This peer does better alone",
+    "no clear difference": "Training together made no clear difference",
+    "too few rows": "There are too few test rows to tell whether training together helped",
+}
+_VERSUS_TRIVIAL = {
+    "better": "The model beats the trivial baseline",
+    "worse": "The model is worse than the trivial baseline",
+    "no clear difference": "The model is not clearly better than the trivial baseline",
+    "too few rows": "There are too few test rows to tell whether the model beats the trivial baseline",
+}
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -47,7 +62,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     def table(self) -> list[list[str]]:
         """Return the scores as formatted cells: a header row, and then one row per model."""
-        metrics = list(self.scores["together"])
+        metrics = list(self.scores["trivial"])
         rows = [[name, *(format_metric(key, row.get(key)) for key in metrics)] for name, row in self.scores.items()]
         return [["", *metrics], *rows]
 
@@ -57,3 +72,25 @@ def format_metric(metric: str, value: float | None) -> str:
     if value is None:
         return "–"
     return f"{value:.4g}" if metric == MAE else f"{value:.3f}" if metric in ("AUC", "R²") else f"{100 * value:.1f} %"
+
+
+def conclude(verdict: Verdict) -> Verdict:
+    """Return the verdict with the sentence that follows from its scores and differences."""
+    metric, difference = verdict.metric, verdict.versus_alone or verdict.versus_trivial
+    first, other = next(iter(verdict.scores)), "alone" if verdict.versus_alone else "trivial"
+    finding = (_VERSUS_ALONE if verdict.versus_alone else _VERSUS_TRIVIAL)[difference.outcome]
+    ours, theirs = (format_metric(metric, verdict.scores[name][metric]) for name in (first, other))
+    groups = f" in {pluralize(verdict.groups, 'group')}" * (verdict.groups < verdict.rows)
+    scale, style, unit = {MAE: (1, "+.3g", ""), "AUC": (1, "+.3f", "")}.get(metric, (100, "+.1f", " points"))
+    detail = f"difference {scale * difference.value:{style}}{unit}"
+    if difference.low is not None and difference.high is not None:
+        detail += f", 95 % confidence interval {scale * difference.low:{style}} to {scale * difference.high:{style}}"
+    sentence = f"{finding}: {metric} {ours} against {theirs}{' alone' * (other == 'alone')}"
+    sentence += f" on {pluralize(verdict.rows, 'test row')}{groups} ({detail})."
+    if first == "alone":
+        sentence = f"This peer averaged with no other peer, so nothing was trained together. {sentence}"
+    elif verdict.versus_alone is None:
+        sentence += " It has not been compared with training alone."
+    elif verdict.versus_trivial.outcome != "better":
+        sentence += f" {_VERSUS_TRIVIAL[verdict.versus_trivial.outcome]}."
+    return msgspec.structs.replace(verdict, sentence=sentence)

@@ -233,6 +233,7 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     """
     import torch
 
+    from p2pfl.learning.training.converged import train_alone
     from p2pfl.live.state.peer_files import file_stem
     from p2pfl.recipe.from_settings import build_network_recipe
     from p2pfl.recipe.user_code.loading import register_custom_functions
@@ -244,10 +245,9 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     spec, recipe = job.spec, build_network_recipe(job.spec.settings)
     builder = _learner_builder(spec, pooled=job.pooled)
     learner = builder(recipe)
-    for round in range(recipe.rounds):
-        learner.train(round, None, stopped.is_set)
-        if stopped.is_set():
-            return None
+    train_alone(learner, recipe, recipe.rounds, stopped.is_set)
+    if stopped.is_set():
+        return None
     result = learner.evaluate()
     if spec.out is not None and not job.pooled:
         vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
+from torch import nn
 
 from p2pfl.events import Sink
 from p2pfl.learning.training.earlier_model import EarlierModel
@@ -52,6 +53,7 @@ class PeerConfig:
     attack: str  # the attack to perform in an experiment, empty for an honest peer
     share_cores: bool
     earlier: EarlierModel | None = None  # the checkpoint or initial model that the run continues from
+    untrained: nn.Module | None = None  # a copy of the user's module, from which the local-only baseline starts
 
     @property
     def checkpoint(self) -> CheckpointMetadata | None:

@@ -160,7 +160,7 @@ class PeerFiles:
         except OSError as error:
             self._warn(f"cannot save the model of round {facts.round}: {error.strerror or error}. Training continues.")
 
-    def best_round_before(self, round: int) -> BestRound | None:
+    def best_round_before(self, round: int, *, by_loss: bool = False) -> BestRound | None:
         """Return the best round before `round` according to the run's metrics file, or None if there is none."""
         best: BestRound | None = None
         with suppress(OSError, ValueError, KeyError):
@@ -168,7 +168,7 @@ class PeerFiles:
                 if row["peer"] == self._name and int(row["round"]) < round:
                     cells = {name: float(row[name]) if row.get(name) else None for name in BEST_ROUND_METRICS}
                     candidate = BestRound.of({"round": int(row["round"]), **cells})
-                    best = candidate if candidate is not None and candidate.beats(best) else best
+                    best = candidate if candidate is not None and candidate.beats(best, by_loss=by_loss) else best
         return best
 
     def save_checkpoint(self, saved: CheckpointContents, layout: ModelLayout) -> bool:

@@ -14,6 +14,7 @@ from p2pfl.averaging.attacks.selection import select_byzantine_peers
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.events import Finished, RunEvent, Started, Warned
 from p2pfl.graphs import named
+from p2pfl.learning.decision import class_counts, rare_classes
 from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.recipe.saved_rounds import BestRound, Row
 from p2pfl.recipe.topology_writing import topology_to_toml
@@ -145,6 +146,7 @@ class SimulationRecorder:
         )
         self.own = CustomMetricEvaluator(problem, layout, self.warn)
         self.best: BestRound | None = None  # the round with the best validation score
+        self._has_rare_class = bool(rare_classes(class_counts(problem.data.train)))
         self.figures: dict[str, float] = {}  # latest additional metrics, averaged over peers
         self._snapshots = snapshots
         self._tracking = None if tracker is None else TrackerThread(tracker, self.warn)
@@ -268,7 +270,7 @@ class SimulationRecorder:
     def _update_best_round(self, row: Row) -> bool:
         """Record the round as the best if its validation score is the best so far, and return whether it is."""
         candidate = BestRound.of(row)
-        if candidate is None or not candidate.beats(self.best):
+        if candidate is None or not candidate.beats(self.best, by_loss=self._has_rare_class):
             return False
         self.best = candidate
         return True

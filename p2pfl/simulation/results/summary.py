@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from p2pfl.data.heterogeneity import measure_heterogeneity
 from p2pfl.graphs.named import is_generator_spec
+from p2pfl.learning.decision import class_counts
 from p2pfl.learning.learner import Evaluation
 from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.data_split import labels_of
@@ -64,6 +65,7 @@ def build_summary(
         "alone": previous.get("alone"),
         "pooled": previous.get("pooled"),
         "fedavg": previous.get("fedavg"),
+        "trivial": max(counts) / sum(counts) if (counts := class_counts(problem.data.test)) else None,
         "loss": loss,
         "metrics": dict(record.figures),
         "mean_model": None

@@ -85,6 +85,7 @@ class SimulationSummary(RunSummary):
     """The run summary of a simulation."""
 
     fedavg: MeanAndWorst | None
+    trivial: float | None  # test accuracy of always predicting the majority class
     loss: MeanAndWorst | None
     metrics: Mapping[str, float]
     mean_model: Mapping[str, float | None] | None

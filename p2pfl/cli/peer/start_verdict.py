@@ -1,0 +1,70 @@
+"""Trains the local-only baseline at the end of `p2pfl start`, and prints the verdict."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from rich.console import Console
+
+from p2pfl.cli.output.printing import print_line, print_prose
+from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.errors import P2pflError
+from p2pfl.learning.verdict.record import MAE, Verdict
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
+
+if TYPE_CHECKING:
+    from p2pfl.live.comparison import Comparison
+    from p2pfl.live.result import Result
+
+_MAX_ALONE_S = 30.0  # a baseline that is expected to take longer is only trained on request
+
+
+def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str = "") -> None:
+    """Set the entries "verdict" and "alone" of summary.json. `command` trains a missing local-only model."""
+    if verdict is not None and "alone" not in verdict.scores:
+        verdict = msgspec.structs.replace(verdict, command=command)
+    alone = verdict.scores["alone"] if verdict is not None and verdict.versus_alone else {}
+    value = next((alone[name] for name in ("accuracy", "top-3 accuracy", MAE) if name in alone), None)
+    summary["verdict"] = msgspec.to_builtins(verdict)
+    summary["alone"] = None if value is None else mean_and_worst([value])
+    final = next(iter(verdict.scores.values())).get("accuracy") if verdict is not None else None
+    if final is not None and summary["accuracy"]:  # the rounds were scored without the decision weights
+        summary["accuracy"] = mean_and_worst([final])
+
+
+def wants_baseline(alone: str, result: "Result") -> bool:
+    """Return whether to train the local-only model, given --alone and the duration of the run's last round."""
+    estimate_s = (result.history[-1].train_s + result.history[-1].mix_s) * result.round
+    return alone == "yes" or (alone == "auto" and estimate_s < _MAX_ALONE_S)
+
+
+def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:
+    """Train the local-only model, and update the summary and its file. An error or Ctrl-C only ends this training."""
+    text = "training on this peer's data only, for comparison (Ctrl-C skips this)"
+    if not console.is_terminal:
+        print_line(console, text)
+    try:
+        with console.status(text) as status:
+            comparison.add_alone(lambda: False, lambda round: status.update(f"{text}: round {round}"))
+        record_verdict(summary, comparison.verdict())
+        RunFolder(folder).write_summary(summary)
+    except KeyboardInterrupt:
+        print_line(console, "skipped the comparison with training alone")
+    except (P2pflError, OSError) as error:
+        print_line(console, f"cannot add the comparison with training alone to {folder}: {error}")
+
+
+def print_verdict(console: Console, entry: Mapping[str, Any] | None) -> None:
+    """Print the "verdict" entry of summary.json, if there is one."""
+    if entry is None:
+        return
+    verdict = msgspec.convert(entry, Verdict)
+    header, *rows = verdict.table()
+    console.print()
+    print_table(console, [text_column(""), *map(number_column, header[1:])], rows, keys=1)
+    print_prose(console, " ".join(verdict.notes))
+    print_prose(console, verdict.sentence)
+    if verdict.command:
+        print_line(console, f"to compare with training alone:  {verdict.command}")

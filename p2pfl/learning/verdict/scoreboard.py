@@ -1,0 +1,142 @@
+"""Scores several models on one peer's test samples, and turns the scores into a verdict."""
+
+import torch
+
+from p2pfl.data.examples import NO_CLASS, Examples
+from p2pfl.learning.decision import class_counts, decide, describe_decision, rare_classes
+from p2pfl.learning.inference import binary_metrics as binary
+from p2pfl.learning.models.next_word import is_in_top3, next_word_probabilities
+from p2pfl.learning.training.peer_metrics import outputs_and_targets
+from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.learning.verdict.difference import paired_difference
+from p2pfl.learning.verdict.record import MAE, Difference, Verdict, conclude
+from p2pfl.printable import printable
+from p2pfl.storage.models.model_metadata import ModelMetadata
+
+_CHUNK = 256  # samples whose outputs are in memory at once, since a language model has thousands per sample
+_MIN_CLASS_ROWS = 5  # with fewer test samples of a class, a metric that weights all classes equally is mostly noise
+
+
+class Scoreboard:
+    """The results of several models on the same test samples."""
+
+    def __init__(self, train: Examples, test: Examples, metadata: ModelMetadata) -> None:
+        self._train, self._test, self._metadata = train, test, metadata
+        self._results: dict[str, torch.Tensor] = {}  # see `_reduce`
+        self._is_top3 = metadata.preparation.get("kind") == "next word"
+        self._is_regression = test.targets.is_floating_point()
+        self._labels: list[str] = []
+        self.notes: list[str] = []
+
+    def add(self, name: str, learner: TorchLearner) -> bool:
+        """Score the learner's current model, and return whether its outputs are finite and match the targets."""
+        parts, test = [], self._test
+        if not (test.targets.numel() and self._train.targets.numel()):
+            return False  # the targets of a custom Dataset are only read batch by batch
+        for indices in torch.arange(len(test)).split(_CHUNK):
+            outputs, targets = outputs_and_targets(learner, test.subset(indices))["outputs"], test.targets[indices]
+            if not isinstance(outputs, torch.Tensor) or not self._matches(outputs, targets):
+                return False
+            parts.append(self._reduce(outputs, targets))
+        self._results[name] = torch.cat(parts)
+        if "trivial" not in self._results:
+            self._add_trivial(outputs)
+        return True
+
+    def _matches(self, outputs: torch.Tensor, targets: torch.Tensor) -> bool:
+        if not outputs.isfinite().all():
+            return False
+        if self._is_regression:  # a custom module with targets of 0 and 1 may return logits
+            is_binary = not self._metadata.task and set(self._train.targets.unique().tolist()) <= {0, 1}
+            return outputs.numel() == targets.numel() and not is_binary
+        has_classes = outputs.ndim > 1 and outputs.shape[1] > max(1, int(targets.max()))
+        return has_classes and outputs.shape[:1] + outputs.shape[2:] == targets.shape
+
+    def _add_trivial(self, outputs: torch.Tensor) -> None:
+        seen, targets = self._train.targets, self._test.targets
+        if self._is_regression:
+            self._results["trivial"] = self._reduce(seen.mean(0).expand_as(targets), targets)
+            self.notes.append("The trivial baseline always predicts the mean of the training rows.")
+            return
+        self._labels = [printable(str(label)) for label in self._metadata.labels or range(outputs.shape[1])]
+        logits = (seen[seen >= 0].bincount(minlength=outputs.shape[1])[: outputs.shape[1]] + 1e-9).log()
+        if self._is_top3:
+            self._results["trivial"] = torch.isin(targets, next_word_probabilities(logits[None]).topk(3).indices)
+        else:
+            is_binary = self._results[next(iter(self._results))].is_floating_point()
+            self._results["trivial"] = logits.expand(len(targets), 2) if is_binary else targets == logits.argmax()
+        usual = "the most frequent words" if self._is_top3 else f"{self._labels[logits.argmax()]!r}, the majority class"
+        self.notes.append(f"The trivial baseline always predicts {usual} of the training rows.")
+
+    def _reduce(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        """Return the errors of a regression, the logits of two classes, or else whether each prediction is correct."""
+        if self._is_regression:
+            return (outputs.reshape(targets.shape) - targets).double()
+        if self._is_top3:
+            return is_in_top3(next_word_probabilities(outputs), targets)
+        if outputs.shape[1:] == (2,):
+            return outputs
+        return decide(outputs.softmax(1), self._metadata.decision_weights) == targets
+
+    def verdict(self) -> Verdict:
+        """Compare the first model that was added with the others."""
+        test, first = self._test, next(iter(self._results))
+        test_counts = [count for count in class_counts(test) if count]
+        is_binary = len(self._labels) == 2 and test.targets.ndim == 1
+        positive, reason = binary.positive_class(self._labels, class_counts(self._train)) if is_binary else (0, "")
+        is_balanced = bool(rare_classes(test_counts) or self._metadata.decision_weights) and len(test_counts) > 1
+        is_balanced &= is_binary or (min(test_counts, default=0) >= _MIN_CLASS_ROWS and not self._is_top3)
+        metric = MAE if self._is_regression else "top-3 accuracy" if self._is_top3 else "accuracy"
+        metric = ("AUC" if is_binary else "balanced accuracy") if is_balanced else metric
+        names = [name for name in ("together", "personalized", "alone", "trivial") if name in self._results]
+        scored = {name: self._score(name, metric, positive) for name in names}
+        scores = {name: metrics for name, (_, metrics) in scored.items()}
+        known_groups = None if test.rows is None else test.rows.groups
+        groups = torch.arange(len(test)) if known_groups is None else torch.from_numpy(known_groups)
+        units = groups if self._is_regression else groups[(test.targets != NO_CLASS).nonzero()[:, 0]]
+        strata = test.targets if is_balanced else torch.zeros_like(units)
+
+        def versus(name: str) -> Difference:
+            changes, error = scored[first][0] - scored[name][0], scores[name].get(MAE) or 0.0
+            return paired_difference(changes, units, strata, is_auc=metric == "AUC", error=error)
+
+        notes = [*self.notes, describe_decision(self._labels, self._metadata.decision_weights)]
+        if is_binary:
+            cases = int((test.targets == positive).sum())
+            notes.append(f"The positive class is {self._labels[positive]!r} (by {reason}), with {cases} of the test rows.")
+        if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
+            notes.append("The model's accuracy is only that of always predicting the majority class.")
+        return conclude(
+            Verdict(
+                sentence="",
+                metric=metric,
+                scores=scores,
+                versus_alone=versus("alone") if {"together", "alone"} <= {*names} else None,
+                versus_trivial=versus("trivial"),
+                rows=len(test),
+                groups=len(groups.unique()),
+                positive_class=self._labels[positive] if is_binary else None,
+                notes=tuple(filter(None, notes)),
+            )
+        )
+
+    def _score(self, name: str, metric: str, positive: int) -> tuple[torch.Tensor, dict[str, float | None]]:
+        """Return a model's per-sample scores for `metric` (see `paired_difference`), and its metrics."""
+        result, targets, others = self._results[name], self._test.targets, dict[str, float | None]()
+        if self._is_regression:
+            errors = result.abs().mean(1) * float(self._metadata.preparation.get("target_std", 1.0))
+            variance = float(targets.var(0, correction=0).mean())
+            r2 = 1 - float(result.square().mean()) / variance if variance else None
+            return errors, {MAE: float(errors.mean()), "R²": r2}
+        is_correct = result
+        if result.is_floating_point():
+            weights = () if name == "trivial" else self._metadata.decision_weights
+            is_correct = decide(result.softmax(1), weights) == targets
+            found = binary.compute_binary_metrics(result, targets, positive, weights)
+            others = {"AUC": found.auc, "sensitivity": found.sensitivity, "specificity": found.specificity}
+            others["calibration error"] = binary.calibration_error(result, targets)
+        hits = is_correct[targets != NO_CLASS].double()
+        others = {"top-3 accuracy" if self._is_top3 else "accuracy": float(hits.mean()), **others}
+        if metric == "balanced accuracy":
+            others[metric] = float((targets.bincount(hits) / targets.bincount()).nanmean())
+        return binary.placements(result, targets) if metric == "AUC" else hits, {metric: others[metric], **others}
