@@ -64,7 +64,7 @@ nav:
           - guides/initial_weights.md
           - guides/data_files.md
           - guides/test_scores.md
-          - Find out whether training together was worth it: guides/verdict.md
+          - guides/verdict.md
           - guides/images.md
           - guides/text.md
           - guides/gpu.md

@@ -204,6 +204,7 @@ def test_binary_evaluation_reports_clinical_metrics_and_positive_class(run: Run,
     assert metrics["sensitivity"] == pytest.approx(true_positives / metrics["cases"])
     assert metrics["specificity"] == pytest.approx(true_negatives / metrics["others"])
     assert 0.6 < metrics["auc"] < 0.9
+    assert result["trivial"] == max(metrics["cases"], metrics["others"]) / result["examples"]
     _, out, _ = run("evaluate", patients, "--data", "heart:fold=2")
     assert re.search(r"^AUC 0\.\d{3}   sensitivity [\d.]+ %   specificity [\d.]+ %$", out, re.MULTILINE)
     assert re.search(r"^\d+ cases \(ill = yes\), \d+ others$", out, re.MULTILINE)
@@ -223,8 +224,8 @@ def test_case_option_selects_positive_class(run: Run, tmp_path: Path) -> None:
     file, data = write_animals(tmp_path, ("Died", "survived"))
     arguments = ("evaluate", file, "--data", data)
     inferred = json_report(run, *arguments)["two_classes"]
-    chosen = json_report(run, *arguments, "--case", "died")["two_classes"]
-    assert (inferred["case"], chosen["case"]) == ("survived", "Died")
+    chosen = json_report(run, *arguments, "--case", "Survived")["two_classes"]
+    assert (inferred["case"], chosen["case"]) == ("Died", "survived")
     assert (chosen["cases"], chosen["sensitivity"]) == (inferred["others"], inferred["specificity"])
     assert mentions(usage_error(run, *arguments, "--case", "dead"), "--case", "'dead'", "Died", "survived")
     file, data = write_animals(tmp_path, ("bird", "cat", "dog"))

@@ -3,7 +3,12 @@
 import pytest
 import torch
 
-from p2pfl.learning.inference.binary_metrics import calibration_error, compute_binary_metrics, positive_class, wilson_interval
+from p2pfl.learning.inference.binary_metrics import (
+    calibration_error,
+    compute_binary_metrics,
+    positive_class,
+    wilson_interval,
+)
 
 
 def _outputs(scores):

@@ -42,7 +42,7 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
     if report["two_classes"] is not None:
         console.print(Text(_format_binary_metrics(report["two_classes"])))
     majority = printing.format_majority(report["accuracy"], report["trivial"])
-    printing.print_prose(console, f"{majority} {report['decision']}".strip())
+    console.print(Text(f"{majority} {report['decision']}".strip()))
     confusion, labels = report["confusion"], report["labels"]
     table = _confusion_table(confusion, labels)
     is_too_wide = Measurement.get(console, console.options.update(width=10_000), table).maximum > console.width
@@ -58,12 +58,12 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
 def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
     auc = "–" if metrics["auc"] is None else f"{metrics['auc']:.3f}"
     sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
-    choice = f"; the cases are chosen by {reason}, or by --case" if (reason := metrics["case_reason"]) else ""
+    choice = f"\nThe positive class is chosen by {metrics['case_reason']}. To choose it yourself, add --case CLASS."
     return (
-        f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}   calibration error "
-        f"{printing.format_percent(metrics['calibration_error'])}\n{metrics['cases']} cases "
-        f"({metrics['case']}), {metrics['others']} others{choice}{_format_confidence_intervals(metrics)}"
-    )
+        f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
+        f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}\n"
+        f"calibration error {printing.format_percent(metrics['calibration_error'])}"
+    ) + choice * bool(metrics["case_reason"])
 
 
 def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:

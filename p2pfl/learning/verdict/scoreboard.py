@@ -10,7 +10,7 @@ from p2pfl.learning.training.peer_metrics import outputs_and_targets
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.difference import paired_difference
 from p2pfl.learning.verdict.record import MAE, Difference, Verdict, conclude
-from p2pfl.printable import printable
+from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
 
 _CHUNK = 256  # samples whose outputs are in memory at once, since a language model has thousands per sample
@@ -102,8 +102,8 @@ class Scoreboard:
 
         notes = [*self.notes, describe_decision(self._labels, self._metadata.decision_weights)]
         if is_binary:
-            cases = int((test.targets == positive).sum())
-            notes.append(f"The positive class is {self._labels[positive]!r} (by {reason}), with {cases} of the test rows.")
+            cases = pluralize(int((test.targets == positive).sum()), "test row")
+            notes.append(f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}.")
         if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
             notes.append("The model's accuracy is only that of always predicting the majority class.")
         return conclude(
