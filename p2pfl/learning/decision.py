@@ -36,12 +36,13 @@ def rare_classes(counts: Sequence[int]) -> list[int]:
 def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkRecipe) -> tuple[float, ...] | UnsetType:
     """Return a weight for each of `labels` from the class counts of the training set, or UNSET if none is needed.
 
-    Only runs that stop on convergence use weights. With differential privacy, they would reveal the class counts.
+    Only runs that stop on convergence and do not weight their loss use weights. With differential privacy, they
+    would reveal the class counts.
 
     One of two classes is weighted up to an equal share. One of more classes is only weighted up to the limit of
     rarity, because a class that is rare at one site is often common at the others.
     """
-    if not recipe.stops_early or recipe.privacy is not None:
+    if not recipe.stops_early or recipe.class_weight or recipe.privacy is not None:
         return UNSET
     by_label = dict(zip(data.labels, class_counts(data.train), strict=False))
     counts = [by_label.get(label, 0) for label in labels]
