@@ -76,7 +76,7 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.lobby import LobbyConfig
 from p2pfl.protocol.starting.scale_sum import empty_contribution
-from p2pfl.recipe.auto import describe_choices, without_auto
+from p2pfl.recipe.auto import describe_choices, is_auto
 from p2pfl.recipe.from_settings import build_network_recipe, custom_code_flags, peer_settings_error
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import BestRound
@@ -134,7 +134,7 @@ class LivePeerRun:
         self.transport = transport
         self.recipe: NetworkRecipe | None = None
         self._settings: dict[str, Setting] = {}  # the network's settings
-        self._is_auto = without_auto(required_settings) != required_settings  # whether any peer asked for `auto`
+        self._is_auto = is_auto(required_settings.get("model"))  # whether any peer has asked for `--model auto`
         self._schema = ""  # the agreed schema of the model's inputs and outputs
         self._core: PeerCore | None = None
         self._discovery: DiscoveryService | None = None
@@ -346,7 +346,7 @@ class LivePeerRun:
             settings, effect.schema, include_frozen=effect.include_frozen, peers=effect.peers
         )
         if prepared.request_fingerprint and prepared.effective_settings:
-            settings, self._is_auto = prepared.effective_settings, True
+            settings, self._is_auto = prepared.effective_settings, self._is_auto or is_auto(settings.get("model"))
         recorder.add_own_rows(learner)
         if isinstance(learner, TorchLearner) and learner.training_examples is not None:
             self._has_rare_class = bool(rare_classes(class_counts(learner.training_examples)))

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from p2pfl.errors import UsageError
 from p2pfl.recipe.settings import MAX_COUNT, SETTINGS
-from p2pfl.specs import is_function_reference
+from p2pfl.specs import is_function_reference, parse_name
 from p2pfl.types import AUTO, Setting
 
 # The settings that `auto` may choose. The first of a group decides: if it is explicit, or if the choice conflicts with
@@ -41,7 +41,7 @@ _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rol
 class DataProfile:
     """The part of the agreed schema from which `auto` chooses."""
 
-    kind: Literal["table", "image", "text"]
+    kind: Literal["table", "image", "text", "chats"]
     input_shape: tuple[int, ...]
     outputs: int
 
@@ -76,9 +76,12 @@ def choose_topology(peers: int) -> str:
 
 
 def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict[str, Setting]:
-    choose = {"table": _for_tables, "image": _for_images, "text": _for_text}[data.kind]
+    choose = {"table": _for_tables, "image": _for_images, "text": _for_text, "chats": _for_text}[data.kind]
     choices = choose(data, _is_private(settings))
-    choices |= {"topology": choose_topology(peers), "rollback": True}
+    if data.kind == "chats":  # this dataset is encoded for one model
+        choices["model"] = "log-bilinear"
+    needs_tree = parse_name(settings.get("algorithm", "gossip")) == "relay"
+    choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True}
     choices["personalize"] = not settings.get("tune")
     if "epochs" in settings or "steps" in settings:
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}

@@ -67,7 +67,8 @@ def parse_keep_setting(text: str, validation: float) -> SavedRounds:
     if best and not validation:
         raise RecipeError(
             "keep = best: the best round is selected on a validation set, never on the test set, but this run has no "
-            "validation set. Set validation = 0.1, for example.",
+            "validation set. Set validation = 0.1, for example. With auto, remove best, because the final model is the "
+            "best round.",
             setting="keep",
         )
     return SavedRounds(frozenset(rounds), every, best)

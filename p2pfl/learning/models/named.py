@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pfl.data.examples import Data
 from p2pfl.data.lazy_examples import LazyExamples
-from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
+from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
@@ -98,6 +98,8 @@ def data_profile(data: Data) -> DataProfile:
     """Return the kind and shape of a dataset, from which `auto` chooses. Any other array counts as a table."""
     if is_text_preprocessing(data.preparation):
         return DataProfile("text", data.input_shape, data.outputs)
+    if data.preparation.get("kind") == NEXT_WORD:
+        return DataProfile("chats", data.input_shape, data.outputs)
     return DataProfile("image" if _is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
 
 
