@@ -213,6 +213,15 @@ def test_large_default_model_stops_before_decoding(tmp_path: Path, monkeypatch: 
         check_default_model({"data": data, **settings})
 
 
+def test_auto_asks_to_reduce_only_huge_photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = {"data": str(write_photos(tmp_path, 480, 640)), "model": "auto"}
+    check_default_model(settings)
+    monkeypatch.setattr(loading, "_MAX_PHOTO_PIXELS", 480 * 639)
+    with pytest.raises(DataError, match=naming("640×480", "--image-size 160")):
+        check_default_model(settings)
+    check_default_model({**settings, "image_size": "160"})
+
+
 @pytest.mark.parametrize("cell", ["{}.png", "{}", "images/{}.png", "C:\\scans\\{}.PNG"])
 @pytest.mark.parametrize("source", [".", "labels.csv"])
 def test_labels_come_from_table(tmp_path: Path, cell: str, source: str) -> None:

@@ -42,6 +42,7 @@ DEFAULT_SHAPE = (3, 32, 32)  # (channels, height, width) when the shape must not
 DRAFT = "draft"  # key in `Data.preparation`, see `Decoding`
 
 _MAX_DEFAULT_MODEL_BYTES = 10**8
+_MAX_PHOTO_PIXELS = 1 << 20
 _MODEL_BYTES_PER_INPUT = 128 * 4  # the float32 weights in the first layer of the default `mlp`
 _Result = TypeVar("_Result")
 
@@ -228,6 +229,16 @@ def check_default_model_size(name: str, files: Sequence[Path]) -> None:
             f"{name}: for images of {width}×{height} pixels, the default model would take {model_bytes / 1e6:,.0f} MB, "
             "which peers exchange in every round. Add --image-size 64 (image_size= in Python) to reduce the images, or "
             "name a model with --model."
+        )
+
+
+def check_photo_size(name: str, files: Sequence[Path]) -> None:
+    """Raise `DataError` if the first image, whose size all others get, is so large that a batch needs gigabytes."""
+    _, height, width = _read_shapes(files[:1])[0]
+    if height * width > _MAX_PHOTO_PIXELS:
+        raise DataError(
+            f"{name}: images of {width}×{height} pixels take much memory and time, and the model uses only a fraction "
+            "of their pixels. Add --image-size 160 (image_size= in Python) to reduce them while they are read."
         )
 
 

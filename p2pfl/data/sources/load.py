@@ -20,6 +20,7 @@ from p2pfl.data.images.labels import find_images
 from p2pfl.data.images.loading import (
     DEFAULT_SHAPE,
     check_default_model_size,
+    check_photo_size,
     declared_shape,
     has_shape,
     image_preprocessing,
@@ -41,6 +42,7 @@ from p2pfl.data.text.examples import load_texts
 from p2pfl.data.text.reading import TextSource, parse_text_source
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, without_period
+from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.read_options import Entries, ReadOptions, read_options
 from p2pfl.recipe.size_limits import parse_image_size, peek_settings
@@ -255,16 +257,19 @@ def image_source(name: str | Path, options: ReadOptions, private: bool = False) 
 def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None) -> None:
     """Raise `DataError` if a new run names no model and no image size, and its images make the default model huge.
 
+    With the model `auto`, raise it only for photos that are too large to train on.
+
     Args:
         settings: The settings that the user has passed. They override those in the file `recipe`.
     """
     settings = peek_settings(recipe, settings) if recipe else settings
     name, options = settings.get("data"), read_options(settings)
     has_model = settings.get("model") or "model" in dependent_defaults(settings)  # the default of DP-SGD stays small
-    if isinstance(name, str | Path) and not has_model and "image_size" not in options:
+    is_automatic = is_auto(settings.get("model")) and "model" not in dependent_defaults(settings)
+    if isinstance(name, str | Path) and (is_automatic or not has_model) and "image_size" not in options:
         is_declared = has_shape(resolve_preparation(options.get("preparation")) or {})
         if not is_declared and (images := image_source(name, options)):
-            check_default_model_size(str(name), images.files)
+            (check_photo_size if is_automatic else check_default_model_size)(str(name), images.files)
 
 
 def is_builtin_data(data: Data) -> bool:
