@@ -97,3 +97,18 @@ def test_new_recipe_file_leaves_the_choices_to_auto(tmp_path) -> None:
 )
 def test_run_that_diverged_or_was_still_improving_suggests_auto(settings, losses, hint) -> None:
     assert hint in suggest_auto(settings, losses) if hint else not suggest_auto(settings, losses)
+
+
+@pytest.mark.parametrize(
+    ("shape", "model"),
+    [
+        ((3, 32, 32), "scattering:hidden=512,dropout=0.3"),
+        ((8, 64, 64), "scattering:hidden=512,dropout=0.3"),
+        ((1, 64, 160), "resnet18"),
+        ((3, 480, 640), "resnet18:size=160"),
+    ],
+    ids=str,
+)
+def test_image_model_depends_on_shape(shape, model) -> None:
+    assert resolved(DataProfile("image", shape, 2)).model == model
+    assert resolved(DataProfile("image", shape, 2), epsilon=2.0).model == "scattering"
