@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 import typer
 from rich.console import Console
@@ -12,18 +12,18 @@ from rich.text import Text
 
 from p2pfl.cli.models.evaluate import MODEL_MISSING_DEFAULT, CustomModelOption, ModelFile
 from p2pfl.cli.options import common as options
+from p2pfl.cli.options.output_files import check_output_file, write_output_file
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.errors import DataError, ModelError, UsageError
-from p2pfl.printable import printable, shell_quote
-from p2pfl.recipe.read_options import read_arguments, read_options
+from p2pfl.printable import pluralize, printable
+from p2pfl.recipe.read_options import read_arguments
 from p2pfl.specs import did_you_mean_suffix
-from p2pfl.specs.matching import find_name
-from p2pfl.types import Missing
+from p2pfl.specs.matching import find_name, unused_name
+from p2pfl.telemetry.csv_text import dataframe_to_csv
 
 if TYPE_CHECKING:
-    from p2pfl.data.images.decoding import Pixels
     from p2pfl.learning.inference.predict import SavedModel
 
 EXAMPLES = """Examples:
@@ -32,13 +32,15 @@ p2pfl predict runs/demo/models/alice.safetensors digit.png
 
 p2pfl predict alice.safetensors scans/*.jpg --invert yes --top 3
 
-p2pfl predict alice.safetensors houses.csv --json
+p2pfl predict alice.safetensors houses.csv --out answers.csv
 
 p2pfl predict alice.safetensors age=63 smokes=yes
 
 p2pfl predict alice.safetensors "how are"
 
 p2pfl predict alice.safetensors letter.txt"""
+
+Answer: TypeAlias = tuple[dict[str, Any], dict[str, Any]]  # the cells that identify an input, and its prediction
 
 _HARMLESS_SETTINGS = ("target", "task", "missing", "ignore", "image_size")  # these never change an input value
 _MAX_PRINTED_ROWS = 1000  # maximum number of predictions that are printed as a table
@@ -70,16 +72,19 @@ def command(
         int | None,
         typer.Option(min=1, help="Number of most likely classes or words to show.", show_default="1 class, 3 words"),
     ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(help="CSV file to write, with the ID columns, the predictions and all class probabilities."),
+    ] = None,
     read_settings: Settings,
     json: options.Json = False,
 ) -> None:
     """Make predictions with a saved model on images, texts or the rows of a .csv file."""
     from p2pfl.learning.inference.predict import SavedModel
+    from p2pfl.learning.inference.predictor import predict_images
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata
 
-    if invert not in ("auto", "yes", "no"):
-        raise UsageError(f"--invert {invert!r} is not valid. Choose auto, yes or no.")
     metadata = read_model_metadata(file)
     saved = SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, model))
     kind = metadata.preparation.get("kind")
@@ -91,15 +96,20 @@ def command(
         raise UsageError(
             f"{file_flags[0]} applies only to table files. Remove it, and give any typed values in the model's units."
         )
+    is_next_word = "next word" in (kind, metadata.preparation.get("predicts"))
+    labels, answers = () if is_next_word else metadata.labels, list[Answer]()
+    if out is not None:
+        check_output_file(out, ".csv", [file, *files])
+        top = len(labels) or top
     if kind in ("text", "next word"):
         predictions = _predict_texts(saved, inputs, top)
     elif kind == "image":
-        predictions = _predict_images(saved, files, invert, top or 1)
+        predictions = predict_images(saved, files, invert, top or 1, _print_note)
     elif kind == "table":
         if is_typed_row:
             predictions = [_predict_single_row(saved, cells, top or 1)]
         else:
-            predictions = _predict_tables(saved, files, top or 1, read_settings)
+            predictions, answers = _predict_tables(saved, files, top or 1, read_settings, has_answers=bool(out))
     else:
         problem = (
             (f"expects inputs of type {printable(str(kind))[:32]!r}")
@@ -110,12 +120,18 @@ def command(
             f"{file} {problem}, and this command only supports images, texts and tables. Load the model in Python with "
             "p2pfl.load_model instead."
         )
+    if out is not None:
+        answers = answers or [
+            ({key: each[key] for key in ("input", "row") if key in each}, each) for each in predictions
+        ]
+        write_output_file(out, _format_answers(answers, labels).encode(errors="surrogateescape"))
+        skipped = len(answers) - len(predictions)
+        remark = f" ({skipped} empty or skipped, and so without a prediction)" if skipped else ""
+        typer.echo(f"Wrote {pluralize(len(answers), 'row')} to {printable(str(out))}{remark}.", err=json)
     if json:
         printing.print_json({"model": str(file), "task": metadata.task, "predictions": predictions})
-    else:
-        _print_predictions(
-            predictions, printing.console(False), "next word" in (kind, metadata.preparation.get("predicts"))
-        )
+    elif out is None:
+        _print_predictions(predictions, printing.console(False), is_next_word)
 
 
 def _predict_texts(model: "SavedModel", inputs: Sequence[str], top: int | None) -> list[dict[str, Any]]:
@@ -144,93 +160,38 @@ def _predict_texts(model: "SavedModel", inputs: Sequence[str], top: int | None) 
     return [{**location, **prediction} for (location, _), prediction in zip(queries, predictions, strict=True)]
 
 
-def _predict_images(model: "SavedModel", paths: Sequence[Path], invert: str, top: int) -> list[dict[str, Any]]:
-    import numpy as np
-    import torch
-
-    from p2pfl.data.tables.decoding import is_table
-    from p2pfl.learning.inference.predict import input_image_shape, predict, read_images
-
-    image_format = input_image_shape(model)
-    tables = [path for path in paths if is_table(path)]
-    if folder := next(filter(Path.is_dir, paths), None):
-        raise UsageError(f"{folder} is a folder. Pass the image files in it, as in {shell_quote(folder)}/*.jpg.")
-    if tables:
-        raise ModelError(f"{model.name} expects images, but {tables[0]} is a table. Pass image files instead.")
-    prepared = read_images([(str(path), path) for path in paths], image_format, _print_note)
-    inverted = [
-        _should_invert(path, pixels, model.facts.data, invert) for path, pixels in zip(paths, prepared, strict=True)
-    ]
-    inputs = np.stack(
-        [255 - item if was_inverted else item for item, was_inverted in zip(prepared, inverted, strict=True)]
-    )
-    predictions = predict(model, torch.from_numpy(inputs), top, model.facts.task)
-    return [
-        {"input": str(path), "inverted": was_inverted, **item}
-        for path, was_inverted, item in zip(paths, inverted, predictions, strict=True)
-    ]
-
-
-def _should_invert(path: Path, pixels: "Pixels", data: str, invert: str) -> bool:
-    """Return whether to invert an image's brightness, and print a note if --invert auto finds a bright border."""
-    from p2pfl.learning.inference.predict import is_inverted
-
-    if pixels.min() == pixels.max():
-        _print_note(f"{path} contains only one color, apart from any transparent areas")
-    if invert != "auto":
-        return invert == "yes"
-    inverted = is_inverted(pixels, data)
-    if inverted is None:
-        _print_note(f"{path} has a bright border. If the training images have a dark background, add --invert yes.")
-    elif inverted:
-        _print_note(f"{path} has a bright border, so its brightness was inverted. To prevent this, add --invert no.")
-    return bool(inverted)
-
-
 def _predict_tables(
-    model: "SavedModel",
-    paths: Sequence[Path],
-    top: int,
-    settings: Settings,
-) -> list[dict[str, Any]]:
-    """Return a prediction for each row of the table files."""
-    from p2pfl.data.tables import preprocessing
-    from p2pfl.data.tables.decoding import is_table
-    from p2pfl.data.tables.missing_values import handle_missing_values
-    from p2pfl.data.tables.reading import read_with_schema
-    from p2pfl.learning.inference.predict import predict_rows, preprocess_rows
+    model: "SavedModel", paths: Sequence[Path], top: int, settings: Settings, *, has_answers: bool
+) -> tuple[list[dict[str, Any]], list["Answer"]]:
+    """Return the predictions for table files, and if requested an answer for each row, even a skipped one."""
+    from p2pfl.learning.inference.predictor import predict_table
 
-    table = preprocessing.decode_table_preprocessing(model.facts.preparation)
-    options, missing = read_options(settings), cast("Missing", settings.get("missing", "mean"))
-    names = [column.name for column in table.columns]
-    predictions: list[dict[str, Any]] = []
+    predictions, answers = [], []
     for path in paths:
-        if not is_table(path, table.target):
-            columns = printable(", ".join(names[:8])) + (" …" if len(names) > 8 else "")
-            raise ModelError(
-                f"{model.name} expects table rows, but {path} is not a table. Pass a .csv file with the columns "
-                f"{columns}, or one row as {shell_quote(f'{names[0]}=…')} …"
-            )
-        read = read_with_schema(path, options, table)
-        table_file = read.file
-        read.check_numbers([name for name in table.numeric_columns if name != table.target], required=True)
-        frame = read.frame[[*read.schema.names("input")]]
-        if missing != "mean":
-            frame = handle_missing_values(frame, "", missing, read)
-        if not len(frame):
-            raise DataError(f"{path} has no data rows. Add at least one row below the header line.")
-        notes = [printable(note) for note in read.notes]
-        try:
-            rows = preprocess_rows(frame, table, missing if "missing" in settings else "refuse", notes.append)
-        except DataError as error:
-            raise DataError(f"{path}: {error}") from error
-        for note in notes:
-            _print_note(f"{path}: {note}")
-        header_offset = table_file.rows.file_row_number(0) - 1
-        for index, prediction in zip(frame.index.tolist(), predict_rows(model, rows, top, table), strict=True):
-            row = table_file.rows.file_row_number(index)
-            predictions.append({"input": str(path), "row": row - header_offset, "file_row": row, **prediction})
-    return predictions
+        table, by_row = predict_table(model, path, top, settings, _print_note)
+        header_offset = table.file.rows.file_row_number(0) - 1
+        predictions += [
+            {"input": str(path), "row": row - header_offset, "file_row": row, **prediction}
+            for row, prediction in by_row.items()
+        ]
+        for row, cells in table.identifying_cells() if has_answers else ():
+            file = {unused_name("input", cells): str(path)} if len(paths) > 1 else {}
+            answers.append((file | cells, by_row.get(row, {})))
+    return predictions, answers
+
+
+def _format_answers(answers: Sequence["Answer"], labels: Sequence[str]) -> str:
+    """Format answers as CSV. The user's columns keep their names, and a new column that clashes gets a suffix."""
+    import pandas as pd
+
+    from p2pfl.learning.inference.predictor import class_probabilities
+
+    cells = pd.DataFrame([cells for cells, _ in answers])
+    results = pd.DataFrame(
+        [[each.get("label", each.get("value")), *class_probabilities(each, labels)] for _, each in answers],
+        columns=[unused_name(name, cells) for name in ("prediction", *(f"probability_{label}" for label in labels))],
+    )
+    return dataframe_to_csv(pd.concat([cells, results], axis=1))
 
 
 def _predict_single_row(model: "SavedModel", cells: Sequence[str], top: int) -> dict[str, Any]:
@@ -300,6 +261,6 @@ def _print_predictions(predictions: Sequence[Mapping[str, Any]], console: Consol
             typer.echo(f"Note: row {prediction['row']} of this output is {location}.", err=True)
     if len(predictions) > _MAX_PRINTED_ROWS:
         typer.echo(
-            f"p2pfl: {len(predictions) - _MAX_PRINTED_ROWS} more rows are not shown. Add --json to print all rows.",
+            f"p2pfl: {len(predictions) - _MAX_PRINTED_ROWS} more rows are not shown. Add --out or --json to get all rows.",
             err=True,
         )

@@ -48,6 +48,11 @@ def is_boolean_column(column: "pd.Series[Any]") -> bool:
     return pd.api.types.infer_dtype(column, skipna=True) == "boolean"
 
 
+def is_id_name(name: str) -> bool:
+    """Return whether a column name, such as "ID", "order_no" or "caseId", suggests an identifier."""
+    return bool(_ID.fullmatch(name) or _ID.fullmatch(name.lower()))
+
+
 def id_or_date_warning(name: str, column: "pd.Series[Any]") -> str:
     """Return a warning if an input column looks like an ID or a date, or an empty string otherwise."""
     import pandas as pd

@@ -13,12 +13,15 @@ from dataclasses import dataclass, field
 from datetime import datetime, time
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from xml.etree import ElementTree
 
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import format_names, without_period
-from p2pfl.specs.matching import find_name, match_key
+from p2pfl.specs.matching import find_name, match_key, unused_name
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 TABLE_EXTENSIONS: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".xlsx", ".parquet")
 MAX_BYTES: Final = 1 << 30  # maximum uncompressed file size: about 15 million rows of ten columns
@@ -67,6 +70,16 @@ class TableText:
     encoding: str
     notes: tuple[str, ...] = ()
     stored_types: Mapping[int, str] = field(default_factory=dict)
+
+    @classmethod
+    def of_frame(cls, frame: "pd.DataFrame") -> "TableText":
+        """Convert a DataFrame to CSV, with its index if that is named. An added column keeps every row non-empty."""
+        if names := [name for name in frame.index.names if name is not None and name not in frame]:
+            frame = frame.reset_index(names)
+        text = frame.assign(**{unused_name("(position)", frame): range(len(frame))}).to_csv(
+            index=False, lineterminator="\r\n"
+        )
+        return cls(text.encode(errors="replace"), "utf-8")
 
     def lines(self) -> Iterator[str]:
         """Yield the decoded lines, including their line endings."""

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.tables.cleaning import ColumnRoles, clean_column, match_replacements, missing_code_notes
-from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, check_format, read_text
+from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TableText, check_format, read_text
 from p2pfl.data.tables.layout import find_labeled_rows, find_summary_rows, find_text_rows
 from p2pfl.data.tables.numbers import (
     MISSING_MARKERS,
@@ -88,7 +88,7 @@ class TableFile:
 
 
 def read_table(
-    path: Path,
+    path: Path | TableText,
     *,
     keep: Collection[str] = (),
     string_columns: Collection[str] = (),
@@ -99,10 +99,12 @@ def read_table(
     classes: Collection[str] = (),
     replacements: Callable[[str], Mapping[str, str]] | None = None,
     legacy: bool = False,
+    keeps_written: bool = False,
 ) -> TableFile:
     """Read a CSV, TSV, Excel or Parquet file into a table with typed columns.
 
     Args:
+        path: The file, or the text of a DataFrame, whose rows are never skipped and are numbered from 0.
         keep: The columns to retain. An unnamed first column of row names is dropped unless it is listed here as
             "Unnamed: 0".
         string_columns: The columns whose cells stay text as written, including "042" and "None".
@@ -114,14 +116,19 @@ def read_table(
         replacements: A function that maps a column name to the replacements (old text to new text) for its cells.
         legacy: Whether to read the file as earlier releases did: without cleaning cells, skipping rows or applying
             stored types. `TableFile.rows` is the same either way.
+        keeps_written: Whether to retain `NormalizedRows.written`.
 
     Raises:
         DataError: If the file cannot be read or its structure is ambiguous.
     """
-    check_format(path)
-    text = read_text(path, sheet, None if legacy else [target, *keep])
-    rows = normalize_rows(path.name, text, keep, header_row)
-    del text  # a large file should not stay in memory twice
+    if isinstance(path, TableText):
+        rows = normalize_rows("the DataFrame", path, keep, header_row=1)
+        path, is_file, rows = Path("the DataFrame"), False, replace(rows, row_number_anchors=((0, 0),))
+    else:
+        check_format(path)
+        is_file = True
+        rows = normalize_rows(path.name, read_text(path, sheet, None if legacy else [target, *keep]), keep, header_row)
+    rows = rows if keeps_written else replace(rows, written=b"")  # a large file should not stay in memory twice
     table = _parse_table(path.name, rows, string_columns if legacy else (), rows.file_row_number)
     if legacy:
         return table
@@ -133,13 +140,14 @@ def read_table(
         target=find_name(target, names),
         classes=classes,
     )
-    skipped = find_text_rows(path.name, rows, check_header=header_row is None)
+    skipped = find_text_rows(path.name, rows, check_header=header_row is None) if is_file else {}
     cleaned = _clean_table(table, rows, skipped, roles, replacements)
     summary_rows = find_summary_rows(cleaned.frame)
     if replacements and not summary_rows:  # a spreadsheet includes missing-value codes in its sums
         summary_rows = find_summary_rows(_clean_table(table, rows, skipped, roles, None).frame)
     labeled = [*find_labeled_rows(cleaned.frame.drop(index=[*summary_rows]))]
-    if summary_rows := summary_rows | {row: f"the {label!r}" for row, label, is_certain in labeled if is_certain}:
+    summary_rows |= {row: f"the {label!r}" for row, label, is_certain in labeled if is_certain}
+    if summary_rows and is_file:
         skipped |= summary_rows
         cleaned = _clean_table(table, rows, skipped, roles, replacements)
     notes = list(cleaned.notes)

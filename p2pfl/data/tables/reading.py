@@ -1,7 +1,7 @@
 """Reads a table file according to its schema: renames, recodes and converts the columns, and assigns their roles."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -11,13 +11,14 @@ from msgspec.structs import replace
 
 from p2pfl.data.tables.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.column import Column
-from p2pfl.data.tables.column_types import column_kind, is_boolean_column, merge_spellings
+from p2pfl.data.tables.column_types import column_kind, is_boolean_column, is_id_name, merge_spellings
 from p2pfl.data.tables.declared_preprocessing import resolve_preparation
-from p2pfl.data.tables.decoding import is_table
+from p2pfl.data.tables.decoding import CELL_SEPARATOR, TableText, is_table
 from p2pfl.data.tables.files import TableFile, read_table
 from p2pfl.data.tables.numbers import is_number
 from p2pfl.data.tables.personal import find_group_column, is_person_id
 from p2pfl.data.tables.preprocessing import TablePreprocessing
+from p2pfl.data.tables.rows import NormalizedRows
 from p2pfl.data.tables.schema_file import (
     ColumnOption,
     TableSchema,
@@ -31,7 +32,7 @@ from p2pfl.errors import DataError
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import did_you_mean_suffix, split_names
-from p2pfl.specs.matching import find_name, match_key
+from p2pfl.specs.matching import find_name, match_key, unused_name
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -69,6 +70,23 @@ class Table:
             }
         return f" Cells with {format_names([*markers], conjunction='or')} count as empty." if markers else ""
 
+    def identifying_cells(self) -> Iterator[tuple[int, dict[str, str]]]:
+        """Yield the number of every row, with its cells as written in the ID columns and those that are not inputs.
+
+        Without such columns, the cell is the row number. The table must have been read with an `encoding`.
+        """
+        rows = NormalizedRows(self.file.rows.written, "", self.file.rows.row_number_anchors)
+        inputs = {each.file_name for each in self.schema.columns if each.role == "input" and not is_id_name(each.name)}
+        kept: dict[str, int] = {}
+        for index, name in enumerate(rows.header.decode().split(CELL_SEPARATOR)):
+            is_blank = name.startswith("Unnamed: ") and not any(rows.cells(row)[index] for row in range(len(rows)))
+            if name not in inputs and not is_blank:
+                kept[unused_name(name, kept)] = index
+        by_number = {rows.file_row_number(row): row for row in range(len(rows))}
+        for number in self.file.rows.row_numbers():
+            cells = rows.cells(by_number[number]) if number in by_number else None
+            yield number, {name: cells[i] if cells else "" for name, i in kept.items()} or {"row": str(number)}
+
     def check_numbers(self, names: Sequence[str], *, required: bool = False) -> None:
         """Raise `DataError` if a named column has invalid or ambiguous numbers. See `TableFile.check_columns`."""
         wanted = set(names)
@@ -87,7 +105,7 @@ def reads_as_table(name: str | Path, options: ReadOptions) -> bool:
 
 
 def read_with_schema(
-    path: Path,
+    path: Path | TableText,
     options: ReadOptions,
     encoding: TablePreprocessing | None = None,
     *,
@@ -161,7 +179,9 @@ def _with_encoded_target(schema: TableSchema, encoding: TablePreprocessing) -> T
     return replace(schema, target=encoding.target, task=encoding.task)
 
 
-def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | None, legacy: bool) -> TableFile:
+def _read_file(
+    path: Path | TableText, schema: TableSchema, encoding: TablePreprocessing | None, legacy: bool
+) -> TableFile:
     sources = {match_key(column.name): column.file_name for column in schema.columns}
     if encoding is None:
         used: Sequence[str] = schema.names("input")
@@ -182,6 +202,7 @@ def _read_file(path: Path, schema: TableSchema, encoding: TablePreprocessing | N
         classes=encoding.labels if encoding else (),
         replacements=cell_replacements(schema),
         legacy=legacy,
+        keeps_written=encoding is not None,
     )
 
 

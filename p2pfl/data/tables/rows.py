@@ -22,7 +22,7 @@ import numpy.typing as npt
 from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TABLE_EXTENSIONS, TableText
 from p2pfl.data.tables.dialect import CsvDialect, detect_dialect, strip_trailing_empty
 from p2pfl.errors import DataError
-from p2pfl.printable import format_names
+from p2pfl.printable import format_names, pluralize
 from p2pfl.specs.matching import find_name
 
 MAX_COLUMNS: Final = 100_000
@@ -44,6 +44,8 @@ class NormalizedRows:
             skipped rows.
         notes: Messages about content that was dropped or changed.
         stored_types: `TableText.stored_types` by column name.
+        written: `text` before row names were dropped or numbers were reformatted.
+        empty_rows: The row numbers of the rows whose cells are all empty. A blank line is not a row.
     """
 
     text: bytes
@@ -51,6 +53,8 @@ class NormalizedRows:
     row_number_anchors: Sequence[tuple[int, int]] = ((0, 2),)
     notes: tuple[str, ...] = ()
     stored_types: Mapping[str, str] = field(default_factory=dict)
+    written: bytes = b""
+    empty_rows: Sequence[int] = ()
 
     def file_row_number(self, row: int) -> int:
         """Convert a 0-based row index to the 1-based row number that a spreadsheet shows for the original file."""
@@ -58,6 +62,10 @@ class NormalizedRows:
             bisect_right(self.row_number_anchors, row, key=lambda jump: jump[0]) - 1
         ]
         return number + row - first
+
+    def row_numbers(self) -> list[int]:
+        """Return the row numbers of all rows below the header, including the empty ones."""
+        return sorted([*map(self.file_row_number, range(len(self))), *self.empty_rows])
 
     def __getitem__(self, row: int) -> bytes:
         """Return a row as normalized text, which does not depend on how the file was saved."""
@@ -119,7 +127,7 @@ def normalize_rows(
             f"has no row {header_row}. Correct --header-row" if above else "is empty. Provide a table with a header row"
         )
         raise DataError(f"{name} {problem}.")
-    names, notes = normalizer.names, normalizer.notes()
+    names, notes = normalizer.names, [*text.notes, *normalizer.notes()]
     dropped = {index for index in normalizer.unnamed_columns if index not in normalizer.unnamed_with_values}
     if (
         0 in normalizer.unnamed_with_values
@@ -130,12 +138,14 @@ def normalize_rows(
         notes.append(
             "the first column has no name, so it was treated as row names and ignored. Name it to use it as an input."
         )
-    cleaned = normalizer.text()
+    cleaned = written = normalizer.text()
     if dropped:
         cleaned = transform_columns(cleaned, partial(_drop_columns, dropped))
     anchors = tuple(normalizer.row_number_anchors)
     stored_types = {names[index]: kind for index, kind in text.stored_types.items() if index < len(names)}
-    return NormalizedRows(cleaned, dialect.separator, anchors, (*text.notes, *notes), stored_types)
+    return NormalizedRows(
+        cleaned, dialect.separator, anchors, tuple(notes), stored_types, written, normalizer.empty_rows
+    )
 
 
 def transform_columns(text: bytes, transform: Callable[[list[Sequence[str]]], list[Sequence[str]]]) -> bytes:
@@ -161,10 +171,10 @@ class _RowNormalizer:
         self.unnamed_columns: list[int] = []  # indices of unnamed columns
         self.unnamed_with_values: set[int] = set()  # indices of unnamed columns that contain a value
         self.row_number_anchors: list[tuple[int, int]] = []
+        self.empty_rows: list[int] = []
         self._file = name
         self._dialect = dialect
         self._stripped_columns: set[int] = set()  # indices of columns with spaces around their values
-        self._empty_row_count = 0  # number of empty rows
         self._out = io.BytesIO()
 
     def read(self, lines: Iterator[str]) -> None:
@@ -214,9 +224,8 @@ class _RowNormalizer:
         notes = []
         if self._dialect.title:
             notes.append(f"skipped the title {self._dialect.title!r} above the header row")
-        if self._empty_row_count:
-            rows = "1 empty row" if self._empty_row_count == 1 else f"{self._empty_row_count} empty rows"
-            notes.append(f"skipped {rows}")
+        if self.empty_rows:
+            notes.append(f"skipped {pluralize(len(self.empty_rows), 'empty row')}")
         if stripped := [self.names[index] for index in sorted(self._stripped_columns - {*self.unnamed_columns})]:
             notes.append(
                 f"removed spaces around the values in these columns: {format_names(stripped, MAX_COLUMNS_LISTED)}"
@@ -233,7 +242,8 @@ class _RowNormalizer:
         """
         row = [*map(str.strip, cells)]
         if not any(row):
-            self._empty_row_count += len(row) > 1 and bool(self.names)
+            if self.names and len(row) >= min(2, len(self.names)):
+                self.empty_rows.append(number)
             return None
         if not self.names:
             if len(strip_trailing_empty(row)) > MAX_COLUMNS:

@@ -215,7 +215,7 @@ def predict_rows(
 
 
 def compute_outputs(name: str, model: nn.Module, samples: Examples) -> torch.Tensor:
-    """Run the model in batches on the CPU and return its outputs in the order of the inputs.
+    """Run the model in batches and return its outputs on the CPU, in the order of the inputs.
 
     Args:
         name: The name of the model file, used in messages.
@@ -223,13 +223,13 @@ def compute_outputs(name: str, model: nn.Module, samples: Examples) -> torch.Ten
     Raises:
         ModelError: The model does not accept inputs of this shape.
     """
-    dtype = next(model.parameters()).dtype
+    parameter = next(model.parameters())
     batch_outputs = []
     try:
         with torch.inference_mode():
             for positions in torch.split(torch.arange(len(samples)), _BATCH_SIZE):
-                batch_outputs.append(model(samples.batch(positions)[0].to(dtype)))
-            outputs = torch.cat(batch_outputs)
+                batch_outputs.append(model(samples.batch(positions)[0].to(parameter)))
+            outputs = torch.cat(batch_outputs).cpu()
     except (RuntimeError, ValueError, TypeError, IndexError) as error:
         shape = "×".join(map(str, samples.inputs.shape[1:])) or "1 (a scalar)"
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]

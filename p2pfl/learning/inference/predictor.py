@@ -1,0 +1,204 @@
+"""Predicts from raw tables and image files, for `p2pfl predict` and for the methods of a loaded model."""
+
+import os
+import re
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import nn
+
+from p2pfl.data.images.decoding import Pixels
+from p2pfl.data.tables.decoding import TableText, is_table
+from p2pfl.data.tables.missing_values import handle_missing_values
+from p2pfl.data.tables.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.reading import Table, read_with_schema
+from p2pfl.errors import DataError, ModelError, UnusedInput, UsageError
+from p2pfl.learning.inference.predict import (
+    SavedModel,
+    WarningCallback,
+    input_image_shape,
+    is_inverted,
+    predict,
+    predict_rows,
+    preprocess_rows,
+    read_images,
+)
+from p2pfl.learning.models.load import adapt_image_inputs
+from p2pfl.printable import format_names, printable, shell_quote
+from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
+from p2pfl.storage.models.model_files import ModelMetadata
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+Prediction: TypeAlias = dict[str, Any]  # see `predict.predict`
+RawInputs: TypeAlias = "pd.DataFrame | str | Path | Iterable[str | Path]"
+
+
+def predict_images(
+    model: SavedModel, paths: Sequence[Path], invert: str, top: int, warn: WarningCallback
+) -> list[Prediction]:
+    """Return a prediction for each image file, with the additional keys `input` and `inverted`."""
+    if invert not in ("auto", "yes", "no"):
+        raise UsageError(f"--invert {invert!r} is not valid. Choose auto, yes or no.")
+    image_format = input_image_shape(model)
+    tables = [path for path in paths if is_table(path)]
+    if folder := next(filter(Path.is_dir, paths), None):
+        raise UsageError(f"{folder} is a folder. Pass the image files in it, as in {shell_quote(folder)}/*.jpg.")
+    if tables:
+        raise ModelError(f"{model.name} expects images, but {tables[0]} is a table. Pass image files instead.")
+    prepared = read_images([(str(path), path) for path in paths], image_format, warn)
+    inverted = [
+        _should_invert(path, pixels, model.facts.data, invert, warn)
+        for path, pixels in zip(paths, prepared, strict=True)
+    ]
+    inputs = np.stack(
+        [255 - item if was_inverted else item for item, was_inverted in zip(prepared, inverted, strict=True)]
+    )
+    predictions = predict(model, torch.from_numpy(inputs), top, model.facts.task)
+    return [
+        {"input": str(path), "inverted": was_inverted, **item}
+        for path, was_inverted, item in zip(paths, inverted, predictions, strict=True)
+    ]
+
+
+def _should_invert(path: Path, pixels: Pixels, data: str, invert: str, warn: WarningCallback) -> bool:
+    """Return whether to invert an image's brightness, and warn if --invert auto finds a bright border."""
+    if pixels.min() == pixels.max():
+        warn(f"{path} contains only one color, apart from any transparent areas")
+    if invert != "auto":
+        return invert == "yes"
+    inverted = is_inverted(pixels, data)
+    if inverted is None:
+        warn(f"{path} has a bright border. If the training images have a dark background, add --invert yes.")
+    elif inverted:
+        warn(f"{path} has a bright border, so its brightness was inverted. To prevent this, add --invert no.")
+    return bool(inverted)
+
+
+def predict_table(
+    model: SavedModel, source: Path | TableText, top: int, settings: Mapping[str, Any], warn: WarningCallback
+) -> tuple[Table, dict[int, Prediction]]:
+    """Read a table, and return it with the predictions by row number. Skipped and dropped rows have no prediction.
+
+    Args:
+        settings: The settings for reading the table that the user has specified.
+    """
+    table = decode_table_preprocessing(model.facts.preparation)
+    names, missing = [column.name for column in table.columns], settings.get("missing", "mean")
+    if isinstance(source, Path) and not is_table(source, table.target):
+        columns = printable(", ".join(names[:8])) + (" …" if len(names) > 8 else "")
+        raise ModelError(
+            f"{model.name} expects table rows, but {source} is not a table. Pass a .csv file with the columns "
+            f"{columns}, or one row as {shell_quote(f'{names[0]}=…')} …"
+        )
+    read = read_with_schema(source, read_options(settings), table)
+    place = source if isinstance(source, Path) else read.file.name
+    read.check_numbers([name for name in table.numeric_columns if name != table.target], required=True)
+    frame = read.frame[[*read.schema.names("input")]]
+    if missing != "mean":
+        frame = handle_missing_values(frame, "", missing, read)
+    if not len(frame):
+        raise DataError(f"{place} has no data rows. Add at least one row below the header line.")
+    notes = [printable(note) for note in read.notes]
+    try:
+        rows = preprocess_rows(frame, table, settings.get("missing", "refuse"), notes.append)
+    except DataError as error:
+        raise DataError(f"{place}: {error}") from error
+    for note in notes:
+        warn(f"{place}: {note}")
+    row_numbers = map(read.file.rows.file_row_number, frame.index.tolist())
+    return read, dict(zip(row_numbers, predict_rows(model, rows, top, table), strict=True))
+
+
+@dataclass(frozen=True, eq=False)
+class Predictor:
+    """The methods that a loaded module offers in the manner of scikit-learn. They use the module's current weights."""
+
+    name: str
+    facts: ModelMetadata
+    module: nn.Module
+
+    def attach(self) -> nn.Module:
+        """Add `predict`, `predict_proba` and `classes_` to the module and return it. Its own attributes are kept."""
+        is_reloaded = isinstance(getattr(vars(self.module).get("predict_proba"), "__self__", None), Predictor)
+        for name in ("predict", "predict_proba", *["classes_"] * bool(self.facts.labels)):
+            if not hasattr(self.module, name) or (is_reloaded and name in vars(self.module)):
+                setattr(self.module, name, getattr(self, name))
+        return self.module
+
+    @property
+    def classes_(self) -> npt.NDArray[Any]:
+        """The classes in the order of `predict_proba`: integers or booleans if all labels are, and else strings."""
+        labels = self.facts.labels
+        if all(re.fullmatch(r"0|-?[1-9][0-9]{0,17}", label) for label in labels):
+            return np.array([int(label) for label in labels])
+        return np.array(labels) == "True" if {*labels} == {"False", "True"} else np.array(labels, dtype=object)
+
+    def predict(self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]) -> npt.NDArray[Any]:
+        """Return the class or value for each row or image. A skipped row of a file has None or NaN.
+
+        Args:
+            inputs: A DataFrame, or the paths of one or more table files or images.
+            invert: Whether to invert the brightness of images: "auto", "yes" or "no".
+            options: How to read a table, as for `p2pfl.load_data`.
+        """
+        predictions = self._run(inputs, 1, invert, options)
+        if self.facts.task == "regression":
+            return np.array([each.get("value", np.nan) for each in predictions])
+        classes = dict(zip(self.facts.labels, self.classes_.tolist(), strict=True))
+        labels = [classes.get(each["label"], each["label"]) if each else None for each in predictions]
+        return np.array(labels, dtype=self.classes_.dtype if classes and all(predictions) else object)
+
+    def predict_proba(
+        self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]
+    ) -> npt.NDArray[np.float64]:
+        """Return the probabilities [inputs, classes] in the order of `classes_`. The arguments are as in `predict`."""
+        if not (labels := self.facts.labels):
+            raise ModelError(f"{self.name} records no classes, so it has no probabilities. Use predict instead.")
+        return np.array([class_probabilities(each, labels) for each in self._run(inputs, len(labels), invert, options)])
+
+    def _run(self, inputs: Any, top: int, invert: str, options: Mapping[str, Any]) -> list[Prediction]:
+        """Return one prediction per input, which is empty for a skipped row, and issue the notes as warnings."""
+        import pandas as pd
+
+        kind, notes = self.facts.preparation.get("kind"), list[str]()
+        if kind not in ("table", "image"):
+            raise ModelError(f"{self.name} was not trained on a table or on image files. Call the module on a tensor.")
+        if unknown := [name for name in options if kind == "image" or name not in READ_SETTINGS]:
+            raise UsageError(f"there is no option {format_names(unknown)} for {kind}s. Remove it, or check its name.")
+        if isinstance(inputs, pd.DataFrame) and kind == "table":
+            sources: list[Any] = [TableText.of_frame(inputs)]
+        else:
+            sources = [*inputs] if isinstance(inputs, Iterable) and not isinstance(inputs, str) else [inputs]
+            are_paths = all(isinstance(each, str | os.PathLike) for each in sources)
+            if isinstance(inputs, pd.DataFrame | Mapping) or not sources or not are_paths:
+                expected = "a DataFrame or the path of a table" if kind == "table" else "the paths of image files"
+                raise DataError(f"{self.name} cannot predict from this {type(inputs).__name__}. Pass {expected}.")
+            sources = [Path(each).expanduser() for each in sources]
+        modes = {layer: layer.training for layer in self.module.modules()}
+        adapted = adapt_image_inputs(nn.Sequential(self.module), self.facts).eval()
+        model = SavedModel(self.name, self.facts, lambda *_: adapted)
+        try:
+            predictions = predict_images(model, sources, invert, top, notes.append) if kind == "image" else []
+            for source in sources if kind == "table" else ():
+                table, by_row = predict_table(model, source, top, options, notes.append)
+                predictions += [by_row.get(number, {}) for number in table.file.rows.row_numbers()]
+        finally:
+            for layer, is_training in modes.items():
+                layer.training = is_training
+        for note in notes:
+            warnings.warn(note, UnusedInput, stacklevel=3)
+        return predictions
+
+
+def class_probabilities(prediction: Prediction, labels: Sequence[str]) -> list[float]:
+    """Return the probability of each of `labels`, or NaN if the prediction does not list it."""
+    listed = {each["label"]: each["probability"] for each in prediction.get("top", ())}
+    return [listed.get(label, np.nan) for label in labels]
