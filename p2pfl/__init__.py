@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from p2pfl.grid.remote.loader import FederatedDataLoader, FederatedDataset, federate, sandbox
     from p2pfl.grid.remote.models import sendable
     from p2pfl.grid.remote.workers import workers
+    from p2pfl.learning.inference.predictor import load_model
     from p2pfl.learning.learner import Learner
-    from p2pfl.learning.models.graph_files import load_model
     from p2pfl.learning.models.named import build_model
     from p2pfl.learning.training.torch_learner import TorchLearner
     from p2pfl.learning.verdict.record import Verdict
@@ -84,7 +84,7 @@ _HOMES = {
     "federate": "p2pfl.grid.remote.loader",
     "join_network": "p2pfl.storage.keys.network_keys",
     "load_data": "p2pfl.data.sources.load",
-    "load_model": "p2pfl.learning.models.graph_files",
+    "load_model": "p2pfl.learning.inference.predictor",
     "load_run": "p2pfl.analysis.loading.run",
     "load_topology": "p2pfl.recipe.topology_files",
     "recommend": "p2pfl.simulation.recommendation.recommend",

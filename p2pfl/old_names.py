@@ -35,7 +35,7 @@ MOVED: Mapping[str, str] = {
     "p2pfl.analysis.runs": "p2pfl.analysis.loading.run",
     "p2pfl.analysis.style": "p2pfl.analysis.plots.style",
     "p2pfl.cli.scenarios": "p2pfl.cli.demo.scenarios",
-    "p2pfl.grid.safe.files": "p2pfl.learning.models.graph_files",
+    "p2pfl.grid.safe.files": "p2pfl.learning.inference.predictor",
     "p2pfl.learning.data": "p2pfl.data.sources.load",
     "p2pfl.learning.examples": "p2pfl.data.examples",
     "p2pfl.learning.keyboard_gains": "p2pfl.cli.demo.compare_keyboards",

@@ -85,7 +85,7 @@ class Run:
 
     def model(self, peer: str) -> "nn.Module":
         """Load the final model of a peer, or raise `ModelError` if it cannot be loaded."""
-        from p2pfl.learning.models.graph_files import load_model
+        from p2pfl.learning.inference.predictor import load_model
 
         return load_model(RunFolder(self.folder).model_file(peer))
 

@@ -261,6 +261,6 @@ def _print_predictions(predictions: Sequence[Mapping[str, Any]], console: Consol
             typer.echo(f"Note: row {prediction['row']} of this output is {location}.", err=True)
     if len(predictions) > _MAX_PRINTED_ROWS:
         typer.echo(
-            f"p2pfl: {len(predictions) - _MAX_PRINTED_ROWS} more rows are not shown. Add --out or --json to get all rows.",
+            f"p2pfl: {len(predictions) - _MAX_PRINTED_ROWS} more rows are not shown. Add --out or --json to get them.",
             err=True,
         )

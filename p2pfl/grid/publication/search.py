@@ -84,7 +84,7 @@ def find_models(session: Session, query: str, wait_s: float) -> FoundModels:
 
 def fetch_model(session: Session, name: str, out: str | Path | None) -> "nn.Module":
     """Download a published model and load it as a PyTorch module (see `Network.model`)."""
-    from p2pfl.learning.models.graph_files import load_model
+    from p2pfl.learning.inference.predictor import load_model
 
     card = choose_model(name, find_models(session, "", 0.0))
     file = session.run_coroutine(lambda: download_model(session.node, card))

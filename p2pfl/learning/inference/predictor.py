@@ -19,20 +19,13 @@ from p2pfl.data.tables.missing_values import handle_missing_values
 from p2pfl.data.tables.preprocessing import decode_table_preprocessing
 from p2pfl.data.tables.reading import Table, read_with_schema
 from p2pfl.errors import DataError, ModelError, UnusedInput, UsageError
-from p2pfl.learning.inference.predict import (
-    SavedModel,
-    WarningCallback,
-    input_image_shape,
-    is_inverted,
-    predict,
-    predict_rows,
-    preprocess_rows,
-    read_images,
-)
+from p2pfl.learning.inference import predict
+from p2pfl.learning.inference.predict import SavedModel, WarningCallback
+from p2pfl.learning.models import graph_files
 from p2pfl.learning.models.load import adapt_image_inputs
 from p2pfl.printable import format_names, printable, shell_quote
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
-from p2pfl.storage.models.model_files import ModelMetadata
+from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -47,13 +40,13 @@ def predict_images(
     """Return a prediction for each image file, with the additional keys `input` and `inverted`."""
     if invert not in ("auto", "yes", "no"):
         raise UsageError(f"--invert {invert!r} is not valid. Choose auto, yes or no.")
-    image_format = input_image_shape(model)
+    image_format = predict.input_image_shape(model)
     tables = [path for path in paths if is_table(path)]
     if folder := next(filter(Path.is_dir, paths), None):
         raise UsageError(f"{folder} is a folder. Pass the image files in it, as in {shell_quote(folder)}/*.jpg.")
     if tables:
         raise ModelError(f"{model.name} expects images, but {tables[0]} is a table. Pass image files instead.")
-    prepared = read_images([(str(path), path) for path in paths], image_format, warn)
+    prepared = predict.read_images([(str(path), path) for path in paths], image_format, warn)
     inverted = [
         _should_invert(path, pixels, model.facts.data, invert, warn)
         for path, pixels in zip(paths, prepared, strict=True)
@@ -61,7 +54,7 @@ def predict_images(
     inputs = np.stack(
         [255 - item if was_inverted else item for item, was_inverted in zip(prepared, inverted, strict=True)]
     )
-    predictions = predict(model, torch.from_numpy(inputs), top, model.facts.task)
+    predictions = predict.predict(model, torch.from_numpy(inputs), top, model.facts.task)
     return [
         {"input": str(path), "inverted": was_inverted, **item}
         for path, was_inverted, item in zip(paths, inverted, predictions, strict=True)
@@ -74,7 +67,7 @@ def _should_invert(path: Path, pixels: Pixels, data: str, invert: str, warn: War
         warn(f"{path} contains only one color, apart from any transparent areas")
     if invert != "auto":
         return invert == "yes"
-    inverted = is_inverted(pixels, data)
+    inverted = predict.is_inverted(pixels, data)
     if inverted is None:
         warn(f"{path} has a bright border. If the training images have a dark background, add --invert yes.")
     elif inverted:
@@ -108,13 +101,37 @@ def predict_table(
         raise DataError(f"{place} has no data rows. Add at least one row below the header line.")
     notes = [printable(note) for note in read.notes]
     try:
-        rows = preprocess_rows(frame, table, settings.get("missing", "refuse"), notes.append)
+        rows = predict.preprocess_rows(frame, table, settings.get("missing", "refuse"), notes.append)
     except DataError as error:
         raise DataError(f"{place}: {error}") from error
     for note in notes:
         warn(f"{place}: {note}")
     row_numbers = map(read.file.rows.file_row_number, frame.index.tolist())
-    return read, dict(zip(row_numbers, predict_rows(model, rows, top, table), strict=True))
+    return read, dict(zip(row_numbers, predict.predict_rows(model, rows, top, table), strict=True))
+
+
+def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
+    """Load a model that was saved by a run or published by a peer, and return it in evaluation mode.
+
+    The module also has `predict`, `predict_proba` and `classes_`, as in scikit-learn. The two methods take a raw
+    DataFrame, table files or image files, and preprocess them like `p2pfl predict`.
+
+    Args:
+        path: A file in `runs/…/models/`, or a file downloaded with `p2pfl model get`.
+        model: The module to load the weights into. Required if the model is not built in and the file contains no
+            graph. A custom model is never imported by the name stored in the file, because the file may be untrusted
+            and importing runs code.
+
+    Raises:
+        ModelError: The file cannot be read or does not match the module.
+    """
+    module = graph_files.load_model(path, model)
+    predictor = Predictor(str(path), read_model_metadata(Path(path)), module)
+    is_reloaded = isinstance(getattr(vars(module).get("predict_proba"), "__self__", None), Predictor)
+    for name in ("predict", "predict_proba", "classes_"):
+        if not hasattr(module, name) or (is_reloaded and name in vars(module)):  # a custom module keeps its own
+            setattr(module, name, getattr(predictor, name))
+    return module
 
 
 @dataclass(frozen=True, eq=False)
@@ -124,14 +141,6 @@ class Predictor:
     name: str
     facts: ModelMetadata
     module: nn.Module
-
-    def attach(self) -> nn.Module:
-        """Add `predict`, `predict_proba` and `classes_` to the module and return it. Its own attributes are kept."""
-        is_reloaded = isinstance(getattr(vars(self.module).get("predict_proba"), "__self__", None), Predictor)
-        for name in ("predict", "predict_proba", *["classes_"] * bool(self.facts.labels)):
-            if not hasattr(self.module, name) or (is_reloaded and name in vars(self.module)):
-                setattr(self.module, name, getattr(self, name))
-        return self.module
 
     @property
     def classes_(self) -> npt.NDArray[Any]:

@@ -13,7 +13,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.errors import ModelError, ProtocolError
-from p2pfl.learning.inference.predictor import Predictor
 from p2pfl.learning.models import load
 from p2pfl.safe_graph.cost import check_cost
 from p2pfl.safe_graph.graph import MAX_GRAPH_BYTES, SafeGraph
@@ -84,25 +83,13 @@ def read_graph(path: Path) -> SafeGraph | None:
 
 
 def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
-    """Load a model that was saved by a run or published by a peer, and return it in evaluation mode.
-
-    The module also has `predict`, `predict_proba` and `classes_`, as in scikit-learn. The two methods take a raw
-    DataFrame, table files or image files, and preprocess them like `p2pfl predict`.
-
-    Args:
-        path: A file in `runs/…/models/`, or a file downloaded with `p2pfl model get`.
-        model: The module to load the weights into. Required if the model is not built in and the file contains no
-            graph. A custom model is never imported by the name stored in the file, because the file may be untrusted
-            and importing runs code.
-
-    Raises:
-        ModelError: The file cannot be read or does not match the module.
-    """
+    """Load a module from a file with or without a graph. `p2pfl.load_model` describes the arguments."""
     path = Path(path)
     with open_tensor_file(path) as file:
         graph = _parse_graph(path, file) if model is None else None
-        module = load.load_model(path, model) if graph is None else SafeModule(graph, _read_weights(path, file, graph))
-    return Predictor(str(path), read_model_metadata(path), module.eval()).attach()
+        if graph is not None:
+            return SafeModule(graph, _read_weights(path, file, graph)).eval()
+    return load.load_model(path, model)
 
 
 def _parse_graph(path: Path, file: TensorFile) -> SafeGraph | None:
