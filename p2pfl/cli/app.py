@@ -24,7 +24,7 @@ from p2pfl.cli.experiments import (
     topology_compare,
 )
 from p2pfl.cli.grid import ask, dataset, log, model, policy, propose, requests, runs, search, serve
-from p2pfl.cli.models import describe, evaluate, predict
+from p2pfl.cli.models import describe, evaluate, export, predict
 from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.service import exit_status
 from p2pfl.cli.output.help import CommandApp
@@ -54,6 +54,7 @@ _COMMANDS = {
     "describe": describe,
     "evaluate": evaluate,
     "predict": predict,
+    "export": export,
     "analyze": analyze,
     "average": average,
     "statistics": statistics,

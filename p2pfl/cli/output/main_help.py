@@ -21,6 +21,7 @@ TOPICS: Mapping[str, Mapping[str, str]] = {
         "describe": "Show how a table is read, and how several tables differ.",
         "evaluate": "Evaluate a saved model on test data.",
         "predict": "Make predictions on images, texts or the rows of a .csv file.",
+        "export": "Write a model as an ONNX file, with a model card.",
         "relay": "Average encrypted models of peers that are not online together.",
     },
     "Compare topologies and algorithms on one machine": {

@@ -1,0 +1,116 @@
+"""Describes a saved model on one page of Markdown, stating only what the model file and its run folder record."""
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.errors import DataError
+from p2pfl.learning.decision import describe_decision
+from p2pfl.learning.verdict.record import Verdict
+from p2pfl.printable import format_names, printable
+from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.storage.models.model_metadata import ModelMetadata
+from p2pfl.storage.run_layout import MODELS_DIR, PARTITION_FILE
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.summary import comparison_rows
+
+_UNKNOWN = "not recorded"
+_MAX_NAMES = 30
+_MAIN_SETTINGS = ("topology", "algorithm", "optimizer", "lr", "batch_size", "seed")
+_MARKUP = re.compile(r"[\\`*\[\]<>|&~$]|(?<![^\W_])_|_(?![^\W_])|:(?=//)")  # an underscore inside a word is plain text
+_FOLDERS = re.compile(r"(?<![\w.])(?:~|\.\.?)?/[^,;:=]*/")
+_REVEALED = {
+    "table": "the weights, the names of columns and classes, every category, and each numeric column's mean and "
+    "standard deviation",
+    "image": "the weights, the class names and the image size",
+}
+_LIMITS = [
+    "The results hold for data like the test samples. Test the model again for another site, period or group.",
+    "The ONNX file prints no warnings: it ignores unknown categories, and accepts values in a wrong unit.",
+]
+
+
+def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
+    """Return the card of a model file. It contains no samples and no local folders.
+
+    Args:
+        has_budget: Whether the data has a privacy budget. Like the release gate, the card then omits exact totals.
+    """
+    run = next((RunFolder(each.parent) for each in file.resolve().parents[:2] if each.name == MODELS_DIR), None)
+    summary, settings, samples = run.summary_or_empty() if run else {}, {}, None
+    if any(summary.get(key, getattr(facts, key)) != getattr(facts, key) for key in ("network", "peer")):
+        run, summary = None, {}  # the file was copied into the folder of another run
+    with suppress(OSError, DataError, KeyError):
+        settings = run.read_settings() if run else {}
+        samples = run.read_table(PARTITION_FILE)["count"].sum() if run and not has_budget else None
+    table, site = facts.preparation, "this site" if "peer" in summary else "all sites"
+    units = {name: f" ({unit})" for name, unit in table.get("units", ())}
+    columns = [column["name"] + units.get(column["name"], "") for column in table.get("columns", ())]
+    shown = [
+        f"{name}={_FOLDERS.sub('', str(settings[name]))}"
+        for name in NetworkSettings.__struct_fields__
+        if name in settings and name != "model" and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
+    ]
+    results = ["Withheld, because the data has a privacy budget."] if has_budget else _results(file, summary)
+    sections = {
+        "Data": [
+            f"Dataset: {Path(facts.data).name or _UNKNOWN}",
+            f"Training samples at {site}: {'withheld' if has_budget else samples or _UNKNOWN}",
+            f"Inputs: {format_names(columns, _MAX_NAMES) or '×'.join(map(str, facts.input_shape)) or _UNKNOWN}",
+            f"Target: {table.get('target', _UNKNOWN)}{units.get(table.get('target'), '')}, {facts.task or _UNKNOWN}",
+            facts.labels and f"Classes: {format_names(facts.labels, _MAX_NAMES)}",
+            describe_decision(facts.labels, facts.decision_weights),
+        ],
+        "Sites": [
+            f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",
+            f"Names: {format_names([*summary.get('members', ())] if 'peer' in summary else [], _MAX_NAMES) or _UNKNOWN}",
+            facts.peer and f"Saved by: {facts.peer}",
+        ],
+        "Settings": [
+            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, saved after round {facts.round or _UNKNOWN}",
+            f"Training: {', '.join(shown) or _UNKNOWN}",
+        ],
+        "Privacy": [
+            f"Differential privacy: {_privacy(settings, summary)}",
+            f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
+            f"The exported file reveals {_REVEALED.get(table.get('kind', ''), 'the weights')}.",
+        ],
+        "Results": results,
+        "Limits": ["The run ended early." * any(map(summary.get, ("error", "stopped", "stopped_by"))), *_LIMITS],
+    }
+    text = f"# Model card: {_escape(file.stem)}\n"
+    for title, lines in sections.items():
+        text += f"\n## {title}\n\n" + "".join(f"- {_escape(line)}\n" for line in lines if line)
+    return text
+
+
+def _privacy(settings: Mapping[str, Any], summary: Mapping[str, Any]) -> str:
+    if not (settings.get("epsilon") or settings.get("noise")):
+        return "none, so the weights may reveal training samples" if settings else _UNKNOWN
+    spent = (summary.get("metrics") or {}).get("epsilon")
+    return (
+        f"epsilon spent {f'{spent:.3g}' if spent else _UNKNOWN}, delta {settings.get('delta', _UNKNOWN)}. This covers "
+        "the run's training steps, but not initial weights, undeclared scales and categories, or the counts and "
+        "results on this card."
+    )
+
+
+def _results(file: Path, summary: Mapping[str, Any]) -> list[str]:
+    """Return the test results, which a summary records only for the final models."""
+    if file.resolve().parent.name != MODELS_DIR or not summary:
+        return [_UNKNOWN]
+    with suppress(msgspec.ValidationError):
+        verdict = msgspec.convert(summary.get("verdict"), Verdict)
+        (_, *metrics), *rows = verdict.table()
+        scores = [f"{name}: {', '.join(map(' '.join, zip(metrics, cells, strict=True)))}" for name, *cells in rows]
+        return [verdict.sentence, f"Test samples at this site: {verdict.rows}", *scores, *verdict.notes]
+    metric, results = comparison_rows(summary)
+    return [f"{name}: {metric} {mean}" for name, mean, _ in results] or [_UNKNOWN]
+
+
+def _escape(text: str) -> str:
+    return _MARKUP.sub(r"\\\g<0>", printable(text))
