@@ -7,9 +7,10 @@ from typing import Annotated
 import typer
 
 from p2pfl.cli.models.evaluate import CustomModelOption
-from p2pfl.cli.options.output_files import check_output_file, write_output_file
+from p2pfl.cli.options.checks import check_output_file
 from p2pfl.errors import UsageError
 from p2pfl.printable import format_names, printable
+from p2pfl.storage.files.atomic_files import write_output
 from p2pfl.storage.run_layout import MEAN_MODEL
 
 EXAMPLES = """Examples:
@@ -49,7 +50,7 @@ def command(
     source, ledger, card = resolve_model_source(file, metadata), Ledger(), out.with_suffix(".card.md")
     if reason := model_refusal_reason(source, ledger):
         typer.echo(printable(f"p2pfl: keep this model on this machine. {reason}"), err=True)
-    write_output_file(card, model_card(file, metadata, has_budget=ledger.limit(source.data) is not None).encode())
+    write_output(card, model_card(file, metadata, has_budget=ledger.limit(source.data) is not None).encode())
     typer.echo(printable(f"Wrote the model card {card}."))
     if not card_only:
         from p2pfl.learning.inference.onnx_export import export_onnx
@@ -57,7 +58,7 @@ def command(
         data, deviation = export_onnx(
             SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, model))
         )
-        write_output_file(out, data)
+        write_output(out, data, mode=0o600)
         typer.echo(
             printable(f"Wrote {out}. On random inputs, it differs from p2pfl predict by {deviation:.1g} at most.")
         )

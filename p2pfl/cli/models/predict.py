@@ -12,7 +12,7 @@ from rich.text import Text
 
 from p2pfl.cli.models.evaluate import MODEL_MISSING_DEFAULT, CustomModelOption, ModelFile
 from p2pfl.cli.options import common as options
-from p2pfl.cli.options.output_files import check_output_file, write_output_file
+from p2pfl.cli.options.checks import check_output_file
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
@@ -21,6 +21,7 @@ from p2pfl.printable import pluralize, printable
 from p2pfl.recipe.read_options import read_arguments
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name, unused_name
+from p2pfl.storage.files.atomic_files import write_output
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ def command(
         answers = answers or [
             ({key: each[key] for key in ("input", "row") if key in each}, each) for each in predictions
         ]
-        write_output_file(out, _format_answers(answers, labels).encode(errors="surrogateescape"))
+        write_output(out, _format_answers(answers, labels).encode(errors="surrogateescape"), mode=0o600)
         skipped = len(answers) - len(predictions)
         remark = f" ({skipped} empty or skipped, and so without a prediction)" if skipped else ""
         typer.echo(f"Wrote {pluralize(len(answers), 'row')} to {printable(str(out))}{remark}.", err=json)

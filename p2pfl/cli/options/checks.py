@@ -135,3 +135,11 @@ def parse_part(text: str) -> tuple[int, int]:
     if not 1 <= part <= parts:
         raise UsageError(f"--part {text} is out of range. The first number must be from 1 to {parts}.")
     return part, parts
+
+
+def check_output_file(path: Path, suffix: str, inputs: Sequence[Path] = ()) -> None:
+    """Raise `UsageError` if a path is one of the inputs under any name, or is not a file name with this suffix."""
+    if path.exists() and any(each.exists() and path.samefile(each) for each in inputs):
+        raise UsageError(f"writing {path} would overwrite an input. Choose another file with --out.")
+    if path.suffix.lower() != suffix or (path.exists() and not path.is_file()):
+        raise UsageError(f"{path} is not a {suffix} file. Pass a file name that ends in {suffix} to --out.")

@@ -22,7 +22,7 @@ from p2pfl.errors import DataError, ModelError, UnusedInput, UsageError
 from p2pfl.learning.inference import predict
 from p2pfl.learning.inference.predict import SavedModel, WarningCallback
 from p2pfl.learning.models import graph_files
-from p2pfl.learning.models.load import adapt_image_inputs
+from p2pfl.learning.models.load_for_inference import adapt_image_inputs
 from p2pfl.printable import format_names, printable, shell_quote
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
 from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata

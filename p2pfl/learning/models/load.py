@@ -1,14 +1,10 @@
 """Loads the weights of a saved model into a built-in or user-provided module."""
 
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
 
-from p2pfl.data.examples import UINT8_SHAPE
-from p2pfl.data.sources.vision import was_trained_on_transposed_images
 from p2pfl.errors import ModelError
 from p2pfl.learning.models.named import build_model
 from p2pfl.learning.modules import lazy_tensor_names
@@ -60,21 +56,6 @@ def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
     load_vector_into_module(model, layout, read_vector(path, layout))
     load_constants(model, read_layout(path).rest)  # buffers may be initialized randomly
     return model.eval()
-
-
-def adapt_image_inputs(model: nn.Module, facts: ModelMetadata) -> nn.Module:
-    """Make a model accept upright images with values from 0 to 1 if it was trained on another form, and return it."""
-    if was_trained_on_transposed_images(facts.data, facts.preparation):
-        model.register_forward_pre_hook(lambda _, inputs: (inputs[0].mT, *inputs[1:]))
-    if isinstance(shape := facts.preparation.get(UINT8_SHAPE), list):
-        model.register_forward_pre_hook(lambda _, inputs: (_as_uint8(inputs[0], shape), *inputs[1:]))
-    return model
-
-
-def _as_uint8(inputs: torch.Tensor, shape: Sequence[Any]) -> torch.Tensor:
-    """Undo the scaling of pixels, and any move of their channel dimension, for a model that does both itself."""
-    has_channels_last = len(shape) == 3 and list(inputs.shape[1:]) != shape
-    return (255 * (inputs.movedim(1, -1) if has_channels_last else inputs)).round().byte().reshape(-1, *shape)
 
 
 def _size_lazy_layers(path: Path, model: nn.Module) -> None:

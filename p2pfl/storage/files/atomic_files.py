@@ -7,6 +7,8 @@ import secrets
 import sys
 from pathlib import Path
 
+from p2pfl.errors import UsageError
+
 if sys.platform == "darwin":
     import fcntl
 
@@ -50,6 +52,15 @@ def write(path: Path, *parts: bytes | memoryview, mode: int = 0o644, previous: P
             temporary.unlink()
         raise
     sync_folder(path.parent)
+
+
+def write_output(path: Path, data: bytes, mode: int = 0o644) -> None:
+    """Atomically write a file that the user has named, creating its folder. Raise `UsageError` on failure."""
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write(path, data, mode=mode)
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}. Choose a different path.") from error
 
 
 def sync(descriptor: int) -> None:
