@@ -23,23 +23,11 @@ _MAX_NAMES = 30
 _MAIN_SETTINGS = ("topology", "algorithm", "optimizer", "lr", "batch_size", "seed")
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$]|(?<![^\W_])_|_(?![^\W_])|:(?=//)")  # an underscore inside a word is plain text
 _FOLDERS = re.compile(r"(?<![\w.])(?:~|\.\.?)?/[^,;:=]*/")
-_REVEALED = {
-    "table": "the weights, the names of columns and classes, every category, and each numeric column's mean and "
-    "standard deviation",
-    "image": "the weights, the class names and the image size",
-}
-_LIMITS = [
-    "The results hold for data like the test samples. Test the model again for another site, period or group.",
-    "The ONNX file prints no warnings: it ignores unknown categories, and accepts values in a wrong unit.",
-]
+_TABLE_CONTENTS = "all column names, classes and categories, and each numeric column's mean and standard deviation"
 
 
 def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
-    """Return the card of a model file. It contains no samples and no local folders.
-
-    Args:
-        has_budget: Whether the data has a privacy budget. Like the release gate, the card then omits exact totals.
-    """
+    """Return the card of a model file. Like the release gate, it withholds exact totals of data that has a budget."""
     run = next((RunFolder(each.parent) for each in file.resolve().parents[:2] if each.name == MODELS_DIR), None)
     summary, settings, samples = run.summary_or_empty() if run else {}, {}, None
     if any(summary.get(key, getattr(facts, key)) != getattr(facts, key) for key in ("network", "peer")):
@@ -48,6 +36,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         settings = run.read_settings() if run else {}
         samples = run.read_table(PARTITION_FILE)["count"].sum() if run and not has_budget else None
     table, site = facts.preparation, "this site" if "peer" in summary else "all sites"
+    members = [*summary.get("members" if "peer" in summary else "by_peer", ())]
     units = {name: f" ({unit})" for name, unit in table.get("units", ())}
     columns = [column["name"] + units.get(column["name"], "") for column in table.get("columns", ())]
     shown = [
@@ -55,7 +44,6 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         for name in NetworkSettings.__struct_fields__
         if name in settings and name != "model" and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
     ]
-    results = ["Withheld, because the data has a privacy budget."] if has_budget else _results(file, summary)
     sections = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
@@ -67,8 +55,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         ],
         "Sites": [
             f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",
-            f"Names: {format_names([*summary.get('members', ())] if 'peer' in summary else [], _MAX_NAMES) or _UNKNOWN}",
-            facts.peer and f"Saved by: {facts.peer}",
+            f"Names: {format_names(members, _MAX_NAMES) or _UNKNOWN} (saved by: {facts.peer or _UNKNOWN})",
         ],
         "Settings": [
             f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, saved after round {facts.round or _UNKNOWN}",
@@ -77,15 +64,17 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         "Privacy": [
             f"Differential privacy: {_privacy(settings, summary)}",
             f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
-            f"The exported file reveals {_REVEALED.get(table.get('kind', ''), 'the weights')}.",
+            f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and image size'}.",
         ],
-        "Results": results,
-        "Limits": ["The run ended early." * any(map(summary.get, ("error", "stopped", "stopped_by"))), *_LIMITS],
+        "Results": ["withheld, because the data has a privacy budget"] if has_budget else _results(file, summary),
+        "Limits": [
+            "The run ended early." * any(map(summary.get, ("error", "stopped", "stopped_by"))),
+            "The results hold for data like the test samples. Test the model again for another site, period or group.",
+            columns and "The ONNX file has no warnings: it ignores unknown categories, and accepts a wrong unit.",
+        ],
     }
-    text = f"# Model card: {_escape(file.stem)}\n"
-    for title, lines in sections.items():
-        text += f"\n## {title}\n\n" + "".join(f"- {_escape(line)}\n" for line in lines if line)
-    return text
+    lists = {title: "".join(f"- {_escape(line)}\n" for line in lines if line) for title, lines in sections.items()}
+    return "\n".join([f"# Model card: {_escape(file.stem)}\n", *(f"## {key}\n\n{text}" for key, text in lists.items())])
 
 
 def _privacy(settings: Mapping[str, Any], summary: Mapping[str, Any]) -> str:

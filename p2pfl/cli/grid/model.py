@@ -136,13 +136,14 @@ def get(
         raise UsageError(f"{path} already exists. Choose a different file with --out.")
     with _connect(network, seconds, peer, interface, json) as client:
         from p2pfl.grid.publication.model_download import download_model
-        from p2pfl.grid.publication.search import choose_model, save_model
+        from p2pfl.grid.publication.search import choose_model
+        from p2pfl.storage.files.atomic_files import write_output
 
         models = client.models()
         if not models and not any(owner.here for owner in client.owners):
             raise UsageError(no_response_message(client.node.network, seconds))
         card = choose_model(name, models)
-        save_model(client.run_coroutine(lambda: download_model(client.node, card)), path)
+        write_output(path, client.run_coroutine(lambda: download_model(client.node, card)))
     if json:
         printing.print_json({**_card_to_json(card), "file": str(path)})
         return

@@ -1,6 +1,5 @@
 """Implements `p2pfl export`, which writes a model card and an ONNX file for a saved model."""
 
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -22,20 +21,16 @@ p2pfl export runs/demo/models/alice.safetensors --card-only"""
 
 def command(
     file: Annotated[Path, typer.Argument(metavar="MODEL", help="Model file or run folder.", show_default=False)],
-    out: Annotated[
-        Path | None, typer.Option(help="NAME.onnx or a folder. The card is NAME.card.md.", show_default="beside MODEL")
-    ] = None,
+    out: Annotated[Path | None, typer.Option(help="ONNX file or folder.", show_default="the model's folder")] = None,
     model: CustomModelOption = None,
     card_only: Annotated[bool, typer.Option("--card-only", help="Write only the model card.")] = False,
 ) -> None:
-    """Write a model card, and an ONNX file that includes the preprocessing and runs without p2pfl."""
+    """Write a model card (NAME.card.md), and an ONNX file that includes the preprocessing."""
     from p2pfl.analysis.model_card import model_card
-    from p2pfl.learning.inference.predict import SavedModel
-    from p2pfl.learning.models.load_for_inference import load_for_inference
+    from p2pfl.learning.inference.predictor import open_saved_model
     from p2pfl.release.gate import model_refusal_reason
     from p2pfl.release.model_files import resolve_model_source
     from p2pfl.storage.budget.ledger import Ledger
-    from p2pfl.storage.models.model_files import read_model_metadata
     from p2pfl.telemetry.run_folder.folder import RunFolder
 
     if file.is_dir():
@@ -44,22 +39,18 @@ def command(
             found = format_names([*map(str, files)]) or "none"
             raise UsageError(f"{file} does not contain exactly one final model (found: {found}). Pass a model file.")
         file = files[0]
-    metadata, out = read_model_metadata(file), out or file.parent
-    out = out / f"{file.stem}.onnx" if out.is_dir() or not out.suffix else out
+    saved, out = open_saved_model(file, model), out or file.parent
+    out = out / f"{file.stem}.onnx" if out.is_dir() else out
     check_output_file(out, ".onnx", [file])
-    source, ledger, card = resolve_model_source(file, metadata), Ledger(), out.with_suffix(".card.md")
+    source, ledger, card = resolve_model_source(file, saved.facts), Ledger(), out.with_suffix(".card.md")
     if reason := model_refusal_reason(source, ledger):
         typer.echo(printable(f"p2pfl: keep this model on this machine. {reason}"), err=True)
-    write_output(card, model_card(file, metadata, has_budget=ledger.limit(source.data) is not None).encode())
+    write_output(card, model_card(file, saved.facts, has_budget=ledger.limit(source.data) is not None).encode())
     typer.echo(printable(f"Wrote the model card {card}."))
     if not card_only:
         from p2pfl.learning.inference.onnx_export import export_onnx
 
-        data, deviation = export_onnx(
-            SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, model))
-        )
+        data, deviation = export_onnx(saved)
         write_output(out, data, mode=0o600)
-        typer.echo(
-            printable(f"Wrote {out}. On random inputs, it differs from p2pfl predict by {deviation:.1g} at most.")
-        )
+        typer.echo(printable(f"Wrote {out}, which matches p2pfl predict to {deviation:.1g} on random inputs."))
         typer.echo("Before you share these files, read the card's Privacy section. Copies are not in the release log.")

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
@@ -73,22 +72,15 @@ def command(
         int | None,
         typer.Option(min=1, help="Number of most likely classes or words to show.", show_default="1 class, 3 words"),
     ] = None,
-    out: Annotated[
-        Path | None,
-        typer.Option(help="CSV file to write, with the ID columns, the predictions and all class probabilities."),
-    ] = None,
+    out: Annotated[Path | None, typer.Option(help="CSV file for the IDs, predictions and probabilities.")] = None,
     read_settings: Settings,
     json: options.Json = False,
 ) -> None:
     """Make predictions with a saved model on images, texts or the rows of a .csv file."""
-    from p2pfl.learning.inference.predict import SavedModel
-    from p2pfl.learning.inference.predictor import predict_images
-    from p2pfl.learning.models.load_for_inference import load_for_inference
-    from p2pfl.storage.models.model_files import read_model_metadata
+    from p2pfl.learning.inference.predictor import open_saved_model, predict_images
 
-    metadata = read_model_metadata(file)
-    saved = SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, model))
-    kind = metadata.preparation.get("kind")
+    saved = open_saved_model(file, model)
+    metadata, kind = saved.facts, saved.facts.preparation.get("kind")
     files = [Path(name) for name in inputs]
     cells = [text for text, path in zip(inputs, files, strict=True) if "=" in text and not path.exists()]
     is_typed_row = len(cells) == len(inputs)
@@ -122,9 +114,7 @@ def command(
             "p2pfl.load_model instead."
         )
     if out is not None:
-        answers = answers or [
-            ({key: each[key] for key in ("input", "row") if key in each}, each) for each in predictions
-        ]
+        answers = answers or [({key: one[key] for key in ("input", "row") if key in one}, one) for one in predictions]
         write_output(out, _format_answers(answers, labels).encode(errors="surrogateescape"), mode=0o600)
         skipped = len(answers) - len(predictions)
         remark = f" ({skipped} empty or skipped, and so without a prediction)" if skipped else ""

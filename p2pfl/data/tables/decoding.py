@@ -74,12 +74,8 @@ class TableText:
     @classmethod
     def of_frame(cls, frame: "pd.DataFrame") -> "TableText":
         """Convert a DataFrame to CSV, with its index if that is named. An added column keeps every row non-empty."""
-        if names := [name for name in frame.index.names if name is not None and name not in frame]:
-            frame = frame.reset_index(names)
-        text = frame.assign(**{unused_name("(position)", frame): range(len(frame))}).to_csv(
-            index=False, lineterminator="\r\n"
-        )
-        return cls(text.encode(errors="replace"), "utf-8")
+        frame = _with_named_index(frame).assign(**{unused_name("(position)", frame): range(len(frame))})
+        return cls(frame.to_csv(index=False, lineterminator="\r\n").encode(errors="replace"), "utf-8")
 
     def lines(self) -> Iterator[str]:
         """Yield the decoded lines, including their line endings."""
@@ -276,10 +272,7 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
     except (ArrowException, ValueError) as error:
         reason = without_period(str(error).splitlines()[0])
         raise DataError(f"cannot read {path} as a Parquet file: {reason}. Copy or export it again.") from error
-    if copies := [name for name in frame.index.names if name in frame.columns]:
-        frame = frame.reset_index(copies, drop=True)
-    if any(name is not None for name in frame.index.names):
-        frame = frame.reset_index()
+    frame = _with_named_index(frame)
     stored = (meta.schema.to_arrow_schema().pandas_metadata or {}).get("columns", [])
     categories = {column["name"] for column in stored if column["pandas_type"] == "categorical"}
     stored_types = {
@@ -288,6 +281,12 @@ def _parquet_to_csv(path: Path) -> tuple[bytes, Mapping[int, str]]:
         if name in categories or dtype in ("string", "category")
     }
     return frame.to_csv(index=False, lineterminator="\n").encode(), stored_types
+
+
+def _with_named_index(frame: "pd.DataFrame") -> "pd.DataFrame":
+    if copies := [name for name in frame.index.names if name in frame.columns]:
+        frame = frame.reset_index(copies, drop=True)
+    return frame.reset_index() if any(name is not None for name in frame.index.names) else frame
 
 
 def _missing_dependency_error(path: Path, error: ImportError) -> DataError:

@@ -121,12 +121,12 @@ def read_table(
     Raises:
         DataError: If the file cannot be read or its structure is ambiguous.
     """
+    is_file = isinstance(path, Path)
     if isinstance(path, TableText):
-        rows = normalize_rows("the DataFrame", path, keep, header_row=1)
-        path, is_file, rows = Path("the DataFrame"), False, replace(rows, row_number_anchors=((0, 0),))
+        rows = replace(normalize_rows("the DataFrame", path, keep, header_row=1), row_number_anchors=((0, 0),))
+        path = Path("the DataFrame")
     else:
         check_format(path)
-        is_file = True
         rows = normalize_rows(path.name, read_text(path, sheet, None if legacy else [target, *keep]), keep, header_row)
     rows = rows if keeps_written else replace(rows, written=b"")  # a large file should not stay in memory twice
     table = _parse_table(path.name, rows, string_columns if legacy else (), rows.file_row_number)

@@ -89,20 +89,12 @@ def fetch_model(session: Session, name: str, out: str | Path | None) -> "nn.Modu
     card = choose_model(name, find_models(session, "", 0.0))
     file = session.run_coroutine(lambda: download_model(session.node, card))
     if out is not None:
-        save_model(file, Path(out))
+        atomic_files.write_output(Path(out), file)
         return load_model(out)
     with TemporaryDirectory() as folder:
         path = Path(folder) / f"{card.name}.safetensors"
         path.write_bytes(file)
         return load_model(path)
-
-
-def save_model(file: bytes, path: Path) -> None:
-    """Write a downloaded model file atomically, raising `UsageError` if it cannot be written."""
-    try:
-        atomic_files.write(path, file)
-    except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}. Choose a different path.") from error
 
 
 def choose_model(name: str, cards: Sequence[ModelCard]) -> ModelCard:

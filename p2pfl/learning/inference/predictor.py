@@ -1,15 +1,15 @@
 """Predicts from raw tables and image files, for `p2pfl predict` and for the methods of a loaded model."""
 
-import os
 import re
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, Unpack
+from typing import Any, TypeAlias, Unpack
 
 import numpy as np
-import numpy.typing as npt
+import pandas as pd
 import torch
 from torch import nn
 
@@ -22,16 +22,14 @@ from p2pfl.errors import DataError, ModelError, UnusedInput, UsageError
 from p2pfl.learning.inference import predict
 from p2pfl.learning.inference.predict import SavedModel, WarningCallback
 from p2pfl.learning.models import graph_files
-from p2pfl.learning.models.load_for_inference import adapt_image_inputs
+from p2pfl.learning.models.load_for_inference import adapt_image_inputs, load_for_inference
 from p2pfl.printable import format_names, printable, shell_quote
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
 from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata
 
-if TYPE_CHECKING:
-    import pandas as pd
-
 Prediction: TypeAlias = dict[str, Any]  # see `predict.predict`
-RawInputs: TypeAlias = "pd.DataFrame | str | Path | Iterable[str | Path]"
+Array: TypeAlias = np.ndarray[Any, Any]
+RawInputs: TypeAlias = pd.DataFrame | str | Path | Iterable[str | Path]
 
 
 def predict_images(
@@ -47,13 +45,8 @@ def predict_images(
     if tables:
         raise ModelError(f"{model.name} expects images, but {tables[0]} is a table. Pass image files instead.")
     prepared = predict.read_images([(str(path), path) for path in paths], image_format, warn)
-    inverted = [
-        _should_invert(path, pixels, model.facts.data, invert, warn)
-        for path, pixels in zip(paths, prepared, strict=True)
-    ]
-    inputs = np.stack(
-        [255 - item if was_inverted else item for item, was_inverted in zip(prepared, inverted, strict=True)]
-    )
+    inverted = [_should_invert(*pair, model.facts.data, invert, warn) for pair in zip(paths, prepared, strict=True)]
+    inputs = np.stack([255 - pixels if flag else pixels for pixels, flag in zip(prepared, inverted, strict=True)])
     predictions = predict.predict(model, torch.from_numpy(inputs), top, model.facts.task)
     return [
         {"input": str(path), "inverted": was_inverted, **item}
@@ -110,6 +103,12 @@ def predict_table(
     return read, dict(zip(row_numbers, predict.predict_rows(model, rows, top, table), strict=True))
 
 
+def open_saved_model(file: Path, spec: str | None) -> SavedModel:
+    """Read a model file's metadata. `spec` is the model that the user has specified, if any."""
+    metadata = read_model_metadata(file)
+    return SavedModel(str(file), metadata, partial(load_for_inference, file, metadata, spec))
+
+
 def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
     """Load a model that was saved by a run or published by a peer, and return it in evaluation mode.
 
@@ -143,20 +142,17 @@ class Predictor:
     module: nn.Module
 
     @property
-    def classes_(self) -> npt.NDArray[Any]:
+    def classes_(self) -> Array:
         """The classes in the order of `predict_proba`: integers or booleans if all labels are, and else strings."""
         labels = self.facts.labels
         if all(re.fullmatch(r"0|-?[1-9][0-9]{0,17}", label) for label in labels):
             return np.array([int(label) for label in labels])
         return np.array(labels) == "True" if {*labels} == {"False", "True"} else np.array(labels, dtype=object)
 
-    def predict(self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]) -> npt.NDArray[Any]:
-        """Return the class or value for each row or image. A skipped row of a file has None or NaN.
+    def predict(self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]) -> Array:
+        """Return the class or value for each row or image, or None or NaN for a skipped row of a file.
 
-        Args:
-            inputs: A DataFrame, or the paths of one or more table files or images.
-            invert: Whether to invert the brightness of images: "auto", "yes" or "no".
-            options: How to read a table, as for `p2pfl.load_data`.
+        `invert` applies to images as in `p2pfl predict`, and `options` apply to tables as in `p2pfl.load_data`.
         """
         predictions = self._run(inputs, 1, invert, options)
         if self.facts.task == "regression":
@@ -165,9 +161,7 @@ class Predictor:
         labels = [classes.get(each["label"], each["label"]) if each else None for each in predictions]
         return np.array(labels, dtype=self.classes_.dtype if classes and all(predictions) else object)
 
-    def predict_proba(
-        self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]
-    ) -> npt.NDArray[np.float64]:
+    def predict_proba(self, inputs: RawInputs, invert: str = "auto", **options: Unpack[ReadOptions]) -> Array:
         """Return the probabilities [inputs, classes] in the order of `classes_`. The arguments are as in `predict`."""
         if not (labels := self.facts.labels):
             raise ModelError(f"{self.name} records no classes, so it has no probabilities. Use predict instead.")
@@ -175,22 +169,17 @@ class Predictor:
 
     def _run(self, inputs: Any, top: int, invert: str, options: Mapping[str, Any]) -> list[Prediction]:
         """Return one prediction per input, which is empty for a skipped row, and issue the notes as warnings."""
-        import pandas as pd
-
         kind, notes = self.facts.preparation.get("kind"), list[str]()
         if kind not in ("table", "image"):
             raise ModelError(f"{self.name} was not trained on a table or on image files. Call the module on a tensor.")
         if unknown := [name for name in options if kind == "image" or name not in READ_SETTINGS]:
             raise UsageError(f"there is no option {format_names(unknown)} for {kind}s. Remove it, or check its name.")
-        if isinstance(inputs, pd.DataFrame) and kind == "table":
-            sources: list[Any] = [TableText.of_frame(inputs)]
-        else:
-            sources = [*inputs] if isinstance(inputs, Iterable) and not isinstance(inputs, str) else [inputs]
-            are_paths = all(isinstance(each, str | os.PathLike) for each in sources)
-            if isinstance(inputs, pd.DataFrame | Mapping) or not sources or not are_paths:
-                expected = "a DataFrame or the path of a table" if kind == "table" else "the paths of image files"
-                raise DataError(f"{self.name} cannot predict from this {type(inputs).__name__}. Pass {expected}.")
-            sources = [Path(each).expanduser() for each in sources]
+        sources = [*inputs] if np.iterable(inputs) and not isinstance(inputs, str | pd.DataFrame) else [inputs]
+        accepted = (str, Path, pd.DataFrame) if kind == "table" else (str, Path)
+        if isinstance(inputs, Mapping) or not sources or not all(isinstance(each, accepted) for each in sources):
+            expected = "a DataFrame or the path of a table" if kind == "table" else "the paths of image files"
+            raise DataError(f"{self.name} cannot predict from this {type(inputs).__name__}. Pass {expected}.")
+        sources = [TableText.of_frame(each) if isinstance(each, pd.DataFrame) else Path(each) for each in sources]
         modes = {layer: layer.training for layer in self.module.modules()}
         adapted = adapt_image_inputs(nn.Sequential(self.module), self.facts).eval()
         model = SavedModel(self.name, self.facts, lambda *_: adapted)

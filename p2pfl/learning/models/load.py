@@ -30,16 +30,7 @@ _MAX_MODEL_NAME_LENGTH = 256
 
 
 def load_model(path: str | Path, model: nn.Module | None = None) -> nn.Module:
-    """Load a model that was saved by a run, and return it in evaluation mode.
-
-    Args:
-        path: A file in `runs/…/models/`.
-        model: The module to load the weights into. Required if the model is not built in. A custom model is never
-            imported by the name stored in the file, because the file may be untrusted and importing runs code.
-
-    Raises:
-        ModelError: The file cannot be read or does not match the module.
-    """
+    """Load a module from a file without a graph. `p2pfl.load_model` describes the arguments."""
     path = Path(path)
     facts = read_model_metadata(path)
     if model is None:

@@ -55,9 +55,8 @@ def write(path: Path, *parts: bytes | memoryview, mode: int = 0o644, previous: P
 
 
 def write_output(path: Path, data: bytes, mode: int = 0o644) -> None:
-    """Atomically write a file that the user has named, creating its folder. Raise `UsageError` on failure."""
+    """Atomically write a file that the user has named. Raise `UsageError` on failure."""
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
         write(path, data, mode=mode)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}. Choose a different path.") from error
