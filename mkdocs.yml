@@ -135,6 +135,7 @@ nav:
           - reference/commands/peers.md
           - reference/commands/policy.md
           - reference/commands/predict.md
+          - reference/commands/export.md
           - reference/commands/privacy.md
           - reference/commands/propose.md
           - reference/commands/recipe.md

@@ -77,6 +77,7 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Make predictions with a saved model on images, texts or the rows of a .csv file."""
+    from p2pfl.learning.decision import describe_decision
     from p2pfl.learning.inference.predictor import open_saved_model, predict_images
 
     saved = open_saved_model(file, model)
@@ -113,6 +114,8 @@ def command(
             f"{file} {problem}, and this command only supports images, texts and tables. Load the model in Python with "
             "p2pfl.load_model instead."
         )
+    if rule := describe_decision(labels, metadata.decision_weights):
+        _print_note(printable(rule))
     if out is not None:
         answers = answers or [({key: one[key] for key in ("input", "row") if key in one}, one) for one in predictions]
         write_output(out, _format_answers(answers, labels).encode(errors="surrogateescape"), mode=0o600)

@@ -62,11 +62,8 @@ LEGACY_ALIASES: Mapping[str, str] = {
 
 _SUMMARIES = {name: summary for commands in TOPICS.values() for name, summary in commands.items()}
 _INDENT = max(map(len, _SUMMARIES)) + 4
-_INTRODUCTION = "Peers find each other, train on their own data, and average their models."
-_FOOTER = (
-    "Get started: p2pfl demo         Options and examples: p2pfl COMMAND --help",
-    "Options before COMMAND: --version, --debug, --install-completion, --help",
-)
+_INTRODUCTION = "Peers train on their own data and average their models. To start: p2pfl demo"
+_FOOTER = "See p2pfl COMMAND --help. Global flags: --version --debug --install-completion"
 
 
 def help_settings(name: str) -> dict[str, Any]:
@@ -97,6 +94,5 @@ class TopicGroup(TyperGroup):
                 first, *continuation = textwrap.wrap(summary, width - _INDENT)
                 lines.append(f"  {typer.style(name, fg='cyan')}{' ' * (_INDENT - 2 - len(name))}{first}")
                 lines += [" " * _INDENT + text for text in continuation]
-        for line in _FOOTER:
-            lines += textwrap.wrap(line, width)
+        lines += textwrap.wrap(_FOOTER, width)
         print_help("\n".join(lines))

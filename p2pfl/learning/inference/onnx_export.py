@@ -20,7 +20,7 @@ from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.decision import decide
 from p2pfl.learning.inference import predict
 from p2pfl.learning.inference.predictor import Prediction, class_probabilities
-from p2pfl.printable import printable, without_period
+from p2pfl.printable import printable
 from p2pfl.specs.matching import unused_name
 
 try:
@@ -31,7 +31,7 @@ except ImportError as error:
 
 _TOLERANCE = 1e-5
 _PILLOW_ONE = 1 << 22  # Pillow resizes with fixed-point weights of this precision
-_ADVICE = "Use the model through p2pfl.load_model, and add --card-only to write only its card."
+_ADVICE = "To write only the model card, add --card-only. The model still works with p2pfl.load_model."
 
 
 class _Pipeline(nn.Module):
@@ -103,7 +103,8 @@ def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
         results = [session.run(None, feed) for feed in feeds]
     except Exception as error:  # tracing runs the user's code, and the ONNX libraries have no common error type
         reason = printable(str(error.__cause__ or error).strip().partition("\n")[0][:200])
-        raise ModelError(f"cannot convert {model.name} to ONNX: {without_period(reason)}. {_ADVICE}") from error
+        hint = "A custom model must not branch on its inputs or call len() on them."
+        raise ModelError(f"cannot convert {model.name} to ONNX ({reason}). {hint} {_ADVICE}") from error
     deviation = np.max([_deviation(pipeline, *pair) for pair in zip(results, expected, strict=True)])
     if not deviation <= _TOLERANCE:
         raise ModelError(f"in ONNX, {model.name} differs from p2pfl predict by {deviation:.1g}. {_ADVICE}")

@@ -15,6 +15,7 @@ from p2pfl.data.images.decoding import Decoding, Pixels, read_pixels
 from p2pfl.data.schema.drift_check import drift_warnings
 from p2pfl.data.tables import preprocessing
 from p2pfl.errors import DataError, ModelError
+from p2pfl.learning.decision import decide
 from p2pfl.printable import format_names, pluralize, printable, without_period
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.types import Missing
@@ -153,8 +154,8 @@ def preprocess_rows(
 def predict(model: SavedModel, inputs: torch.Tensor, top: int, task: str) -> list[dict[str, Any]]:
     """Run a saved model and return one prediction per input.
 
-    A classification result has the keys `label`, `probability` and `top`, which lists the most likely classes. A
-    regression result has the key `value`.
+    A classification result has the keys `label`, `probability` and `top`, which lists the predicted class and then
+    the most likely others. A regression result has the key `value`.
 
     Args:
         inputs: A tensor of shape [n, …], preprocessed in the same way as the training data.
@@ -183,9 +184,11 @@ def predict(model: SavedModel, inputs: torch.Tensor, top: int, task: str) -> lis
             f"{name} lists {len(names)} classes but produces {pluralize(outputs.shape[1], 'output')}. Check the "
             "--model option."
         )
-    top_probabilities, top_indices = outputs.softmax(1).topk(min(top, len(names)))
+    softmax = outputs.softmax(1)
+    ranks = softmax.scatter(1, decide(softmax, model.facts.decision_weights)[:, None], 2.0)
+    top_indices = ranks.topk(min(top, len(names))).indices
     predictions = []
-    for probabilities, indices in zip(top_probabilities.tolist(), top_indices.tolist(), strict=True):
+    for probabilities, indices in zip(softmax.gather(1, top_indices).tolist(), top_indices.tolist(), strict=True):
         top_classes = [{"label": names[i], "probability": p} for i, p in zip(indices, probabilities, strict=True)]
         predictions.append({**top_classes[0], "top": top_classes})
     return predictions
