@@ -1,7 +1,6 @@
 """Describes a saved model on one page of Markdown, stating only what the model file and its run folder record."""
 
 import re
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -77,7 +76,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
     return "\n".join([f"# Model card: {_escape(file.stem)}\n", *(f"## {key}\n\n{text}" for key, text in lists.items())])
 
 
-def _privacy(settings: Mapping[str, Any], summary: Mapping[str, Any]) -> str:
+def _privacy(settings: dict[str, Any], summary: dict[str, Any]) -> str:
     if not (settings.get("epsilon") or settings.get("noise")):
         return "none, so the weights may reveal training samples" if settings else _UNKNOWN
     spent = (summary.get("metrics") or {}).get("epsilon")
@@ -88,7 +87,7 @@ def _privacy(settings: Mapping[str, Any], summary: Mapping[str, Any]) -> str:
     )
 
 
-def _results(file: Path, summary: Mapping[str, Any]) -> list[str]:
+def _results(file: Path, summary: dict[str, Any]) -> list[str]:
     """Return the test results, which a summary records only for the final models."""
     if file.resolve().parent.name != MODELS_DIR or not summary:
         return [_UNKNOWN]

@@ -16,7 +16,7 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import TableColumn, number_column, print_table, text_column
 from p2pfl.errors import DataError, ModelError, UsageError
-from p2pfl.printable import pluralize, printable
+from p2pfl.printable import format_names, pluralize, printable
 from p2pfl.recipe.read_options import read_arguments
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name, unused_name
@@ -193,7 +193,6 @@ def _predict_single_row(model: "SavedModel", cells: Sequence[str], top: int) -> 
     from p2pfl.data.tables import preprocessing
     from p2pfl.data.tables.manual_row import parse_manual_row
     from p2pfl.learning.inference.predict import predict_rows, preprocess_rows
-    from p2pfl.printable import format_names
 
     table = preprocessing.decode_table_preprocessing(model.facts.preparation)
     names = [column.name for column in table.columns]

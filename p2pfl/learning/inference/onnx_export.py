@@ -43,10 +43,7 @@ class _Pipeline(nn.Module):
         self.facts, self.table, self.shape = model.facts, table, shape
 
     def forward(self, raw: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
-        if self.table:
-            inputs = _encode(raw, self.table)
-        else:
-            inputs = _resize(_resize(raw[0].permute(0, 3, 1, 2), self.shape[2]).mT, self.shape[1]).mT.float() / 255
+        inputs = _encode(raw, self.table) if self.table else _resize(raw[0].permute(0, 3, 1, 2), *self.shape[1:]) / 255
         outputs = self.module(inputs.to(next(self.parameters()).dtype)).double()
         if self.facts.task == "regression":
             std, mean = outputs.new_tensor((self.table.target_std, self.table.target_mean) if self.table else (1, 0))
@@ -79,8 +76,18 @@ def _encode(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Ten
     return torch.where(std > 0, (offsets / std).where(offsets.isfinite(), 0), (offsets == 0).double()).float()
 
 
-def _resize(pixels: torch.Tensor, size: int) -> torch.Tensor:
-    """Resize the last dimension exactly like Pillow's bilinear filter, whose rounding ONNX's Resize does not match."""
+def _resize(pixels: torch.Tensor, height: int, width: int) -> torch.Tensor:
+    """Resize like Pillow, which rounds after each axis. Newer versions start with the height if that shrinks most."""
+    resized = _resize_rows(_resize_rows(pixels, width).mT, height).mT
+    probe = fromarray(np.random.default_rng(0).integers(0, 256, (64, 16), dtype=np.uint8))
+    if probe.resize((15, 15)) != probe.resize((15, 64)).resize((15, 15)):
+        rows, columns = torch.full((), pixels.shape[2] - height), torch.full((), pixels.shape[3] - width)
+        resized = _resize_rows(_resize_rows(pixels.mT, height).mT, width).where(rows > 2 * columns.clamp(0), resized)
+    return resized.float()
+
+
+def _resize_rows(pixels: torch.Tensor, size: int) -> torch.Tensor:
+    """Resize the last dimension exactly like Pillow's bilinear filter, which ONNX's Resize does not match."""
     sources = torch.arange(pixels.shape[-1]).double().unsqueeze(1) + 0.5
     scale = (sources[-1] + 0.5) / size
     weights = (1 - (sources - (torch.arange(size).double() + 0.5) * scale).abs() / scale.clamp(min=1)).clamp(min=0)
@@ -144,7 +151,7 @@ def _random_images(model: predict.SavedModel) -> Iterator[tuple[dict[str, Any], 
     """Yield batches of images that are smaller than, as large as and larger than the model's, raw and preprocessed."""
     random, shape = np.random.default_rng(0), predict.input_image_shape(model)
     channels, height, width = shape.channels, shape.height, shape.width
-    for batch in ((2, 5, 7), (3, height, width), (1, 2 * height + 1, 3 * width)):
+    for batch in ((2, 5, 7), (3, height, width), (1, height + 9, width + 7), (1, 3 * height, width + 1)):
         pixels = random.integers(0, 256, (*batch, channels), dtype=np.uint8)
         images = map(fromarray, pixels if channels > 1 else pixels[..., 0])
         yield {"pixels": pixels}, np.stack([prepare_image(image, channels, height, width) for image in images])

@@ -15,7 +15,6 @@ from p2pfl.learning.models.named import build_model
 from p2pfl.printable import printable
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.models.model_files import ModelMetadata
-from p2pfl.vectors.layout import module_layout
 
 
 def load_for_inference(
@@ -64,17 +63,4 @@ def _load_module(
             f"{file} contains a custom model. If you have its code and trust it, add --model "
             + (model_name or "package.module:function")
         )
-    try:
-        with torch.device("meta"):  # allocates no memory, since a file can name a model of any size
-            required_bytes = module_layout(
-                build_model(facts.model, facts.input_shape, facts.outputs, downloads=False)
-            ).vector_bytes
-    except (RuntimeError, OverflowError) as error:
-        reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        raise ModelError(f"{file}: cannot build model {printable(facts.model)[:128]}: {reason}") from error
-    if required_bytes > file.stat().st_size:
-        raise ModelError(
-            f"{file} is smaller than the {required_bytes} bytes that its model requires. Use a model file written by "
-            "p2pfl."
-        )
-    return load_model(file)
+    return load_model(file)  # checks the tensors against the named model before allocating it
