@@ -48,7 +48,8 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
             f"Training samples at {site}: {'withheld' if has_budget else samples or _UNKNOWN}",
             f"Inputs: {format_names(columns, _MAX_NAMES) or '×'.join(map(str, facts.input_shape)) or _UNKNOWN}",
-            f"Target: {table.get('target', _UNKNOWN)}{units.get(table.get('target'), '')}, {facts.task or _UNKNOWN}",
+            f"Task: {facts.task or _UNKNOWN}",
+            columns and f"Target: {table.get('target')}{units.get(table.get('target'), '')}",
             facts.labels and f"Classes: {format_names(facts.labels, _MAX_NAMES)}",
             describe_decision(facts.labels, facts.decision_weights),
         ],
@@ -63,7 +64,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         "Privacy": [
             f"Differential privacy: {_privacy(settings, summary)}",
             f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
-            f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and image size'}.",
+            f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and input size'}.",
         ],
         "Results": ["withheld, because the data has a privacy budget"] if has_budget else _results(file, summary),
         "Limits": [
@@ -97,7 +98,8 @@ def _results(file: Path, summary: dict[str, Any]) -> list[str]:
         scores = [f"{name}: {', '.join(map(' '.join, zip(metrics, cells, strict=True)))}" for name, *cells in rows]
         return [verdict.sentence, f"Test samples at this site: {verdict.rows}", *scores, *verdict.notes]
     metric, results = comparison_rows(summary)
-    return [f"{name}: {metric} {mean}" for name, mean, _ in results] or [_UNKNOWN]
+    scope = "at this site" if "peer" in summary else "in the whole run, not of one peer"
+    return [f"{name}: {metric} {mean} ({scope})" for name, mean, _ in results] or [_UNKNOWN]
 
 
 def _escape(text: str) -> str:

@@ -364,7 +364,7 @@ def test_file_declaring_oversized_model_is_rejected(run: Run, digits: TrainedMod
     metadata = make_metadata(digits.data, "mlp:hidden=1048576-1048576")
     assert digits.result.model is not None
     file = write_model(tmp_path / "huge.safetensors", digits.result.model, metadata)
-    assert mentions(usage_error(run, "evaluate", file, "--data", "mnist10k"), "huge.safetensors", "1048576")
+    assert mentions(usage_error(run, "evaluate", file, "--data", "mnist10k"), "huge.safetensors", "same tensors")
 
 
 # predict

@@ -62,7 +62,7 @@ LEGACY_ALIASES: Mapping[str, str] = {
 
 _SUMMARIES = {name: summary for commands in TOPICS.values() for name, summary in commands.items()}
 _INDENT = max(map(len, _SUMMARIES)) + 4
-_INTRODUCTION = "Peers train on their own data and average their models. Get started: p2pfl demo"
+_INTRODUCTION = "Peers train on their own data and average models. Get started: p2pfl demo"
 _FOOTER = "See p2pfl COMMAND --help. Global flags: --version --debug --install-completion"
 
 

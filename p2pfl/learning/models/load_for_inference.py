@@ -30,7 +30,16 @@ def load_for_inference(
     Raises:
         ModelError: The file does not exist or does not match the model.
     """
-    return adapt_image_inputs(_load_module(file, facts, spec, input_shape, outputs), facts)
+    custom = None
+    if spec is not None:
+        custom = build_model(spec, facts.input_shape or input_shape, facts.outputs or outputs, downloads=False)
+    elif (not facts.model or is_function_reference(facts.model)) and read_graph(file) is None:
+        model_name = printable(facts.model)[:128]
+        raise ModelError(
+            f"{file} contains a custom model. If you have its code and trust it, add --model "
+            + (model_name or "package.module:function")
+        )
+    return adapt_image_inputs(load_model(file, custom), facts)
 
 
 def adapt_image_inputs(model: nn.Module, facts: ModelMetadata) -> nn.Module:
@@ -46,21 +55,3 @@ def _as_uint8(inputs: torch.Tensor, shape: Sequence[Any]) -> torch.Tensor:
     """Undo the scaling of pixels, and any move of their channel dimension, for a model that does both itself."""
     has_channels_last = len(shape) == 3 and list(inputs.shape[1:]) != shape
     return (255 * (inputs.movedim(1, -1) if has_channels_last else inputs)).round().byte().reshape(-1, *shape)
-
-
-def _load_module(
-    file: Path, facts: ModelMetadata, spec: str | None, input_shape: Sequence[int], outputs: int
-) -> nn.Module:
-    if spec is not None:
-        return load_model(
-            file, build_model(spec, facts.input_shape or input_shape, facts.outputs or outputs, downloads=False)
-        )
-    if read_graph(file) is not None:
-        return load_model(file)
-    if not facts.model or is_function_reference(facts.model):
-        model_name = printable(facts.model)[:128]
-        raise ModelError(
-            f"{file} contains a custom model. If you have its code and trust it, add --model "
-            + (model_name or "package.module:function")
-        )
-    return load_model(file)  # checks the tensors against the named model before allocating it
