@@ -43,7 +43,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         for name in NetworkSettings.__struct_fields__
         if name in settings and name != "model" and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
     ]
-    sections = {
+    sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
             f"Training samples at {site}: {'withheld' if has_budget else samples or _UNKNOWN}",

@@ -28,7 +28,7 @@ OUTPUTS = np.array([-0.5, 2, -1, -1.5])
 VERDICT = {
     "sentence": "Together is better.",
     "metric": "AUC",
-    "scores": {"together": {"AUC": 0.912}, "alone": {"AUC": 0.8}},
+    "scores": {"together": {"AUC": 0.912}, "alone": {"AUC": 0.8}, "trivial": {"AUC": 0.5}},
     "versus_alone": None,
     "versus_trivial": {"value": 0.4, "low": 0.3, "high": 0.5, "outcome": "better"},
     "rows": 80,
