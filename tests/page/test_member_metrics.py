@@ -8,7 +8,6 @@ from p2pfl.page.runs.member_metrics import (
     parse_peer_results,
     parse_privacy_results,
 )
-from tests.support.messages import mentions
 from tests.support.page_runs import peer_verdict
 
 METRICS = {"accuracy": 0.8, "auc": 0.9, "sensitivity": None, "specificity": 1.0, "cases": 0, "others": 5}
@@ -66,7 +65,7 @@ def test_display_terms_are_strings_without_bidi_controls() -> None:
     assert parse_display_terms({"words": {"title": 5}}) == {}
 
 
-def test_verdict_is_formatted_with_intervals() -> None:
+def test_verdict_is_formatted_as_printable_text() -> None:
     results = parse_peer_results({"verdict": peer_verdict(command="p2pfl evaluate\u202e"), "best": {"round": 7}})
     verdict = results["verdict"]
     assert (results["best_round"], verdict["command"], verdict["positive_class"]) == (7, "p2pfl evaluate", "cancer")
@@ -75,9 +74,6 @@ def test_verdict_is_formatted_with_intervals() -> None:
         ["alone", "0.840"],
         ["trivial", "0.500"],
     ]
-    alone, trivial = (difference["text"] for difference in verdict["differences"])
-    assert mentions(alone, "0.070", "0.020", "0.120", "better")
-    assert mentions(trivial, "0.410", "too few rows")
 
 
 @pytest.mark.parametrize("verdict", [None, "good", peer_verdict(scores={})], ids=["none", "text", "no scores"])

@@ -23,7 +23,7 @@ def peer_verdict(**changes) -> dict:
         "trivial": (0.5, 0.8, 0.0, 1.0, None),
     }
     return {
-        "sentence": "Training together was better than training alone. It was tested on 200 rows.",
+        "sentence": "Training together was worth it: AUC 0.910 (95 % confidence interval +0.020 to +0.120).",
         "metric": "AUC",
         "scores": {model: dict(zip(names, row, strict=True)) for model, row in values.items()},
         "versus_alone": {"value": 0.07, "low": 0.02, "high": 0.12, "outcome": "better"},

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.learning.verdict.record import Difference, Verdict, format_metric
+from p2pfl.learning.verdict.record import Verdict
 from p2pfl.printable import printable
 
 
@@ -95,23 +95,12 @@ def parse_peer_results(summary: Mapping[str, Any]) -> dict[str, Any]:
     results = {"best_round": best.get("round") if isinstance(best, Mapping) else None, "verdict": None}
     with suppress(msgspec.ValidationError, KeyError):  # no verdict, or an edited one
         verdict = msgspec.convert(summary.get("verdict"), Verdict)
-        differences = {"alone": verdict.versus_alone, "the trivial baseline": verdict.versus_trivial}
         results["verdict"] = {
             **{key: printable(getattr(verdict, key) or "") for key in ("sentence", "command", "positive_class")},
             "table": [[printable(cell) for cell in row] for row in verdict.table()],
             "notes": [printable(note) for note in verdict.notes],
-            "differences": [
-                {"baseline": name, "text": _format_difference(verdict.metric, difference)}
-                for name, difference in differences.items()
-                if difference is not None
-            ],
         }
     return results
-
-
-def _format_difference(metric: str, difference: Difference) -> str:
-    value, low, high = (format_metric(metric, each) for each in (difference.value, difference.low, difference.high))
-    return f"{value}{'' if difference.low is None else f' (95 % interval: {low} to {high})'}, {difference.outcome}"
 
 
 def parse_privacy_results(summary: Mapping[str, Any]) -> dict[str, Any] | None:

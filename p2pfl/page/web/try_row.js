@@ -39,7 +39,7 @@ const nextExample = ({ example }) => ({ example: example ? example + 1 : Math.fl
 
 function Field({ id, field, value, problem, deviation = 0, set }) {
   const isUnusual = "std" in field && Math.abs(deviation) > ("low" in field ? 2 : MAX_DEVIATION);
-  const warning = `Unusually ${deviation > 0 ? "high" : "low"} (${rangeHint(field)}). The answer is less reliable.`;
+  const warning = `Unusually ${deviation > 0 ? "high" : "low"}: ${rangeHint(field)}`;
   const hint = isUnusual ? warning : rangeHint(field);
   const shared = {
     id,

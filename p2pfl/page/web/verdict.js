@@ -7,18 +7,16 @@ import { capitalize } from "./format.js";
 
 const MODEL_NAMES = { trivial: "trivial baseline" };
 
-/** The conclusion of a peer's run with its confidence intervals, next to the scores of each model. */
+/** The conclusion of a peer's run with its confidence interval, next to the scores of each model. */
 export function Verdict({ run, ending }) {
-  const { sentence, table, differences, notes, command, positive_class: positive } = run.facts.verdict;
+  const { sentence, table, notes, command, positive_class: positive } = run.facts.verdict;
   const [[, ...metrics], ...models] = table;
-  const subject = capitalize(models[0][0]); // "alone" if the peer never averaged
-  const [lead, ...more] = sentence.split(/(?<=\.)\s+/);
+  const [, lead, details] = sentence.match(/^(.*?)(?:[:.] (.*))?$/);
   return html`
     <div class="story" id="verdict">
       <div>
-        <p class="lead" aria-live="polite">${lead}</p>
-        ${more.length > 0 && html`<p>${more.join(" ")}</p>`}
-        ${differences.map(({ baseline, text }) => html`<p><b>${subject} minus ${baseline}:</b> ${text}</p>`)}
+        <p class="lead" aria-live="polite">${lead}${details && "."}</p>
+        ${details && html`<p>${capitalize(details)}</p>`}
         ${command && html`<p>To compare with training alone, run:</p><${Command} text=${command} />`}
         ${ending.map((text) => html`<p class="soft">${text}</p>`)}
       </div>
