@@ -40,7 +40,7 @@ export function Command({ text }) {
     );
   return html`
     <p class="copied">
-      <code>${text}</code>
+      <code>${text.split(/( )/).map((word) => (word.trim() ? html`<span>${word}</span>` : word))}</code>
       ${navigator.clipboard &&
       html`<button class="plain" aria-label="Copy ${text}" onClick=${copy}>${copied ? "Copied" : "Copy"}</button>`}
     </p>

@@ -134,12 +134,13 @@ function describeAutomation(run) {
 
 function describeStopping(run) {
   const { state, rounds, settings: { stop_after: patience, rounds: limit } = {} } = run.facts;
-  if (rounds || !patience) return ""; // see `run_view.planned_rounds`
-  if (state === "running") {
+  if (patience && !rounds && state === "running") {
     return `Training stops when the model no longer improves${limit ? `, after at most ${limit} rounds` : ""}.`;
   }
-  const done = completedRounds(run);
-  return state === "finished" && done !== limit ? `Training converged and stopped after ${count(done, "round")}.` : "";
+  if (!patience || state !== "finished") return "";
+  const [done, best] = [completedRounds(run), run.facts.best_round];
+  const ending = `Training ${done === limit ? "ended" : "converged"} after ${count(done, "round")}.`;
+  return best ? `${ending} The final model is from round ${best}, the best by validation.` : ending;
 }
 
 /** Return a sentence that names the offline peers, or "" if none or all of the peers are offline. */
