@@ -14,11 +14,11 @@ import p2pfl
 from p2pfl.demo import SCENARIOS, compare_members
 
 
-def predictors(run):
-    """Return a function that maps a hospital's name to the prediction function of the model that it ends with."""
+def predictors(run, personalized=False):
+    """Return a function that maps a hospital's name to the prediction function of its model."""
 
     def predictor(name):
-        model = run.model(name, personalized=True)
+        model = run.model(name, personalized=personalized)
         return lambda patients: model(patients.batch(torch.arange(len(patients)))[0]).detach()
 
     return predictor
@@ -27,13 +27,18 @@ def predictors(run):
 repeats = int(sys.argv[1]) if len(sys.argv) > 1 else 20
 epsilon = float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
 scenario = SCENARIOS["hospital"]
-comparisons = []
+comparisons, plain_comparisons = [], []
 for fold in range(repeats):
     data = p2pfl.load_data(f"{scenario.data}:fold={fold}")
-    settings = {**scenario.settings, "data": data.name, "peers": scenario.peers, "epsilon": epsilon}
+    settings = {"data": data.name, "peers": scenario.peers, "epsilon": epsilon}
+    settings |= scenario.settings_for(settings)
     run = p2pfl.simulate(settings, references=["alone"])
     owners = dict(zip(run.peers, scenario.holders, strict=True))
-    comparisons += compare_members(data, owners, predictors(run), predictors(run.references["alone"]))
+    alone, personalized = predictors(run.references["alone"], personalized=True), predictors(run, personalized=True)
+    comparisons += compare_members(data, owners, predictors(run), alone, personalized)
+    # Without personalization, a hospital alone needs no validation set and can train on all of its patients.
+    plain = p2pfl.simulate({**settings, "personalize": False, "algorithm": "alone"})
+    plain_comparisons += compare_members(data, owners, predictors(run), predictors(plain))
 
 
 def mean_metric(members, mode, metric="accuracy"):
@@ -54,3 +59,5 @@ for owner in ("Each hospital", *scenario.holders):
     outcome = f"significantly better {verdicts.count('gains')} times, worse {verdicts.count('loses')} times"
     alone, together = mean_metric(results, "alone"), mean_metric(results, "together")
     print(f"{owner}'s own patients: {alone:.1%} alone, {together:.1%} together, {outcome}")
+alone, together = mean_metric(plain_comparisons, "alone"), mean_metric(plain_comparisons, "together")
+print(f"Own patients, not personalized: {alone:.1%} alone without a validation set, {together:.1%} common model")

@@ -6,10 +6,12 @@ import pty
 import subprocess
 import threading
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
-from p2pfl.cli.demo.scenarios import SCENARIOS, scenario_named
+import p2pfl
+from p2pfl.cli.demo.scenarios import SCENARIOS, digits_settings, scenario_named
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import UsageError
 from tests.support import forked, programs
@@ -114,6 +116,9 @@ def test_user_settings_replace_conflicting_scenario_defaults():
     voice = SCENARIOS["voice"]
     assert voice.settings_for({})["steps"] == 4
     assert "steps" not in voice.settings_for({"epochs": 2})
+    assert voice.settings_for({"model": "auto"}).keys() <= {"model"}
+    assert SCENARIOS["hospital"].settings_for({})["personalize"]
+    assert "personalize" not in SCENARIOS["hospital"].settings_for({"epsilon": 4.0})
     assert voice.settings_for({"algorithm": "gradient-tracking"})["topology"] == "ring"
 
 
@@ -144,3 +149,22 @@ def test_private_hospital_demo_shows_cost_and_prompts_for_patient(tmp_path):
     assert "models/cleveland.safetensors NEW.csv     (makes predictions with the model)" in output
     assert "not medical advice" in output
     assert "Traceback" not in output
+
+
+@pytest.mark.fast
+def test_digits_settings_yield_to_settings_that_they_may_not_suit() -> None:
+    assert digits_settings({"topology": "complete", "alpha": 0.1}, "mnist10k")["algorithm"] == "gradient-tracking"
+    assert not digits_settings({}, "patients.csv")
+    for chosen in ({"secure": True}, {"epsilon": 4.0}, {"topology": "star"}, {"rounds": "auto"}, {"model": "auto"}):
+        assert not digits_settings(chosen, "mnist10k")
+
+
+@pytest.mark.exhaustive
+def test_auto_demo_reports_final_models_and_baselines(tmp_path: Path) -> None:
+    process = run_demo("hospital", "--model", "auto", "--json", "--out", str(tmp_path / "run"))
+    summary, recipe = json.loads(process.stdout), p2pfl.load_run(tmp_path / "run").recipe
+    assert (recipe.stops_early, recipe.personalize) == (True, True)
+    assert summary["rounds"] < recipe.rounds
+    members = {member["name"]: member["everyone"]["together"]["accuracy"] for member in summary["members"]}
+    assert summary["by_peer"] == pytest.approx(members)
+    assert summary["alone"]["mean"] < summary["accuracy"]["mean"]

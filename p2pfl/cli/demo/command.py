@@ -13,7 +13,7 @@ from rich.text import Text
 from p2pfl.cli.demo.page import DemoPage
 from p2pfl.cli.demo.results import print_results
 from p2pfl.cli.demo.run import Demo, default_peer_names
-from p2pfl.cli.demo.scenarios import DIGITS, SCENARIOS, Scenario, scenario_named
+from p2pfl.cli.demo.scenarios import DIGITS, DIGITS_DATA, SCENARIOS, Scenario, digits_settings, scenario_named
 from p2pfl.cli.options import checks
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.checks import apply_preset, check_finite_rounds, validate_settings
@@ -22,14 +22,17 @@ from p2pfl.cli.options.page import AllowHost, NoPage, Page, writes_to_terminal
 from p2pfl.cli.options.project_folder import is_project_path, read_project
 from p2pfl.cli.options.recipe_flags import Settings, setting_option, with_settings
 from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_json
 from p2pfl.errors import P2pflError, UsageError
+from p2pfl.recipe.auto import describe_choices
+from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NETWORK, SETTINGS
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import MODELS_DIR
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 EXAMPLES = """Examples:
 
@@ -45,7 +48,6 @@ p2pfl demo --rounds 5 --no-baselines --json"""
 _MAX_PEERS = 64
 _MAX_WRITERS = 10  # without --peers, text data gets one peer per author, up to this number
 _DEFAULT_PEERS = 5
-_DEFAULT_DATA = "mnist10k"
 
 
 @with_settings("demo", alpha="0.3, or 0 with --target or text data")
@@ -133,9 +135,8 @@ def command(
     if peers is None:
         peers = selected.peers if selected else _count_writers(data) or _DEFAULT_PEERS
     if data is None:
-        data = selected.data if selected else _DEFAULT_DATA
+        data = selected.data if selected else DIGITS_DATA
     defaults: Settings = {
-        "rounds": SETTINGS["rounds"].default,
         "seed": SETTINGS["seed"].default,
         # Label skew is off by default for tables, texts and scenarios, which may have no classes.
         "alpha": 0.3 if not read_settings.get("target") and selected is None and not _is_text(data) else 0.0,
@@ -159,9 +160,9 @@ def command(
         stack.enter_context(demo_page.serve(console, page, no_page or (json and page is None), allow_host))
         start_fork_server()
         user_settings = apply_preset(preset, settings, console)
-        settings = validate_settings(
-            **{**defaults, **(selected.settings_for(user_settings) if selected else {}), **user_settings}
-        )
+        defaults |= selected.settings_for(user_settings) if selected else digits_settings(user_settings, data)
+        settings = validate_settings(**{**defaults, **user_settings})
+        settings = {"rounds": SETTINGS["rounds"].default, **_resolve_auto(settings, data, read_settings, console)}
         _check_topology(settings, peers)
         from p2pfl.data.sources.load import check_default_model
 
@@ -208,9 +209,23 @@ def command(
             demo_page.wait_until_closed(console)
 
 
+def _resolve_auto(settings: Settings, data: str, read_settings: Settings, console: Console) -> Settings:
+    """Replace "auto" with ordinary settings, so that the peers and the baselines use the same ones."""
+    from p2pfl.data.sources.load import load_data
+    from p2pfl.learning.models.named import data_profile
+    from p2pfl.recipe.from_settings import resolve_auto
+
+    with suggest_table_options(data, reading := read_options(read_settings)):
+        profile = data_profile(load_data(data, **reading)) if settings.get("model") == AUTO else None
+    resolved = resolve_auto(settings, profile, int(settings["min_peers"]))
+    if profile is not None:
+        printing.print_prose(console, describe_choices(resolved))
+    return resolved
+
+
 def _is_text(data: str) -> bool:
     """Return whether `data` is a text dataset. The text reader is not imported for the default dataset."""
-    if data == _DEFAULT_DATA:
+    if data == DIGITS_DATA:
         return False
     from p2pfl.data.text.reading import parse_text_source
 

@@ -22,7 +22,11 @@ def verdict(together: torch.Tensor, alone: torch.Tensor) -> Verdict:
 
 
 def compare_members(
-    data: Data, holders: Mapping[str, str], together: Callable[[str], Outputs], alone: Callable[[str], Outputs | None]
+    data: Data,
+    holders: Mapping[str, str],
+    together: Callable[[str], Outputs],
+    alone: Callable[[str], Outputs | None],
+    personalized: Callable[[str], Outputs | None] = lambda name: None,
 ) -> list[dict[str, Any]]:
     """Compare each member's collaboratively trained model with its local-only model on the test set.
 
@@ -31,6 +35,7 @@ def compare_members(
         holders: Mapping from each member's name to the data holder whose samples the member trained on.
         together: Function that takes a member's name and returns its collaboratively trained model.
         alone: Function that takes a member's name and returns its local-only model, or None if there is none.
+        personalized: The same for a member's personalized model, which replaces `together` on its own samples.
 
     Returns:
         One dictionary per member, in the format of `summary.json`. It contains the metrics on the member's own test
@@ -51,7 +56,7 @@ def compare_members(
                 "holder": holder,
                 "trained_on": train_counts[holder_index],
                 **_compare_outputs(
-                    together_outputs[is_local],
+                    (personalized(name) or together(name))(data.test)[is_local],
                     None if alone_outputs is None else alone_outputs[is_local],
                     data.test.targets[is_local],
                 ),

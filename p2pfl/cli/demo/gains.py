@@ -1,6 +1,6 @@
 """Measures how much each demo peer gains from collaborative training, and the accuracy cost of differential privacy."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.errors import UsageError
 from p2pfl.printable import printable
 from p2pfl.recipe.settings import PRIVACY, settings_in_group
+from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import Setting
 
@@ -45,15 +46,13 @@ def measure_members(
         module = load_for_inference(file, read_model_metadata(file), custom_model, dataset.input_shape, dataset.outputs)
         return partial(compute_outputs, str(file), module)
 
-    def together(name: str) -> "Outputs":
-        return load_predictor(RunFolder(folder).model_file(name))
+    def if_saved(file_of: Callable[[str], Path]) -> "Callable[[str], Outputs | None]":
+        return lambda name: load_predictor(file_of(name)) if file_of(name).exists() else None
 
-    def alone(name: str) -> "Outputs | None":
-        file = RunFolder(folder).local_baseline_file(name)
-        return load_predictor(file) if file.exists() else None
-
+    run = RunFolder(folder)
+    alone, tuned = if_saved(run.local_baseline_file), if_saved(partial(run.model_file, snapshot=PERSONALIZED_DIR))
     with single_threaded():
-        return compare_members(dataset, holders, together, alone)
+        return compare_members(dataset, holders, lambda name: load_predictor(run.model_file(name)), alone, tuned)
 
 
 def read_holders(folder: Path) -> dict[str, str]:

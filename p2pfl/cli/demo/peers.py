@@ -52,6 +52,7 @@ class DemoPeers:
         self._listening: dict[int, tuple[str, ...]] = {}  # listening addresses by process number
         self._found_by_mdns = False
         self.failed_peers: set[str] = set()
+        self.results: dict[str, ChildResult] = {}  # the test results of the final models
         self.partition: dict[str, dict[str, int]] = {}
         self.is_training = False
         self.stopped = False
@@ -118,6 +119,7 @@ class DemoPeers:
             watch.refresh()
 
     def _handle_exit(self, name: str, message: "ChildResult", watch: LiveTable) -> None:
+        self.results[name] = message
         if not message.error:
             return
         self.failed_peers.add(name)

@@ -34,6 +34,8 @@ def print_results(
     )
     print_prose(console, f"Finished {pluralize(int(summary['rounds']), 'round')} in {summary['wall_s']:.1f} s.")
     console.print()
+    if "personalization" in summary:
+        print_prose(console, f"{summary['personalization']}\n")
     if scenario is not None and summary["members"]:
         print_gains(console, summary["members"], scenario)
         console.print()

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
@@ -25,8 +26,9 @@ from p2pfl.events import Sink
 from p2pfl.printable import shell_join, shell_quote
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.specs import is_function_reference
+from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.summary import DemoSummary, mean_and_worst
+from p2pfl.telemetry.run_folder.summary import DemoSummary, describe_personalization, mean_and_worst
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
@@ -269,9 +271,12 @@ class Demo:
         recipe = build_network_recipe(self.settings)
         last_events = {files.peer_name(peer): event for peer, event in files.last_rounds.items()}
         finished = {name: last_events[name] for name in self.survivors if name in last_events}
+        for name in finished.keys() & demo_peers.results if recipe.stops_early else ():  # they kept the best round
+            final = demo_peers.results[name]
+            finished[name] = replace(finished[name], test_accuracy=final.accuracy, test_loss=final.loss)
         accuracies = [e.test_accuracy for e in finished.values() if e.test_accuracy is not None]
         rounds = recipe.rounds
-        if demo_peers.stopped:
+        if demo_peers.stopped or recipe.stops_early:
             rounds = min((event.round + 1 for event in finished.values()), default=0)
         summary: DemoSummary = {
             "version": installed_version(),
@@ -307,6 +312,9 @@ class Demo:
                 "privacy": privacy_cost,
             }
         folder = RunFolder(self.folder)
+        if recipe.personalize:
+            helped = [name for name in self.survivors if folder.model_file(name, PERSONALIZED_DIR).exists()]
+            summary["personalization"] = describe_personalization(helped, self.peers)
         try:
             folder.write_partition(
                 (name, label, count) for name, counts in demo_peers.partition.items() for label, count in counts.items()

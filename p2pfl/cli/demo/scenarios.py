@@ -13,10 +13,12 @@ from p2pfl.cli.demo.hospital import prompt_for_patients
 from p2pfl.cli.demo.keyboard import measure_keyboards, prompt_for_sentences
 from p2pfl.cli.demo.voice import print_confused_digits
 from p2pfl.errors import UsageError
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.specs import did_you_mean_suffix, parse_name
-from p2pfl.types import Setting
+from p2pfl.types import AUTO, Setting
 
 DIGITS = "digits"  # the default demo, which has no scenario and splits one dataset among the peers
+DIGITS_DATA = "mnist10k"
 _MAX_LOCAL_BASELINES = 20  # with more members, only the first one gets a local-only baseline
 
 # Both callbacks run after the peers have exited, and import PyTorch only then.
@@ -125,6 +127,10 @@ class Scenario:
         from p2pfl.recipe.recipe import NetworkRecipe
 
         defaults = dict(self.settings)
+        if chosen.get("model") == AUTO:
+            return {key: value for key, value in defaults.items() if key not in (*AUTOMATIC_SETTINGS, "algorithm")}
+        if any(chosen.get(key) for key in ("epsilon", "noise", "tune")):
+            defaults.pop("personalize", None)
         if "epochs" in chosen:
             defaults.pop("steps", None)
         elif "steps" in chosen:
@@ -146,7 +152,7 @@ SCENARIOS: Mapping[str, Scenario] = {
             "heart",
             "hospital",
             4,
-            {"model": "logistic", "topology": "complete", "rounds": 20},
+            {"model": "logistic", "topology": "complete", "rounds": 20, "personalize": True},
             example="patient",
             classes={"no": "not ill", "yes": "ill"},
             elsewhere="This matters to a hospital whose patient population changes or that treats patients from "
@@ -192,6 +198,14 @@ SCENARIOS: Mapping[str, Scenario] = {
         ),
     )
 }
+
+
+def digits_settings(chosen: Mapping[str, Setting], data: str) -> dict[str, Setting]:
+    """Return the settings of the digits demo, or none if they may not suit the data or the user's settings `chosen`."""
+    is_suited = chosen.keys() <= {"rounds", "seed", "alpha", "topology"} and AUTO not in chosen.values()
+    if data != DIGITS_DATA or not is_suited or chosen.get("topology", "ring") not in ("ring", "torus", "complete"):
+        return {}
+    return {"algorithm": "gradient-tracking", "lr": 0.3, "steps": 20, "rounds": 60}
 
 
 def scenario_named(name: str) -> Scenario | None:

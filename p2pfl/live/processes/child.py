@@ -234,6 +234,7 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     import torch
 
     from p2pfl.learning.training.converged import train_alone
+    from p2pfl.learning.training.fine_tuning import personalize
     from p2pfl.live.state.peer_files import file_stem
     from p2pfl.recipe.from_settings import build_network_recipe
     from p2pfl.recipe.user_code.loading import register_custom_functions
@@ -244,15 +245,17 @@ def _train_baseline(job: BaselineJob, stopped: threading.Event) -> ChildResult |
     register_custom_functions(job.spec.settings)
     spec, recipe = job.spec, build_network_recipe(job.spec.settings)
     builder = _learner_builder(spec, pooled=job.pooled)
-    learner = builder(recipe)
+    steps = recipe.steps * (spec.part[1] if job.pooled else 1)  # pooled: as many steps as all peers take together
+    learner = builder(msgspec.structs.replace(recipe, steps=steps))
     train_alone(learner, recipe, recipe.rounds, stopped.is_set)
     if stopped.is_set():
         return None
+    learner.parameters(vector := torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype))
+    if recipe.personalize and not job.pooled and (better := personalize(learner, vector, learner.rounds)) is not None:
+        learner.load(vector := better)
     result = learner.evaluate()
     if spec.out is not None and not job.pooled:
-        vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
-        learner.parameters(vector)
-        facts = msgspec.structs.replace(builder.facts(), peer=spec.name, round=recipe.rounds, split="current")
+        facts = msgspec.structs.replace(builder.facts(), peer=spec.name, round=learner.rounds, split="current")
         file, record = (
             RunFolder(Path(spec.out)).local_baseline_file(file_stem(spec.name)),
             TrainingRecord(lambda _: None),
