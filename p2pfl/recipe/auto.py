@@ -49,8 +49,8 @@ class DataProfile:
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     if is_private:
         return {"model": "logistic", "lr": 1.0, "batch_size": 128}
-    training: dict[str, Setting] = {"optimizer": "adamw", "lr": 0.004, "batch_size": 64, "steps": 10}
-    return {"model": "tabm", **training, "rounds": 300, "stop_after": 30}
+    training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": 0.01, "batch_size": 128, "steps": 10}
+    return {"model": "tabm", **training, "rounds": 150, "stop_after": 20}
 
 
 def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:

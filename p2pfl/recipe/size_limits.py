@@ -287,7 +287,7 @@ def _min_parameters(model: str) -> int:
         case "cnn":
             return 18 * width("channels") ** 2 + 8 * width("channels") * width("hidden")
         case "tabm":
-            return width("hidden") ** 2 * (width("layers", "2") - 1) + width("members") * width("hidden")
+            return width("hidden") ** 2 * (width("layers", "3") - 1) + width("members") * width("hidden")
         case "gru":
             return 6 * width("hidden") ** 2 + width("words") * width("hidden")
         case "transformer":

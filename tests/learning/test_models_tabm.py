@@ -11,7 +11,7 @@ from p2pfl.safe_graph.module import SafeModule
 from tests.support.messages import naming
 
 
-def _random_model(spec: str = "tabm:hidden=16,dropout=0") -> nn.Module:
+def _random_model(spec: str = "tabm:hidden=16") -> nn.Module:
     """Return a model for 3 columns whose last layers are not zero."""
     model = build_model(spec, (3,), 2)
     torch.manual_seed(0)

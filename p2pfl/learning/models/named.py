@@ -48,7 +48,7 @@ def build_model(
       features and on the brightness and contrast of each channel.
     - `resnet18` or another pretrained model of timm (unfreeze=0, size, augment=crop): A linear layer on a pretrained
       backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
-    - `tabm` (hidden=96, layers=2, members=4, dropout=0.1): An ensemble with shared weights, for tables.
+    - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
@@ -272,7 +272,7 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
-    options = {"hidden": "96", "layers": "2", "members": "4", "dropout": "0.1", **options}
+    options = {"hidden": "80", "layers": "3", "members": "4", **options}
     hidden, layers, members = (parse_model_width(name, options[name]) for name in ("hidden", "layers", "members"))
     if members.bit_count() != 1:
         raise ModelError(f"members={members} is not a power of two. Use a value such as members=8.")

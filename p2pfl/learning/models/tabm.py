@@ -6,8 +6,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-_INPUT_BOUND = 4.0  # in standard deviations; larger inputs are compressed smoothly to this range
-_FREQUENCY_STD = 1.0  # of the initial frequencies, in radians per standard deviation
+_INPUT_BOUND = 12.0  # in standard deviations; it limits the effect of outliers
+_LINEAR_GAIN = 2.0  # makes the linear path learn first, which suits small tables
+_FREQUENCY_STD = 6.0  # of the initial frequencies, in radians per standard deviation
 _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
 _WAVES_PER_FEATURE = 3
@@ -30,7 +31,8 @@ class TabM(nn.Module):
         waves, features = _WAVES_PER_FEATURE * size, columns * (1 + size)
         self.frequencies = nn.Parameter(torch.randn(columns, 1, waves) * _FREQUENCY_STD)
         self.phases = nn.Parameter(torch.rand(columns, 1, waves) * 2 * math.pi)
-        self.embeddings = nn.Parameter(torch.randn(columns, waves, size) / math.sqrt(waves))
+        damping = (waves * self.frequencies.detach().abs().clamp(min=1)).sqrt()  # the embeddings start smooth
+        self.embeddings = nn.Parameter(torch.randn(columns, waves, size) / damping.transpose(1, 2))
         self.scales = nn.Parameter(torch.randn(members, features).sign())
         self.body = nn.Sequential()
         for width in (features, *[hidden] * (layers - 1)):
@@ -42,16 +44,17 @@ class TabM(nn.Module):
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Map rows [batch, columns] to logits or values [batch, outputs]."""
-        inputs = _INPUT_BOUND * torch.tanh(inputs / _INPUT_BOUND)
-        waves = torch.sin(inputs.t().unsqueeze(2) * self.frequencies + self.phases)
+        inputs = inputs.clamp(-_INPUT_BOUND, _INPUT_BOUND)
+        compressed = inputs.sign() * (inputs.abs() + (inputs.square() + 1).sqrt()).log()  # safe graphs have no asinh
+        waves = torch.sin(compressed.t().unsqueeze(2) * self.frequencies + self.phases)
         embedded = torch.bmm(waves, self.embeddings).relu().transpose(0, 1).flatten(1)
-        features, shares = torch.cat([inputs, embedded], 1), self._member_shares(inputs)
+        features, shares = torch.cat([compressed, embedded], 1), self._member_shares(inputs)
         if self.training and not torch.compiler.is_compiling():  # an exported graph must also be valid for evaluation
             hidden = self.body(features * (shares @ self.scales))  # skips the members whose share is 0
         else:
             hidden = self.body(features * self.scales.unsqueeze(1))
-        outputs: torch.Tensor = self.linear(inputs) + (hidden @ self.heads * shares.t().unsqueeze(2)).sum(0)
-        return outputs
+        ensemble: torch.Tensor = (hidden @ self.heads * shares.t().unsqueeze(2)).sum(0)
+        return ensemble.add(self.linear(inputs), alpha=_LINEAR_GAIN)
 
     def _member_shares(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the members' weights [batch, members]: one-hot at random in training, and equal in evaluation.
