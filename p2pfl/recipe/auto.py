@@ -22,6 +22,7 @@ _GROUPS = (
     ("epochs",),
     ("topology",),
     ("weighting",),
+    ("exact_average",),
     ("stop_after",),
     ("rounds",),
     ("rollback",),
@@ -87,7 +88,7 @@ def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
     # With epochs, large peers already count more. With a robust rule, a dishonest peer could claim any sample count.
     if {**choices, **settings}.get("steps") and settings.get("robust", "mean") == "mean":
-        choices["weighting"] = "examples"
+        choices |= {"weighting": "examples", "exact_average": True}
     if "rounds" in settings and "stop_after" in choices:
         choices["stop_after"] = MAX_COUNT  # run all requested rounds, but still keep the best
     return choices

@@ -40,6 +40,13 @@ def check_compatibility(settings: NetworkSettings, method: Method) -> None:
         )
     if settings.weighting == "examples":
         _check_sample_weighting(settings, is_private)
+    can_be_exact = (settings.weighting, settings.topology, settings.mixing) == ("examples", "complete", "auto")
+    if settings.exact_average and not (can_be_exact and method.rule is None and not method.multiplied):
+        raise setting_error(
+            "exact_average",
+            "the exact average needs weighting = examples and topology = complete, and an algorithm that averages with "
+            "the default mixing weights and no robust rule. Change these settings, or remove exact_average.",
+        )
     if method.rule is not None:
         _check_robust_rule(settings, method.rule, is_private)
     if method.algorithm.exchange == "pairs":

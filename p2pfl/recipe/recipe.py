@@ -187,7 +187,7 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
         """The function that computes mixing weights from sample counts, or None if the weights ignore the counts."""
         if self.weighting == "peers" or self.method.multiplied:
             return None
-        return fedavg_weights if self.algorithm == "fedavg" else sample_weighted_row
+        return fedavg_weights if self.exact_average or self.algorithm == "fedavg" else sample_weighted_row
 
     @property
     def objective(self) -> str:

@@ -170,6 +170,17 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             needs_neighbors=True,
         ),
     ] = "peers"
+    exact_average: Annotated[
+        bool,
+        SettingInfo(
+            "With weighting examples on the complete topology, give every peer the exact weighted average in each "
+            "round, as FedAvg does. Peers of unequal size then agree at once, but they trust each other's counts.",
+            AVERAGING,
+            LIVE_COMMANDS,
+            needs_neighbors=True,
+            since="0.2.0",
+        ),
+    ] = False
     share: Annotated[
         str,
         SettingInfo(
