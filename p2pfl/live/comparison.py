@@ -47,7 +47,7 @@ class Comparison:
             settings["rounds"] = RunFolder(files.folder).read_settings()["rounds"]
         RunRecorder(config, checkpoint.peer, warn)  # keeps each row on its side of the split
         learner = config.training.build(checkpoint.settings)[1]
-        comparison = cls(config, settings, checkpoint.round, checkpoint.tally.mixed > 0)
+        comparison = cls(config, settings, checkpoint.round, checkpoint.tally is None or checkpoint.tally.mixed > 0)
         tuned = files.personalized_path
         personalized = read_vector(tuned, learner.layout) if tuned.exists() else None
         comparison.score(learner, read_vector(files.model_path, learner.layout), personalized)
@@ -70,7 +70,7 @@ class Comparison:
 
     def verdict(self) -> Verdict | None:
         """Return the verdict on the models so far, or None if the final model could not be scored."""
-        return self._board and self._board.verdict()
+        return None if self._board is None else self._board.verdict()
 
     def add_alone(self, stopped: Callable[[], bool], on_round: Callable[[int], None] = lambda round: None) -> None:
         """Train and score the local-only model. It is not saved, because no privacy mechanism protects it."""
@@ -85,7 +85,7 @@ class Comparison:
             model = copy_module(self.config.untrained)
         prepared, learner = replace(setup, model=model, init=init, resumed=None).build(dict(self.settings))
         assert isinstance(learner, TorchLearner)  # built from a module or a model name
-        if prepared.initial is not None:
+        if prepared.initial is not None and prepared.initial.load is not None:
             prepared.initial.load(True)
         learner.remove_noise()
         try:

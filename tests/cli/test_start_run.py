@@ -14,6 +14,7 @@ from tests.support.messages import mentions
 
 ROUNDS = (RoundFinished(peer="p" * 52, round=0, steps=1, neighbors=1, missing=1),)
 SUMMARY: dict[str, Any] = {
+    "converged": False,
     "accuracy": {"mean": 0.5},
     "loss": 1.0,
     "metrics": {},

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from rich.console import Console
 from rich.text import Text
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 
 EXIT_NEVER_AVERAGED = 3  # exit status of a run that never averaged with another peer
-_RESULT_KEYS = ("peers", "members", "isolated", "accuracy", "loss", "metrics", "personalization", "alone", "verdict")
+_RESULT_KEYS: Final = ("peers", "members", "isolated", "accuracy", "loss", "metrics", "personalization")
+_VERDICT_KEYS: Final = ("alone", "verdict")
 
 
 class ForegroundRun:
@@ -176,7 +177,7 @@ def _copy_previous_results(summary: PeerSummary, previous: Mapping[str, Any]) ->
     with suppress(KeyError, TypeError):  # the previous summary is missing or has a foreign format
         if previous["rounds"] == summary["rounds"]:
             summary["wall_s"] = max(previous["wall_s"], summary["wall_s"])
-            for key in _RESULT_KEYS:
+            for key in (*_RESULT_KEYS, *_VERDICT_KEYS):
                 if key in previous:
                     summary[key] = previous[key]
 

@@ -43,9 +43,9 @@ def wants_baseline(alone: str, result: "Result") -> bool:
 def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:
     """Train the local-only model, and update the summary and its file. An error or Ctrl-C only ends this training."""
     text = "training on this peer's data only, for comparison (Ctrl-C skips this)"
-    if not console.is_terminal:
-        print_line(console, text)
     try:
+        if not console.is_terminal:
+            print_line(console, text)
         with console.status(text) as status:
             comparison.add_alone(lambda: False, lambda round: status.update(f"{text}: round {round}"))
         record_verdict(summary, comparison.verdict())

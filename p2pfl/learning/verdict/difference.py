@@ -26,11 +26,11 @@ def paired_difference(
 
     Source: DeLong, DeLong and Clarke-Pearson, "Comparing the areas under two or more correlated ROC curves", 1988.
     """
-    _, strata, sizes = strata.unique(return_inverse=True, return_counts=True)
-    groups = groups.unique(return_inverse=True)[1]
+    _, strata, sizes = torch.unique(strata, return_inverse=True, return_counts=True)
+    groups = torch.unique(groups, return_inverse=True)[1]
     means = strata.bincount(changes) / sizes
     value = float(means.mean())
-    units = min((len(groups[strata == index].unique()) for index in range(len(sizes))), default=0)
+    units = min((len(torch.unique(groups[strata == index])) for index in range(len(sizes))), default=0)
     if units < _MIN_GROUPS:
         return Difference(value, None, None, "too few rows")
     weights = (1.0 if is_auc else 1 / len(sizes)) / sizes

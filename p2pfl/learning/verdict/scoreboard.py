@@ -33,7 +33,7 @@ class Scoreboard:
         parts, test = [], self._test
         if not (test.targets.numel() and self._train.targets.numel()):
             return False  # the targets of a custom Dataset are only read batch by batch
-        for indices in torch.arange(len(test)).split(_CHUNK):
+        for indices in torch.split(torch.arange(len(test)), _CHUNK):
             outputs, targets = outputs_and_targets(learner, test.subset(indices))["outputs"], test.targets[indices]
             if not isinstance(outputs, torch.Tensor) or not self._matches(outputs, targets):
                 return False
@@ -47,7 +47,7 @@ class Scoreboard:
         if not outputs.isfinite().all():
             return False
         if self._is_regression:  # a custom module with targets of 0 and 1 may return logits
-            is_binary = not self._metadata.task and set(self._train.targets.unique().tolist()) <= {0, 1}
+            is_binary = not self._metadata.task and set(torch.unique(self._train.targets).tolist()) <= {0, 1}
             return outputs.numel() == targets.numel() and not is_binary
         has_classes = outputs.ndim > 1 and outputs.shape[1] > max(1, int(targets.max()))
         return has_classes and outputs.shape[:1] + outputs.shape[2:] == targets.shape
@@ -88,7 +88,7 @@ class Scoreboard:
         is_balanced &= is_binary or (min(test_counts, default=0) >= _MIN_CLASS_ROWS and not self._is_top3)
         metric = MAE if self._is_regression else "top-3 accuracy" if self._is_top3 else "accuracy"
         metric = ("AUC" if is_binary else "balanced accuracy") if is_balanced else metric
-        names = [name for name in ("together", "personalized", "alone", "trivial") if name in self._results]
+        names = sorted(self._results, key=["together", "personalized", "alone", "trivial"].index)
         scored = {name: self._score(name, metric, positive) for name in names}
         scores = {name: metrics for name, (_, metrics) in scored.items()}
         known_groups = None if test.rows is None else test.rows.groups
@@ -114,7 +114,7 @@ class Scoreboard:
                 versus_alone=versus("alone") if {"together", "alone"} <= {*names} else None,
                 versus_trivial=versus("trivial"),
                 rows=len(test),
-                groups=len(groups.unique()),
+                groups=len(torch.unique(groups)),
                 positive_class=self._labels[positive] if is_binary else None,
                 notes=tuple(filter(None, notes)),
             )

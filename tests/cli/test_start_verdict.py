@@ -1,0 +1,54 @@
+"""Tests for the local-only baseline and the verdict at the end of `p2pfl start`."""
+
+import io
+import json
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
+
+from p2pfl.cli.peer.start_verdict import add_baseline, print_verdict, record_verdict, wants_baseline
+from p2pfl.learning.verdict.record import Difference, Verdict
+from tests.support.messages import mentions
+
+GAIN = Difference(0.1, 0.05, 0.15, "better")
+
+
+def verdict(**accuracies: float) -> Verdict:
+    return Verdict(
+        sentence="A conclusion.",
+        metric="accuracy",
+        scores={name: {"accuracy": value} for name, value in accuracies.items()},
+        versus_alone=GAIN if "alone" in accuracies else None,
+        versus_trivial=GAIN,
+        rows=200,
+        groups=200,
+    )
+
+
+@pytest.mark.parametrize(
+    ("alone", "rounds", "expected"), [("auto", 29, True), ("auto", 31, False), ("yes", 31, True), ("no", 1, False)]
+)
+def test_baseline_is_trained_by_default_only_if_quick(alone, rounds, expected):
+    result = SimpleNamespace(round=rounds, history=[SimpleNamespace(train_s=0.9, mix_s=0.1)])
+    assert wants_baseline(alone, result) is expected
+
+
+def test_baseline_updates_summary_file(tmp_path):
+    compared = verdict(together=0.9, alone=0.8, trivial=0.5)
+    comparison = SimpleNamespace(add_alone=lambda *_: None, verdict=lambda: compared)
+    add_baseline(Console(file=io.StringIO()), comparison, {"accuracy": None}, tmp_path)
+    saved = json.loads((tmp_path / "summary.json").read_text())
+    assert (saved["alone"]["mean"], saved["verdict"]["command"]) == (0.8, "")
+
+
+def test_interrupted_baseline_leaves_verdict_with_command(tmp_path):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    summary, console = {"accuracy": None}, Console(file=io.StringIO())
+    record_verdict(summary, verdict(together=0.9, trivial=0.5), "p2pfl start --alone only")
+    add_baseline(console, SimpleNamespace(add_alone=interrupt), summary, tmp_path)
+    print_verdict(console, summary["verdict"])
+    assert summary["alone"] is None
+    assert mentions(console.file.getvalue(), "skipped", "90.0 %", "--alone only")
