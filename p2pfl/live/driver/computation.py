@@ -311,7 +311,7 @@ class ComputeWorker:
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
             candidate = None
-            if self.moving_average is not None:
+            if self.moving_average is not None and effect.evaluate:
                 candidate = self.moving_average.update(mixed if averaging.average is None else averaging.average)
             self._loaded_vector = mixed if candidate is None else candidate
             learner.load(self._loaded_vector)

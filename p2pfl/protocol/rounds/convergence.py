@@ -136,7 +136,8 @@ class ConvergenceMonitor:
         """Return whether most other members have stopped, so that a peer with other reports should not train on."""
         others = {*view.positions, *self._last_rounds} - {self._context.me}
         finished = sum(last_round <= rounds for last_round in self._last_rounds.values())
-        return rounds > self.rule.patience and 2 * finished > len(others)
+        is_last_anyway = 0 < self._context.rules.rounds <= rounds
+        return rounds > self.rule.patience and not is_last_anyway and 2 * finished > len(others)
 
     def _make_report(self, event: Mixed, view: RoundView) -> LossReport:
         loss = event.validation_loss

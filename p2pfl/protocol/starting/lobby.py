@@ -22,7 +22,7 @@ from p2pfl.protocol.starting.schema_agreement import (
     have_same_schema,
     is_legacy_peer,
 )
-from p2pfl.types import PeerId
+from p2pfl.types import AUTO, PeerId
 
 # Time for which the set of peers must be stable before a run starts. Another peer may be about to start a run with the
 # same peers.
@@ -93,7 +93,12 @@ class Lobby:
 
     def forget(self, peer: PeerId) -> None:
         """Discard the `ModelReady` message of a peer that is no longer reachable."""
-        self._ready_messages.pop(peer, None)
+        has_failed = self._ready_messages.pop(peer, None) is None and peer in self._present and self.running is None
+        if has_failed and (self.target_settings or {}).get("model") == AUTO:
+            self._pending_warnings.append(
+                "a peer left before it had built its model. If it runs an earlier release, which does not know "
+                "--model auto, update p2pfl there or name a model."
+            )
 
     def detect_duplicate_data(self, peer: PeerId, fingerprint: str) -> bool:
         """Record a peer's dataset fingerprint, and return whether it is newly found to equal the local fingerprint.
