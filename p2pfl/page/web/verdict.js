@@ -5,8 +5,6 @@ import { html } from "./lib/preact.js";
 import { Command } from "./next_steps.js";
 import { capitalize } from "./format.js";
 
-const MODEL_NAMES = { trivial: "trivial baseline" };
-
 /** The conclusion of a peer's run with its confidence interval, next to the scores of each model. */
 export function Verdict({ run, ending }) {
   const { sentence, table, notes, command, positive_class: positive } = run.facts.verdict;
@@ -26,7 +24,7 @@ export function Verdict({ run, ending }) {
             <thead>
               <tr>
                 <td></td>
-                ${models.map(([name]) => html`<th scope="col" class="number">${MODEL_NAMES[name] ?? name}</th>`)}
+                ${models.map(([name]) => html`<th scope="col" class="number">${name}</th>`)}
               </tr>
             </thead>
             <tbody>
