@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 from p2pfl.data.examples import Examples
@@ -48,14 +49,7 @@ def recipe_training_loop(problem: Problem) -> TrainingLoop:
         )
 
     def learner(examples: Examples, recipe: NetworkRecipe, noise_seed: int) -> TorchLearner:
-        return TorchLearner(
-            problem.build(),
-            examples,
-            loss=problem.loss,
-            class_names=problem.data.labels,
-            seat=SEAT,
-            noise_seed=noise_seed,
-            **recipe.learner_kwargs,
-        )
+        create = partial(TorchLearner, loss=problem.loss, class_names=problem.data.labels, seat=SEAT)
+        return create(problem.build(), examples, noise_seed=noise_seed, **recipe.learner_kwargs)
 
     return TrainingLoop(learner)

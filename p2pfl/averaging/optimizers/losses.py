@@ -6,7 +6,7 @@ and targets and returns the mean loss.
 """
 
 import inspect
-import math
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -74,14 +74,11 @@ def parse_class_weights(spec: str, *, is_private: bool) -> dict[str, float]:
     weights: dict[str, float] = {}
     for entry in spec.split(",") if spec not in ("", BALANCED) else ():
         name, _, text = (part.strip() for part in entry.rpartition("="))
-        try:
-            weight = float(text)
-        except ValueError:
-            weight = math.nan
-        if not name or name in weights or not 0 < weight < math.inf:
+        weight = float(text) if re.fullmatch(r"[0-9]{1,9}|[0-9]{0,9}\.[0-9]+", text) else 0.0
+        if not name or name in weights or not weight:
             raise RecipeError(
                 f"class_weight has the invalid entry {entry!r}. Use balanced, or name each class at most once with a "
-                "weight above 0, such as yes=5,no=1."
+                "decimal weight above 0, such as yes=5,no=1."
             )
         weights[name] = weight
     return weights

@@ -272,8 +272,8 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
-    options = {"hidden": "80", "layers": "3", "members": "4", **options}
-    hidden, layers, members = (parse_model_width(name, options[name]) for name in ("hidden", "layers", "members"))
+    sizes = {"hidden": "80", "layers": "3", "members": "4"}
+    hidden, layers, members = (parse_model_width(name, options.get(name, size)) for name, size in sizes.items())
     if members.bit_count() != 1:
         raise ModelError(f"members={members} is not a power of two. Use a value such as members=8.")
     return TabM(shape[0], outputs, hidden, layers, members, _parse_dropout(options))

@@ -29,8 +29,7 @@ def class_weighted_loss(
         names: The class names. Without names, `spec` refers to classes by their indices.
 
     Raises:
-        RecipeError: The setting is invalid, or the loss is custom. The returned function raises it if a class is
-            unknown, or the targets are not classes.
+        RecipeError: The setting does not suit the loss or the data. An unknown class is reported on first use.
     """
     named_weights = parse_class_weights(spec, is_private=is_private)
     if loss is not None and not (isinstance(loss, NamedLoss) and parse_name(loss.spec) in LOSSES):
@@ -44,8 +43,11 @@ def class_weighted_loss(
             counts = examples.targets.flatten().long().bincount(minlength=classes)
             return len(examples) / (counts.count_nonzero() * counts.clamp(min=1))
         known = names or [str(index) for index in range(classes)]
-        weights = {_class_index(name, known): weight for name, weight in named_weights.items()}
-        return torch.tensor([weights.get(index, 1.0) for index in range(classes)])
+        if unknown := [name for name in named_weights if find_name(name, known) is None]:
+            listed = printable(", ".join(known[:_MAX_LISTED_CLASSES]))
+            raise RecipeError(f"class_weight names the unknown class {unknown[0]!r}. Use one of {listed}.")
+        weights = {find_name(name, known): weight for name, weight in named_weights.items()}
+        return torch.tensor([weights.get(name, 1.0) for name in known] + [1.0] * (classes - len(known)))
 
     def weighted_loss(outputs: Any, targets: torch.Tensor) -> torch.Tensor:
         logits = extract_logits(outputs)
@@ -56,10 +58,3 @@ def class_weighted_loss(
         return (losses * class_weights(logits.shape[1]).to(losses)[labels]).mean()
 
     return weighted_loss
-
-
-def _class_index(name: str, names: Sequence[str]) -> int:
-    if (match := find_name(name, names)) is None:
-        listed = printable(", ".join(names[:_MAX_LISTED_CLASSES]))
-        raise RecipeError(f"class_weight names the unknown class {name!r}. Use one of {listed}.")
-    return names.index(match)

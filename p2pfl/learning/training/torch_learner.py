@@ -146,8 +146,7 @@ class TorchLearner:
             mixed_precision: "bfloat16" or "float16" to compute in that dtype where PyTorch considers it safe, as
                 `torch.autocast` does. The weights stay in float32.
             rollback: Whether to repeat a round that diverges, from its initial model and with a lower learning rate.
-            class_weight: The class weights in the training loss: "balanced", or a string such as "yes=5,no=1".
-                Evaluation is not weighted.
+            class_weight: The class weights in the training loss only: "balanced", or a string such as "yes=5,no=1".
             class_names: The names that `class_weight` refers to, if `train` does not have them.
 
         Raises:
