@@ -52,8 +52,9 @@ class EndedRun:
         stopping = self.core.stopping if self.core is not None else None
         if stopping is None or stopping.best_model is None or evaluation is None:
             return None
+        round = min(stopping.best_round + 1, self.outcome.round)  # with overlap, an extra exchange ends the last round
         scores = {**evaluation.metrics, "test_accuracy": evaluation.accuracy, "test_loss": evaluation.loss}
-        return BestRound(stopping.best_round + 1, {name: scores.get(name) for name in BEST_ROUND_METRICS})
+        return BestRound(round, {name: scores.get(name) for name in BEST_ROUND_METRICS})
 
     def save(self, vector: Vector | None, *, has_new_rounds: bool) -> ModelSaveResult:
         """Load the final model into the learner, and save it unless a resumed run has left it unchanged."""

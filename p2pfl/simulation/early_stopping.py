@@ -143,12 +143,10 @@ class _Supervisor:
         with single_threaded():
             results = {peer: self._evaluate(candidates[peer], part) for peer, part in parts.items()}
         totals = {peer: total_loss(result.loss, len(parts[peer])) for peer, result in results.items()}
-        # Live peers decide on a round when they finish the next one, so the last round is never the best.
-        if report.round + 1 < self._problem.recipe.rounds:
-            for group, rule in self._rules:
-                if not rule.has_converged:
-                    losses = {peer: loss for peer in group if (loss := totals.get(peer)) is not None}
-                    rule.record(report.round, losses, candidates[group])
+        for group, rule in self._rules:
+            if not rule.has_converged:  # like live peers, an engine runs one more round before it stops
+                losses = {peer: loss for peer in group if (loss := totals.get(peer)) is not None}
+                rule.record(report.round, losses, candidates[group])
         scores = dict(zip(VALIDATION_COLUMNS, self._per_peer(results), strict=True))
         weights = [len(part) for part in parts.values()]
         means = {name: float(np.average(values[[*parts]], weights=weights)) for name, values in scores.items() if parts}
@@ -174,7 +172,8 @@ class _Supervisor:
                 last, test_accuracy=accuracies, test_loss=losses, mean_accuracy=mean.accuracy, mean_loss=mean.loss
             )
             row |= {name: round_metrics(record.last_evaluated)[name] for name in ("test_accuracy", "test_loss")}
-        record.best, record.has_converged = BestRound.of(row), self._has_converged
+        record.best = BestRound.of(row)
+        record.has_converged = self._has_converged and ending.round < self._problem.recipe.rounds
         return replace(ending, vectors=best)
 
     def _per_peer(self, results: dict[int, Evaluation]) -> tuple[PeerFloats, PeerFloats]:

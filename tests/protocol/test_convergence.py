@@ -10,9 +10,9 @@ from tests.support.virtual import VirtualNetwork, network
 PATIENCE, MAXIMUM = 3, 20
 
 
-def converging(peers=4, **settings) -> VirtualNetwork:
+def converging(peers=4, rounds=MAXIMUM, **settings) -> VirtualNetwork:
     """Create peers whose own losses are lowest in rounds 2 or 6, and whose combined loss is lowest in round 4."""
-    net = network(peers, lambda rng: rng.uniform(0.01, 0.3), rounds=MAXIMUM, stop_after=PATIENCE, **settings)
+    net = network(peers, lambda rng: rng.uniform(0.01, 0.3), rounds=rounds, stop_after=PATIENCE, **settings)
     for index, node in enumerate(net.nodes):
         node.validation_loss = lambda round, lowest=(2, 6)[index % 2]: 1.0 + (round - lowest) ** 2
     return net
@@ -38,6 +38,14 @@ def test_peers_stop_in_the_same_round_and_keep_the_same_best_round(settings) -> 
     net.run()
     assert endings(net.nodes) == {(9, 4)}  # rounds 5 to 7 are worse, which is known when round 8 ends
     assert all(node.core.stopping.best_model is node.saves[5] for node in net.nodes)
+
+
+@pytest.mark.parametrize(("rounds", "best"), [(1, 0), (5, 4), (6, 4)])
+def test_last_round_is_compared_too(rounds, best) -> None:
+    net = converging(peers=6, rounds=rounds)
+    net.run()
+    assert endings(net.nodes) == {(rounds, best)}
+    assert not any(node.core.stopping.has_converged for node in net.nodes)
 
 
 def test_secure_reports_reveal_no_single_loss() -> None:
@@ -98,7 +106,7 @@ def test_peer_that_arrives_too_late_is_told_so_and_delays_nobody(round) -> None:
 @pytest.mark.parametrize(
     ("lie", "robust", "expected"),
     [
-        (lambda round: 1e9 / (round + 1), False, (MAXIMUM, MAXIMUM - 2)),
+        (lambda round: 1e9 / (round + 1), False, (MAXIMUM, MAXIMUM - 1)),
         (lambda round: 1e9 * round, False, (PATIENCE + 2, 0)),
         (lambda round: 1e9 / (round + 1), True, (9, 4)),
         (lambda round: 1e9 * round, True, (9, 4)),

@@ -138,6 +138,8 @@ class LiveTable:
                 self._print_event(name, event)
             case Finished():
                 row.state = "done"
+                if event.reason == "rounds" and all(other.state == "done" for other in self._rows.values()):
+                    self._rounds = min(self._rounds, event.round)  # a run that has converged is complete
             case _:
                 pass
         if self._live is None and isinstance(event, RoundFinished):

@@ -599,10 +599,11 @@ class Lifecycle:
             self.convergence.on_report(peer, report, self.round)
 
     def _finish_held_round(self, now: float) -> list[Effect]:
-        if self.convergence is None or (released := self.convergence.release(now)) is None:
-            return []
+        reports, event = self.convergence.advance(now) if self.convergence is not None else ([], None)
+        if self.convergence is None or event is None:
+            return reports
         assert isinstance(self.rounds, SynchronousRound)  # a recipe with `stop_after` has common rounds
-        event, reports, has_converged = released
+        has_converged = self.convergence.rule.has_converged
         return self.after_round(reports + self.rounds.on_mixed(event, now, has_converged=has_converged), now)
 
     def handle_member_finished(self, peer: PeerId, rounds: int) -> list[Effect]:

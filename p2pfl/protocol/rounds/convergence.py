@@ -7,6 +7,7 @@ nobody waits. A member whose report misses the deadline is not waited for again 
 With secure aggregation, each report is masked, and only the sum of all reports of a round can be read.
 """
 
+from dataclasses import replace
 from math import inf
 from typing import Annotated
 
@@ -92,7 +93,7 @@ class ConvergenceMonitor:
         self._last_rounds[peer] = rounds
 
     def hold(self, event: Mixed, now: float) -> None:
-        """Hold the end of a round back until `release` has the reports of the previous round."""
+        """Hold the end of a round back until `advance` has the reports of the previous round."""
         rules = self._context.rules
         wait_s = max(rules.min_deadline_s, rules.patience * (now - self._round_start))
         self._held, self.deadline = event, now + min(wait_s, rules.max_wait_s)
@@ -101,43 +102,52 @@ class ConvergenceMonitor:
         """Discard the held round, because this peer has fallen behind and rejoins the run."""
         self._held, self.deadline, self._undecided = None, None, None
 
-    def release(self, now: float) -> tuple[Mixed, list[Effect], bool] | None:
-        """Decide on the previous round if its reports are complete or overdue, or else return None.
+    def advance(self, now: float) -> tuple[list[Effect], Mixed | None]:
+        """Decide on the previous round if its reports are complete or overdue, and then report the held round.
 
         Returns:
-            The held round, the effects that send this peer's report for it, and whether the run ends with it.
+            The effects that send this peer's report, and the held round if it may now end. The last round of a run
+            only ends once it has been decided too.
         """
-        event, me = self._held, self._context.me
-        if event is None or self.deadline is None:
-            return None
-        if self._undecided is not None:
-            round, model, view = self._undecided
-            reports = self._reports.get(round, {})
-            missing = view.positions.keys() - reports.keys() - self._late - self._last_rounds.keys()
-            ahead = {peer for later in self._reports if later > round for peer in self._reports[later]}
-            if now < self.deadline and any(map(self._context.reachable, missing - ahead)):
-                return None
-            self._late |= missing - ahead
-            self.rule.record(round, self._losses(reports, view), model)
-        self._held, self.deadline, self._round_start = None, None, now
+        event, rule = self._held, self.rule
+        if event is None or not self._decide(now):
+            return [], None
         self._reports = {round: reports for round, reports in self._reports.items() if round >= event.round}
-        view = self._context.view(event.round)
-        is_last = self.rule.has_converged = self.rule.has_converged or self._have_most_finished(event.round + 1, view)
-        self._undecided = None
-        if is_last or event.candidate is None or me not in view.positions:
-            return event, [], is_last
-        self._undecided = event.round, event.candidate, view
-        report = self._reports.setdefault(event.round, {})[me] = self._make_report(event, view)
-        message = Extension(VALIDATION_LOSS, msgspec.msgpack.encode(report))
-        receivers = [peer for peer in view.positions if peer != me and not self._context.withholds(peer)]
-        return event, [effect for peer in receivers for effect in self._context.send(peer, message)], False
+        view, me = self._context.view(event.round), self._context.me
+        is_last = 0 < self._context.rules.exchange_rounds <= event.round + 1
+        rule.has_converged = not is_last and (rule.has_converged or self._have_most_finished(event.round + 1, view))
+        effects: list[Effect] = []
+        if not rule.has_converged and event.candidate is not None and me in view.positions:
+            self._undecided = event.round, event.candidate, view
+            report = self._reports.setdefault(event.round, {})[me] = self._make_report(event, view)
+            message = Extension(VALIDATION_LOSS, msgspec.msgpack.encode(report))
+            receivers = [peer for peer in view.positions if peer != me and not self._context.withholds(peer)]
+            effects = [effect for peer in receivers for effect in self._context.send(peer, message)]
+            if is_last:
+                self.hold(replace(event, candidate=None), now)
+                return effects, self.advance(now)[1]
+        self._held, self.deadline, self._round_start = None, None, now
+        return effects, event
+
+    def _decide(self, now: float) -> bool:
+        """Record the last reported round in the stopping rule, and return False if its reports are still awaited."""
+        if self._undecided is None:
+            return True
+        round, model, view = self._undecided
+        reports = self._reports.get(round, {})
+        ahead = {peer for later in self._reports if later > round for peer in self._reports[later]}
+        missing = view.positions.keys() - reports.keys() - ahead - self._late - self._last_rounds.keys()
+        if self.deadline is not None and now < self.deadline and any(map(self._context.reachable, missing)):
+            return False
+        self._late, self._undecided = self._late | missing, None
+        self.rule.record(round, self._losses(reports, view), model)
+        return True
 
     def _have_most_finished(self, rounds: int, view: RoundView) -> bool:
         """Return whether most other members have stopped, so that a peer with other reports should not train on."""
         others = {*view.positions, *self._last_rounds} - {self._context.me}
         finished = sum(last_round <= rounds for last_round in self._last_rounds.values())
-        is_last_anyway = 0 < self._context.rules.rounds <= rounds
-        return rounds > self.rule.patience and not is_last_anyway and 2 * finished > len(others)
+        return rounds > self.rule.patience and 2 * finished > len(others)
 
     def _make_report(self, event: Mixed, view: RoundView) -> LossReport:
         loss = event.validation_loss
