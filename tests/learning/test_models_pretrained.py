@@ -39,6 +39,12 @@ def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
+def _with_random_head(spec: str) -> Any:
+    model: Any = build_model(spec, SHAPE, 2)
+    torch.nn.init.normal_(model.head.weight, std=0.1, generator=torch.Generator().manual_seed(0))
+    return model
+
+
 def _count_images(model: Any) -> list[int]:
     counts: list[int] = []
     model.backbone.register_forward_pre_hook(lambda _, inputs: counts.append(len(inputs[0])))
@@ -49,7 +55,7 @@ def _count_images(model: Any) -> list[int]:
 def test_only_unfrozen_weights_are_shared_and_batch_norm_stays_fixed(
     unfreeze: str, stages: set[str], weights: Path
 ) -> None:
-    model: Any = build_model(f"{MODEL},unfreeze={unfreeze}", SHAPE, 2)
+    model = _with_random_head(f"{MODEL},unfreeze={unfreeze}")
     learner = TorchLearner(model, (IMAGES, LABELS))
     learner.leave_out_frozen()
     learner.train(0, None, lambda: False)
@@ -70,7 +76,7 @@ def test_backbone_receives_normalized_rgb_images_of_its_size() -> None:
 
 
 def test_cache_runs_backbone_once_per_image_and_follows_its_weights() -> None:
-    model: Any = build_model(MODEL, SHAPE, 2).eval()
+    model = _with_random_head(MODEL).eval()
     counts = _count_images(model)
     first = model(IMAGES)
     assert model(IMAGES).equal(first)
@@ -83,7 +89,7 @@ def test_cache_runs_backbone_once_per_image_and_follows_its_weights() -> None:
 
 @pytest.mark.parametrize(("augment", "views"), [("crop", 4), ("crop-flip", 4), ("none", 1)])
 def test_training_views_follow_default_generator(augment: str, views: int) -> None:
-    model = build_model(f"{MODEL},augment={augment}", SHAPE, 2).train()
+    model = _with_random_head(f"{MODEL},augment={augment}").train()
     outputs = []
     for _ in range(2):
         with torch.random.fork_rng():
@@ -93,6 +99,7 @@ def test_training_views_follow_default_generator(augment: str, views: int) -> No
     assert len(outputs[0].round(decimals=4).unique(dim=0)) == views
 
 
+@pytest.mark.exhaustive
 def test_saved_model_loads_without_download(weights: Path, tmp_path: Path) -> None:
     run = p2pfl.simulate(model=MODEL, train=(IMAGES, LABELS), peers=2, rounds=1, out=tmp_path / "run", workers=1)
     expected = run.model().eval()(IMAGES)

@@ -46,6 +46,7 @@ class PretrainedModel(nn.Module):
         super().__init__()
         self.backbone, self._size, self._augment = backbone.eval(), size, augment
         self.head = nn.Linear(getattr(backbone, "head_hidden_size", backbone.num_features), outputs)
+        nn.init.zeros_(self.head.weight)  # a few images give too few steps to outweigh random weights
         self._cache = _FeatureCache()
         for name in ("mean", "std"):
             self.register_buffer(name, torch.tensor(backbone.pretrained_cfg[name]).view(-1, 1, 1), persistent=False)
