@@ -1,6 +1,6 @@
 """Measures the accuracy of `model="auto"` on Fashion-MNIST: split among ten peers, or as three folders of images.
 
-python tests/benchmarks/images.py FOLDER skewed|folders [--size 128]
+python tests/benchmarks/images.py FOLDER skewed|folders [--size 128] [--images 200] [--tests 500]
 
 FOLDER contains the four .gz files of the dataset, as in Debian's package dataset-fashion-mnist.
 """
@@ -17,7 +17,7 @@ from PIL import Image
 
 import p2pfl
 
-OWNERS, IMAGES_PER_OWNER, TEST_IMAGES = 3, 500, 1000
+OWNERS = 3
 
 
 def read(folder: Path, split: str) -> tuple[np.ndarray, np.ndarray]:
@@ -38,9 +38,9 @@ def run_skewed(folder: Path, work: Path) -> None:
     print({key: value for key, value in run.summary.items() if "accuracy" in key or "round" in key})
 
 
-def run_folders(folder: Path, work: Path, size: int) -> None:
+def run_folders(folder: Path, work: Path, size: int, images_per_owner: int, tests: int) -> None:
     images, labels = read(folder, "train")
-    for index in range(OWNERS * IMAGES_PER_OWNER):
+    for index in range(OWNERS * images_per_owner):
         file = work / f"owner{index % OWNERS}" / str(labels[index]) / f"{index}.png"
         file.parent.mkdir(parents=True, exist_ok=True)
         resize(images[index], size).save(file)
@@ -49,7 +49,7 @@ def run_folders(folder: Path, work: Path, size: int) -> None:
         network.add(f"owner{owner}", "auto", str(work / f"owner{owner}"))
     result = network.run()["owner0"]
     assert result.model is not None
-    images, labels = (array[:TEST_IMAGES] for array in read(folder, "t10k"))
+    images, labels = (array[:tests] for array in read(folder, "t10k"))
     inputs = torch.from_numpy(np.stack([resize(image, size) for image in images]))[:, None] / 255
     with torch.no_grad():
         predicted = torch.cat([result.model.eval()(batch) for batch in inputs.split(100)]).argmax(1).numpy()
@@ -61,12 +61,14 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("case", choices=["skewed", "folders"])
     parser.add_argument("--size", type=int, default=28, help="the side of the images in the folders")
+    parser.add_argument("--images", type=int, default=500, help="the number of images in each folder")
+    parser.add_argument("--tests", type=int, default=1000, help="the number of test images")
     arguments, start = parser.parse_args(), time.process_time()
     with tempfile.TemporaryDirectory() as work:
         if arguments.case == "skewed":
             run_skewed(arguments.folder, Path(work))
         else:
-            run_folders(arguments.folder, Path(work), arguments.size)
+            run_folders(arguments.folder, Path(work), arguments.size, arguments.images, arguments.tests)
     print(f"{time.process_time() - start:.0f} s of CPU time")
 
 
