@@ -35,6 +35,7 @@ NAMES = [
     "StepCorrection",
     "Topology",
     "TorchLearner",
+    "Verdict",
     "average",
     "build_model",
     "connect",

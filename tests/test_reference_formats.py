@@ -63,7 +63,7 @@ def test_file_names_are_documented() -> None:
     folders = {value for name, value in constants if name.endswith("_DIR")}
     assert undocumented(names, "run_files.md") == set()
     text = (REFERENCE / "run_files.md").read_text(encoding="utf-8")
-    assert {folder for folder in folders if f"`{folder}/" not in text} == set()
+    assert {folder for folder in folders if f"`{folder}/" not in text and f"/{folder}/" not in text} == set()
 
 
 @pytest.mark.parametrize(

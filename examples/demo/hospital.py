@@ -1,8 +1,6 @@
-"""Repeat `p2pfl demo hospital` as a simulation, with a different train/test split each time.
+"""Repeat `p2pfl demo hospital` as a simulation on different train/test splits, and compare with training alone.
 
 python examples/demo/hospital.py [REPEATS [EPSILON]]
-
-The script compares each hospital's accuracy when it trains alone and when it trains together with the others.
 """
 
 import sys
@@ -49,10 +47,8 @@ def mean_metric(members, mode, metric="accuracy"):
 on_all_patients = [member["everyone"] for member in comparisons]
 alone, together = mean_metric(on_all_patients, "alone"), mean_metric(on_all_patients, "together")
 print(f"test patients of all hospitals: {alone:.1%} alone, {together:.1%} together (mean of {repeats} runs)")
-print(
-    f"AUC on those patients: {mean_metric(on_all_patients, 'alone', 'auc'):.3f} alone, "
-    f"{mean_metric(on_all_patients, 'together', 'auc'):.3f} together"
-)
+alone, together = mean_metric(on_all_patients, "alone", "auc"), mean_metric(on_all_patients, "together", "auc")
+print(f"AUC on those patients: {alone:.3f} alone, {together:.3f} together")
 for owner in ("Each hospital", *scenario.holders):
     results = [member for member in comparisons if owner in ("Each hospital", member["holder"])]
     verdicts = [member["verdict"] for member in results]

@@ -287,8 +287,8 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     model: Annotated[
         str,
         SettingInfo(
-            "Model: auto (also chooses how to train), mlp, mlp:hidden=256-128, cnn, scattering, logistic, tabm, gru, "
-            "transformer, resnet18, or package.module:function.",
+            "Model: auto (also chooses how to train), mlp, cnn, scattering, logistic, tabm, gru, transformer, "
+            "resnet18, or module:function. Options follow a colon, as in mlp:hidden=256-128.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,
@@ -297,8 +297,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     epochs: Annotated[
         _PositiveInt,
         SettingInfo(
-            "Number of passes over a peer's local data per round. With more epochs, the peers' models drift further "
-            "apart.",
+            "Passes over the local data per round. With more epochs, the peers' models drift further apart.",
             TRAINING,
             PROPOSAL_COMMANDS,
             shown=PROPOSAL_COMMANDS,

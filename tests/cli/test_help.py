@@ -53,7 +53,7 @@ def test_simulate_full_help_describes_every_setting(output_of: OutputOf) -> None
 
 
 def test_short_help_shows_first_sentence_and_default(output_of: OutputOf) -> None:
-    first = "Number of passes over a peer's local data per round"
+    first = "Passes over the local data per round"
     assert f"{first} [default: 1].\n" in output_of("start", "--help", columns=200)
     full = f"{first}. With more epochs, the peers' models drift further apart [default: 1].\n"
     assert full in output_of("start", "--help-all", columns=200)

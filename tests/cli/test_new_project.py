@@ -96,7 +96,7 @@ def test_text_project_uses_one_peer_per_writer(run: Run) -> None:
     assert run("recipe", "new", "study/", "--data", "notes")[0] == 0
     assert {file.name for file in Path("study").iterdir()} == {"recipe.toml", "README.md"}
     recipe = tomllib.loads(Path("study/recipe.toml").read_text())
-    assert (recipe["model"], recipe["data"], recipe["peers"]) == ("gru", "../notes", 2)
+    assert (recipe["model"], recipe["data"], recipe["peers"]) == ("auto", "../notes", 2)
     status, out, err = run("simulate", "study/", "--rounds", "1", "--epochs", "1", "--workers", "1", "--json")
     assert (status, json.loads(out)["peers"]) == (0, 2), err
 

@@ -11,6 +11,7 @@ import pytest
 
 import p2pfl
 from p2pfl.cli.experiments.simulate import describe_run, format_duration, format_round_metrics
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.results.record import SimulationProgress
 from tests.support.messages import line_mentions, mentions
@@ -213,12 +214,13 @@ def test_invalid_simulate_arguments_print_one_line_error(
 def test_new_recipe_passes_check_and_is_described(run: Run) -> None:
     status, out, _ = run("recipe", "new", "made/recipe.toml")
     assert (status, "p2pfl simulate made/recipe.toml" in out) == (0, True)
-    assert set(tomllib.loads(Path("made/recipe.toml").read_text())) == set(Recipe.__struct_fields__)
+    written = tomllib.loads(Path("made/recipe.toml").read_text())
+    assert (written["model"], set(written)) == ("auto", set(Recipe.__struct_fields__) - set(AUTOMATIC_SETTINGS))
     status, out, _ = run("recipe", "check", "made/recipe.toml")
     assert status == 0
     assert line_mentions(out, "made/recipe.toml", "one run")
-    assert "topology: 16 peers, 16 edges, degree 2" in out
-    assert line_mentions(out, "500 training samples", "label skew 0.06", "2000")
+    assert "topology: 16 peers, 64 edges, degree 8" in out
+    assert line_mentions(out, "402 to 438 training samples", "label skew 0.06", "2000")
     assert "engine: matrix" in out
 
 

@@ -27,13 +27,22 @@ def test_approved_settings_are_complete() -> None:
         "optimizer",
         "lr_schedule",
         "loss",
+        "class_weight",
+        "exact_average",
+        "personalize",
+        "rollback",
+        "stop_after",
     }
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
 
 
-def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected() -> None:
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("overlap", True), ("class_weight", "yes=5"), ("personalize", True), ("rollback", True), ("stop_after", 3)],
+)
+def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected(name: str, value: object) -> None:
     approved = request(NO_NOISE_POLICY, proposal(steps=7, lr=0.5))
     recipe = build_network_recipe(approved_settings(approved) | {"classes": "no,yes"})
     assert check_recipe_approved(recipe, approved) is recipe
-    with pytest.raises(RecipeError, match=naming("overlap = True", "approved")):
-        check_recipe_approved(msgspec.structs.replace(recipe, overlap=True), approved)
+    with pytest.raises(RecipeError, match=naming(f"{name} = {value}", "approved")):
+        check_recipe_approved(msgspec.structs.replace(recipe, **{name: value}), approved)

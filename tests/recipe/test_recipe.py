@@ -98,9 +98,12 @@ def test_fingerprint_depends_on_every_setting() -> None:
         "optimizer": "sgd:momentum=.9",
         "lr_schedule": "cosine",
         "loss": "mse",
+        "class_weight": "balanced",
+        "exact_average": True,
     }
     assert set(changed) == set(NetworkRecipe.__struct_fields__)
-    prerequisites = {"recover": {"secure": True}}  # settings that require other settings
+    # Settings that require other settings.
+    prerequisites = {"recover": {"secure": True}, "exact_average": {"weighting": "examples", "topology": "complete"}}
     fingerprints = {
         build_network_recipe({name: value, **prerequisites.get(name, {})}).fingerprint
         for name, value in changed.items()
@@ -118,6 +121,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         'robust = "mean"\n'
         "overlap = false\n"
         'weighting = "peers"\n'
+        "exact_average = false\n"
         'share = ""\n'
         'buffers = "refuse"\n'
         "prox = 0.0\n"
@@ -137,6 +141,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         'optimizer = "sgd"\n'
         'lr_schedule = "constant"\n'
         'loss = "auto"\n'
+        'class_weight = ""\n'
         "batch_size = 32\n"
         "alpha = 0.3\n"
         "min_peers = 2\n"

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.errors import RecipeError
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.toml import Sweep, read_recipe, read_sweep, recipe_template
@@ -20,9 +21,9 @@ def write_recipe(folder: Path, text: str) -> Path:
 
 def test_recipe_template_has_defaults_and_documents_every_setting(tmp_path: Path) -> None:
     text = recipe_template()
-    assert set(tomllib.loads(text)) == set(Recipe.__struct_fields__)
-    assert read_recipe(write_recipe(tmp_path, text)) == Recipe()
-    assert "\n# Learning rate.\nlr = 0.1\n" in text
+    assert set(tomllib.loads(text)) == set(Recipe.__struct_fields__) - set(AUTOMATIC_SETTINGS)
+    assert read_recipe(write_recipe(tmp_path, text)) == Recipe(model="auto")
+    assert "\n# Learning rate.\n# lr = 0.1\n" in text
     unwrapped = " ".join(text.replace("\n# ", " ").split())
     assert all(f"{entry.about.text} {name} = " in unwrapped for name, entry in SETTINGS.items())
 
