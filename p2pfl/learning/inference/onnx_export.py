@@ -92,7 +92,8 @@ def _resize_rows(pixels: torch.Tensor, size: int) -> torch.Tensor:
     scale = (sources[-1] + 0.5) / size
     weights = (1 - (sources - (torch.arange(size).double() + 0.5) * scale).abs() / scale.clamp(min=1)).clamp(min=0)
     weights = (weights / weights.sum(0) * _PILLOW_ONE + 0.5).floor()
-    return (pixels.double() @ weights / _PILLOW_ONE + 0.5).floor()
+    # onnxruntime before 1.26 turns a MatMul here into a fused operation that it lacks for float64.
+    return (torch.einsum("nchw,ws->nchs", pixels.double(), weights) / _PILLOW_ONE + 0.5).floor()
 
 
 def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
