@@ -73,7 +73,9 @@ def test_release_log_shows_releases_denials_and_budget_controls(browser, owners,
         decisions.append(ann.command("ann", "deny", denied_run.id, "--reason", "no consent"))
         assert [process.wait_for_exit() for process in decisions] == [0] * 4, decisions[0].output_tail()
         run.wait(4 * TIMEOUT_S)
-        run.model()
+        # The model comes from the owner with the most complete average, which depends on timing.
+        sender = run.fetch().with_name("model_owner.txt").read_text()
+        is_from_ann = {answer.owner: answer.name for answer in run.refresh().answers}[sender] == "ann"
     monkeypatch.setenv("P2PFL_HOME", str(ann.home))
     [open_page] = list_open_pages()
     with open_tab(browser) as page:
@@ -84,7 +86,8 @@ def test_release_log_shows_releases_denials_and_budget_controls(browser, owners,
         training_release = releases.filter(has_text="who trained with you")
         expect(training_release).to_contain_text("A model trained on patients for 2 rounds")
         expect(training_release).to_contain_text(re.compile("(ben and cleo|cleo and ben), who trained with you"))
-        expect(training_release).to_contain_text("sofia, who proposed the training")
+        proposer = "sofia, who proposed the training" if is_from_ann else "sofia, can download the model"
+        expect(training_release).to_contain_text(proposer)
         unreleased = page.get_by_role("region", name="Requests without releases")
         expect(unreleased).to_contain_text("sofia requested training on patients: you denied the request (no consent)")
         page.get_by_text("Change the budget, or stop sharing").click()
