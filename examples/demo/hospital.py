@@ -40,8 +40,9 @@ for fold in range(repeats):
 
 
 def mean_metric(members, mode, metric="accuracy"):
-    """Return a metric's mean over the members that have it. `mode` is "alone" or "together"."""
-    return mean(member[mode][metric] for member in members if member[mode][metric] is not None)
+    """Return a metric's mean over the members that have it. `mode` is "alone", "together" or "personalized"."""
+    values = (member.get(mode, member["together"])[metric] for member in members)
+    return mean(value for value in values if value is not None)
 
 
 on_all_patients = [member["everyone"] for member in comparisons]
@@ -51,9 +52,9 @@ alone, together = mean_metric(on_all_patients, "alone", "auc"), mean_metric(on_a
 print(f"AUC on those patients: {alone:.3f} alone, {together:.3f} together")
 for owner in ("Each hospital", *scenario.holders):
     results = [member for member in comparisons if owner in ("Each hospital", member["holder"])]
-    verdicts = [member["verdict"] for member in results]
+    verdicts = [member.get("personalized_verdict", member["verdict"]) for member in results]
     outcome = f"significantly better {verdicts.count('gains')} times, worse {verdicts.count('loses')} times"
-    alone, together = mean_metric(results, "alone"), mean_metric(results, "together")
-    print(f"{owner}'s own patients: {alone:.1%} alone, {together:.1%} together, {outcome}")
+    alone, together = mean_metric(results, "alone"), mean_metric(results, "personalized")
+    print(f"{owner}'s own patients: {alone:.1%} alone, {together:.1%} personalized, {outcome}")
 alone, together = mean_metric(plain_comparisons, "alone"), mean_metric(plain_comparisons, "together")
 print(f"Own patients, not personalized: {alone:.1%} alone without a validation set, {together:.1%} common model")

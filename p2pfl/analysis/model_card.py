@@ -43,6 +43,8 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
         for name in NetworkSettings.__struct_fields__
         if name in settings and name != "model" and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
     ]
+    rule = "" if has_budget else describe_decision(facts.labels, facts.decision_weights)
+    origin = "all simulated sites" if "engine" in summary else "this site"
     sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
@@ -51,7 +53,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
             f"Task: {facts.task or _UNKNOWN}",
             columns and f"Target: {table.get('target')}{units.get(table.get('target'), '')}",
             facts.labels and f"Classes: {format_names(facts.labels, _MAX_NAMES)}",
-            describe_decision(facts.labels, facts.decision_weights),
+            rule and f"{rule} This rule follows from the class frequencies at {origin}, and may not suit another site.",
         ],
         "Sites": [
             f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",
@@ -65,6 +67,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
             f"Differential privacy: {_privacy(settings, summary)}",
             f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
             f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and input size'}.",
+            facts.labels and "The ONNX and model files reveal any decision weights, and thus how rare a class is.",
         ],
         "Results": ["withheld, because the data has a privacy budget"] if has_budget else _results(file, summary),
         "Limits": [

@@ -4,6 +4,7 @@ Training with an unweighted loss keeps the probabilities calibrated, but a rare 
 likely one. Decision weights correct the prediction and leave the probabilities unchanged.
 """
 
+import re
 from collections.abc import Sequence
 
 import torch
@@ -18,6 +19,18 @@ Weights = Sequence[float] | UnsetType  # one factor per class, see `ModelMetadat
 _RARE_FRACTION = 0.2  # a class is rare below this fraction of an equal share, which is 10 % for two classes
 _MAX_CLASSES = 100  # among more classes, such as words, some are always rare
 _MIN_COUNT = 5  # smaller counts are mostly chance, and would give extreme weights
+_NUMBER = re.compile(r"((?:(?<!\w)-)?\d+(?:\.\d+)?)")
+_WORD = re.compile(r"\d+|[A-Z]+(?![a-z])|[^\W\d_][^\W\dA-Z_]*|[+-]$")  # also splits camelCase and snake_case
+_NEGATIONS = re.compile("no[nt]?|none|never|without|free|absent|neg(ative)?|false|nein|nicht|keine?|ohne|sans|sin|-")
+_NEGATIVE_WORDS = re.compile(
+    "n|healthy|well|normal|benign|na?ev(us|i)|controls?|alive|living|surviv.*|censored|uninfected|unaffected|stable|"
+    "ham|ok|good|legit.*|genuine|valid|safe|clean|pass(ed)?|(re)?paid|stay(ed|s)?|retained|gesund|sain|sano"
+)
+_POSITIVE_WORDS = re.compile(
+    r"\+|y|yes|ja|oui|true|pos(itive)?|present|cases?|ill|sick|diseased?|abnormal|malignant|cancer(ous)?|tumou?r|"
+    "melanoma|pneumonia|covid|sepsis|stroke|diabet.*|infected|affected|relapsed?|recurrence|readmitted|dead|died|death|"
+    "deceased|krank|spam|fraud.*|phishing|malicious|attack|anomal.*|churn.*|default.*|fail.*|defect.*|fault.*|bad|high"
+)
 
 
 def class_counts(examples: Examples) -> list[int]:
@@ -33,27 +46,51 @@ def rare_classes(counts: Sequence[int]) -> list[int]:
     return [index for index, count in enumerate(counts) if 0 < count < limit and len(counts) <= _MAX_CLASSES]
 
 
+def positive_class(labels: Sequence[str]) -> tuple[int, str]:
+    """Return the index of the positive class among two, and what it was chosen by: "name", or else "order"."""
+    one, other = (_NUMBER.split(label.lower()) for label in labels)  # text and numbers alternate
+    if one[::2] == other[::2]:
+        first, second = ([*map(float, parts[1::2])] for parts in (one, other))
+    elif {*map(str.lower, labels)} in ({"b", "m"}, {"f", "t"}):  # benign and malignant, or false and true
+        first, second = ([float(label.lower() in "mt")] for label in labels)
+    else:
+        first, second = [_polarity(labels[0], labels[1])], [_polarity(labels[1], labels[0])]
+    return int(second >= first), "order" if first == second else "name"
+
+
+def _polarity(label: str, other: str) -> int:
+    """Return 1 if a class name denotes a finding, -1 if it denotes its absence, and 0 if it is neutral."""
+    words, other_words = ([word.lower() for word in _WORD.findall(name)] for name in (label, other))
+    prefix = "".join(words).removesuffix("".join(other_words))
+    if prefix != "".join(words) and _NEGATIONS.fullmatch(prefix):  # as in nonsmoker beside smoker
+        words = [prefix, *other_words]
+    sign = -1 if any(map(_NEGATIVE_WORDS.fullmatch, words)) else int(any(map(_POSITIVE_WORDS.fullmatch, words)))
+    return -(sign or 1) if any(map(_NEGATIONS.fullmatch, words)) else sign
+
+
 def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkRecipe) -> tuple[float, ...] | UnsetType:
     """Return a weight for each of `labels` from the class counts of the training set, or UNSET if none is needed.
 
     Only runs that stop on convergence and do not weight their loss use weights. With differential privacy, they
     would reveal the class counts.
 
-    One of two classes is weighted up to an equal share. One of more classes is only weighted up to the limit of
-    rarity, because a class that is rare at one site is often common at the others.
+    One of two classes is weighted up to an equal share, unless it is negative by name. One of more classes is only
+    weighted up to the limit of rarity, because a class that is rare at one site is often common at the others.
     """
     if not recipe.stops_early or recipe.class_weight or recipe.privacy is not None:
         return UNSET
     by_label = dict(zip(data.labels, class_counts(data.train), strict=False))
     counts = [by_label.get(label, 0) for label in labels]
     rare = rare_classes(counts)
-    if not rare:
+    if not rare or (len(labels) == 2 and positive_class(labels) == (1 - rare[0], "name")):
         return UNSET
-    target = sum(counts) / len(counts) * (1 if len(counts) == 2 else _RARE_FRACTION)
-    return tuple(
-        round(max(1.0, target / max(count, _MIN_COUNT)), 2) if index in rare else 1.0
-        for index, count in enumerate(counts)
-    )
+    share, weights = sum(counts) / len(counts), [1.0] * len(counts)
+    for index in rare:
+        factor = _RARE_FRACTION * share / max(counts[index], _MIN_COUNT)
+        if len(counts) == 2:  # fades in between 10 % and 5 %, so that similar sites get similar thresholds
+            factor = 1 + (factor / _RARE_FRACTION - 1) * min(1, 2 - 2 * counts[index] / (_RARE_FRACTION * share))
+        weights[index] = round(max(1.0, factor), 2)
+    return tuple(weights)
 
 
 def decide(probabilities: torch.Tensor, weights: Weights) -> torch.Tensor:

@@ -1,8 +1,8 @@
 """Compares a live peer's final model with a model that the peer trains on its own data only."""
 
 import copy
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from torch import nn
@@ -34,6 +34,7 @@ class Comparison:
     settings: Mapping[str, Setting]
     rounds: int
     has_averaged: bool
+    warn: Callable[[str], None]
     _board: Scoreboard | None = field(default=None, init=False)
 
     @classmethod
@@ -47,11 +48,19 @@ class Comparison:
             settings["rounds"] = RunFolder(files.folder).read_settings()["rounds"]
         RunRecorder(config, checkpoint.peer, warn)  # keeps each row on its side of the split
         learner = config.training.build(checkpoint.settings)[1]
-        comparison = cls(config, settings, checkpoint.round, checkpoint.tally is None or checkpoint.tally.mixed > 0)
+        comparison = cls(config, settings, checkpoint.round, not checkpoint.tally or checkpoint.tally.mixed > 0, warn)
         tuned = files.personalized_path
         personalized = read_vector(tuned, learner.layout) if tuned.exists() else None
         comparison.score(learner, read_vector(files.model_path, learner.layout), personalized)
         return comparison
+
+    @contextmanager
+    def warning_on_error(self) -> Iterator[None]:
+        """Turn an error into a warning, because a failed comparison must not fail a finished run."""
+        try:
+            yield
+        except Exception as error:  # models and datasets may contain the user's code
+            self.warn(f"cannot complete the verdict, but the run is not affected: {error!r}")
 
     def score(self, learner: Learner | None, final: Vector, personalized: Vector | None) -> None:
         """Score the final models, if the learner has test samples. The learner ends with `final`."""
@@ -59,18 +68,22 @@ class Comparison:
             return  # a custom module is only run for a verdict on request, since it may have hooks or other state
         if not isinstance(learner, TorchLearner) or not learner.training_examples or not learner.test_examples:
             return
-        board = Scoreboard(learner.training_examples, learner.test_examples, self.config.output.facts())
+        with self.warning_on_error():
+            board = Scoreboard(learner.training_examples, learner.test_examples, self.config.output.facts())
+            learner.load(final)
+            if board.add("together" if self.has_averaged else "alone", learner):
+                self._board = board
+                if personalized is not None:
+                    learner.load(personalized)
+                    board.add("personalized", learner)
         learner.load(final)
-        if board.add("together" if self.has_averaged else "alone", learner):
-            self._board = board
-            if personalized is not None:
-                learner.load(personalized)
-                board.add("personalized", learner)
-                learner.load(final)
 
     def verdict(self) -> Verdict | None:
         """Return the verdict on the models so far, or None if the final model could not be scored."""
-        return None if self._board is None else self._board.verdict()
+        with self.warning_on_error():
+            if self._board is not None:
+                return self._board.verdict()
+        return None
 
     def add_alone(self, stopped: Callable[[], bool], on_round: Callable[[int], None] = lambda round: None) -> None:
         """Train and score the local-only model. It is not saved, because no privacy mechanism protects it."""

@@ -394,8 +394,9 @@ class Peer:
             if self._trains_alone and not self._cancels_alone.is_set() and result.verdict is not None:
                 comparison = self.comparison()
                 training = asyncio.to_thread(comparison.add_alone, self._cancels_alone.is_set)
-                await run_with_graceful_stop(training, self._cancels_alone.set)
-                result = replace(result, verdict=comparison.verdict())
+                with comparison.warning_on_error():
+                    await run_with_graceful_stop(training, self._cancels_alone.set)
+                result = replace(result, verdict=comparison.verdict() or result.verdict)
             return result
 
     def comparison(self) -> Comparison:

@@ -532,7 +532,7 @@ class LivePeerRun:
         saved_model = ended.save(vector, has_new_rounds=bool(self._history))
         personal_vector, personalization = ended.personalize(vector if self._history else None)
         tally = self._counters.totals(self._isolation.mixed_rounds)
-        self.comparison = Comparison(peer, self._settings, outcome.round, tally.mixed > 0)
+        self.comparison = Comparison(peer, self._settings, outcome.round, tally.mixed > 0, self._warn)
         if vector is not None and self._history and outcome.exception is None and self.driver.is_idle:
             self.comparison.score(learner, vector, personal_vector)
         module, personalized = getattr(learner, "model", None), None

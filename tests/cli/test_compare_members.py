@@ -1,9 +1,14 @@
 """Tests for measuring which members gain from training together: test metrics and a significance test."""
 
+import io
+
 import pytest
 import torch
+from rich.console import Console
 
 from p2pfl.cli.demo.compare_members import compare_members, figures, verdict
+from p2pfl.cli.demo.gains_table import print_gains
+from p2pfl.cli.demo.scenarios import SCENARIOS
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 
 
@@ -12,7 +17,7 @@ from p2pfl.data.examples import NO_CLASS, Data, Examples
     ("gained", "lost", "expected"),
     [
         (0, 0, "no clear difference"),
-        (4, 0, "no clear difference"),
+        (5, 0, "no clear difference"),
         (6, 0, "gains"),
         (0, 6, "loses"),
         (8, 2, "no clear difference"),
@@ -73,3 +78,16 @@ def test_verdict_is_omitted_without_baseline():
     assert "verdict" not in north
     assert "alone" not in north
     assert north["together"]["accuracy"] == 1.0
+
+
+def test_personalized_model_is_reported_beside_the_common_model():
+    part = Examples(torch.zeros(8, 1), torch.ones(8).long(), held_by=torch.zeros(8).long())
+    data = Data("some", part, part, "classification", (1,), 2, ("no", "yes"), {}, holders=("North",))
+    wrong, right = (lambda name, row=row: lambda examples: row.expand(8, 2) for row in torch.eye(2))
+    (north,) = compare_members(data, {"n": "North"}, wrong, wrong, right)
+    assert (north["together"]["accuracy"], north["verdict"]) == (0, "no clear difference")
+    assert (north["personalized"]["accuracy"], north["personalized_verdict"]) == (1, "gains")
+    console = Console(file=io.StringIO(), width=120)
+    print_gains(console, [north], SCENARIOS["hospital"])
+    common, personalized = console.file.getvalue().split("→ personalized model")
+    assert ("0 % → 100 %" in common, "0 % → 100 %" in personalized) == (False, True)

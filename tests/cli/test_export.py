@@ -86,6 +86,14 @@ def test_privacy_budget_withholds_totals_and_warns(run: Run) -> None:
     assert not any(number in card(run, "run") for number in ("321", "0.912"))
 
 
+def test_threshold_is_attributed_to_the_site_and_withheld_under_a_budget(run: Run) -> None:
+    write_clinic_model(MODEL, decision_weights=(1.0, 4.0))
+    assert mentions(card(run, MODEL), "20.0 %", "frequencies at this site", "decision weights")
+    save_model_source(MODEL, ReleaseSource("patients"))
+    set_limit("patients", Limit(1.0))
+    assert "20.0 %" not in card(run, MODEL)
+
+
 def test_folder_with_several_models_is_rejected(run: Run) -> None:
     for name in ("alice", "bob"):
         write_clinic_model(MODEL.with_stem(name))
@@ -102,7 +110,10 @@ def test_missing_extra_is_named_after_card_is_written(run: Run, monkeypatch: pyt
 
 @pytest.mark.system
 def test_classifier_encodes_raw_columns_and_applies_decision_weights(run: Run) -> None:
-    labels, probabilities = exported(run, write_clinic_model(MODEL, decision_weights=(1.0, 2.0))).run(None, ROWS)
+    session = exported(run, write_clinic_model(MODEL, decision_weights=(1.0, 2.0)))
+    labels, probabilities = session.run(None, ROWS)
+    respelled = ROWS | {"ward": np.array(["1.0", " köln", "", "Paris"], dtype=object)}
+    assert session.run(None, respelled)[1].tolist() == probabilities.tolist()
     assert labels.tolist() == ["yes", "yes", "no", "no"]
     assert probabilities[:, 1] == pytest.approx(expit(OUTPUTS), abs=1e-7)
 

@@ -7,8 +7,10 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
+from p2pfl.cli.peer import start_verdict
 from p2pfl.cli.peer.start_verdict import add_baseline, print_verdict, record_verdict, wants_baseline
 from p2pfl.learning.verdict.record import Difference, Verdict
+from p2pfl.live.comparison import Comparison
 from tests.support.messages import mentions
 
 GAIN = Difference(0.1, 0.05, 0.15, "better")
@@ -52,3 +54,24 @@ def test_interrupted_baseline_leaves_verdict_with_command(tmp_path):
     print_verdict(console, summary["verdict"])
     assert summary["alone"] is None
     assert mentions(console.file.getvalue(), "skipped", "90.0 %", "--alone only")
+
+
+@pytest.mark.parametrize(("alone", "gives_up"), [("auto", True), ("yes", False)])
+def test_only_automatic_baseline_gives_up_and_keeps_command(tmp_path, monkeypatch, alone, gives_up):
+    monkeypatch.setattr(start_verdict, "_DEADLINE_S", 0)
+    scores, summary = {"together": 0.9, "trivial": 0.5}, {"accuracy": None}
+    record_verdict(summary, verdict(**scores), "p2pfl start --alone only")
+    comparison = SimpleNamespace(
+        add_alone=lambda stopped, _: stopped() or scores.update(alone=0.8), verdict=lambda: verdict(**scores)
+    )
+    add_baseline(Console(file=io.StringIO()), comparison, summary, tmp_path, alone)
+    assert (summary["alone"] is None, bool(summary["verdict"]["command"])) == (gives_up, gives_up)
+
+
+def test_unexpected_errors_are_only_reported(tmp_path):
+    console, warnings = Console(file=io.StringIO()), []
+    add_baseline(console, SimpleNamespace(add_alone=lambda *_: 1 / 0), {}, tmp_path)
+    comparison = Comparison(None, {}, 1, True, warnings.append)
+    comparison._board = SimpleNamespace(verdict=lambda: 1 / 0)
+    assert comparison.verdict() is None
+    assert all(mentions(text, "zero") for text in (console.file.getvalue(), warnings[0]))

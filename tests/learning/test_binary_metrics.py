@@ -3,12 +3,8 @@
 import pytest
 import torch
 
-from p2pfl.learning.inference.binary_metrics import (
-    calibration_error,
-    compute_binary_metrics,
-    positive_class,
-    wilson_interval,
-)
+from p2pfl.learning.decision import positive_class
+from p2pfl.learning.inference.binary_metrics import calibration, compute_binary_metrics, wilson_interval
 
 
 def _outputs(scores):
@@ -32,7 +28,6 @@ def test_metrics_match_hand_computed_values():
         (("ill", "not ill"), "ill"),
         (("case", "control"), "case"),
         (("benign", "malignant"), "malignant"),
-        (("cat", "dog"), "dog"),
         (("normal", "notable"), "notable"),
         (("cancer", "no_cancer"), "cancer"),
         (("cancer", "cancer-free"), "cancer"),
@@ -47,7 +42,17 @@ def test_metrics_match_hand_computed_values():
     ],
 )
 def test_positive_class_is_chosen_by_label_name(labels, case):
-    assert labels[positive_class(labels)[0]] == case
+    assert positive_class(labels) == (labels.index(case), "name")
+
+
+def test_names_decide_in_either_order():
+    pairs = (
+        "1/2,stage 1/stage 4,stage-2/stage-10,N0/N1,0.0/1.0,B/M,HER2-/HER2+,uninfected/pneumonia,well/sick,"
+        "survived/died,survivor/nonsurvivor,ham/spam,legit/fraud,loyal/churn,paid/default,healthy/unhealthy,good/bad"
+    )
+    for pair in pairs.split(","):
+        labels = pair.split("/")
+        assert (positive_class(labels), positive_class(labels[::-1])) == ((1, "name"), (0, "name")), pair
 
 
 def test_first_class_can_be_positive():
@@ -82,12 +87,13 @@ def test_wilson_interval_matches_reference_values():
     assert wilson_interval(0, 0) is None
 
 
-def test_rarer_class_is_positive_unless_names_decide():
-    assert positive_class(("churned", "stayed"), [10, 90]) == (0, "rarity")
-    assert positive_class(("no", "yes"), [10, 90]) == (1, "name")
+@pytest.mark.parametrize("labels", [("cat", "dog"), ("M", "F"), ("type 1", "gestational")])
+def test_second_class_is_positive_unless_names_decide(labels):
+    assert positive_class(labels) == (1, "order")
 
 
-def test_calibration_error_compares_probability_with_frequency():
+def test_calibration_is_brier_score_and_ratio_of_observed_to_expected_cases():
     outputs = torch.tensor([[0.25, 0.75]] * 4).log()
-    assert calibration_error(outputs, torch.tensor([1, 1, 1, 0])) == pytest.approx(0, abs=1e-6)
-    assert calibration_error(outputs, torch.tensor([1, 0, 0, 0])) == pytest.approx(0.5)
+    assert calibration(outputs, torch.tensor([1, 1, 1, 0]), 1) == pytest.approx((3 / 16, 1))
+    assert calibration(outputs, torch.tensor([1, 0, 0, 0]), 0) == pytest.approx((7 / 16, 3))
+    assert calibration(_outputs([-1000]), torch.tensor([1]), 1) == (1, None)

@@ -1,5 +1,7 @@
 """Tests for the verdict: the paired test, the decision rule for rare classes, and the scores of several models."""
 
+from dataclasses import replace
+
 import msgspec
 import pytest
 import torch
@@ -50,6 +52,18 @@ def test_equal_results_only_show_equality_with_enough_rows(rows, outcome):
     assert paired_difference(torch.zeros(rows).double(), ROWS[:rows], 0 * ROWS[:rows]).outcome == outcome
 
 
+@pytest.mark.parametrize(
+    ("gained", "lost", "outcome"), [(5, 0, "no clear difference"), (6, 0, "better"), (16, 7, "too few rows")]
+)
+def test_outcome_follows_from_both_bounds(gained, lost, outcome):
+    changes = (gained > ROWS).double() - (200 - lost <= ROWS).double()
+    assert paired_difference(changes, ROWS, 0 * ROWS).outcome == outcome
+
+
+def test_any_error_is_worse_than_a_perfect_baseline():
+    assert paired_difference(torch.ones(200).double(), ROWS, 0 * ROWS, error=0.0).outcome == "worse"
+
+
 def classes(*counts: int) -> Data:
     targets = torch.arange(len(counts)).repeat_interleave(torch.tensor(counts))
     part = Examples(torch.zeros(len(targets), 1), targets)
@@ -60,16 +74,23 @@ def classes(*counts: int) -> Data:
     ("counts", "settings", "expected"),
     [
         ((980, 20), {"stop_after": 5}, (1.0, 25.0)),
+        ((901, 99), {"stop_after": 5}, (1.0, 1.08)),
         ((600, 280, 20), {"stop_after": 5}, (1.0, 1.0, 3.0)),
         ((800, 200), {"stop_after": 5}, msgspec.UNSET),
         ((980, 20), {}, msgspec.UNSET),
         ((980, 20), {"stop_after": 5, "epsilon": 1.0}, msgspec.UNSET),
     ],
-    ids=["two classes", "three classes", "not rare", "fixed rounds", "private"],
+    ids=["two classes", "barely rare", "three classes", "not rare", "fixed rounds", "private"],
 )
 def test_only_rare_classes_get_decision_weights(counts, settings, expected):
     data = classes(*counts)
     assert compute_decision_weights(data, data.labels, NetworkRecipe(**settings)) == expected
+
+
+def test_class_that_is_negative_by_name_gets_no_weight():
+    data, recipe = classes(960, 40), NetworkRecipe(stop_after=5)
+    for labels, expected in ((("ill", "well"), msgspec.UNSET), (("well", "ill"), (1.0, 12.5))):
+        assert compute_decision_weights(replace(data, labels=labels), labels, recipe) == expected
 
 
 def test_decision_weights_lower_the_threshold():

@@ -16,7 +16,7 @@ def write_run(folder, name: str) -> None:
 
 def peer_verdict(**changes) -> dict:
     """Return the `verdict` in the summary of a peer that trained on two classes."""
-    names = ("AUC", "accuracy", "sensitivity", "specificity", "calibration error")
+    names = ("AUC", "accuracy", "sensitivity", "specificity", "Brier score")
     values = {
         "together": (0.91, 0.86, 0.8, 0.87, 0.021),
         "alone": (0.84, 0.83, 0.7, 0.85, 0.064),

@@ -5,20 +5,21 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 import torch
+from scipy.special import bdtr
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.learning.inference.binary_metrics import compute_binary_metrics
-from p2pfl.learning.verdict.difference import paired_difference
 
 Verdict: TypeAlias = Literal["gains", "loses", "no clear difference"]
 Outputs: TypeAlias = Callable[[Examples], torch.Tensor]  # maps a batch of samples to a model's outputs
 
 
 def verdict(together: torch.Tensor, alone: torch.Tensor) -> Verdict:
-    """Decide whether training together is significantly better or worse, given each model's correct predictions."""
-    samples = torch.arange(len(together))
-    outcome = paired_difference(together.double() - alone.double(), samples, 0 * samples).outcome
-    return "gains" if outcome == "better" else "loses" if outcome == "worse" else "no clear difference"
+    """Decide by McNemar's exact test whether training together is better or worse, given the correct predictions."""
+    gained, lost = int((together & ~alone).sum()), int((alone & ~together).sum())
+    if gained == lost or 2 * bdtr(min(gained, lost), gained + lost, 0.5) >= 0.05:
+        return "no clear difference"
+    return "gains" if gained > lost else "loses"
 
 
 def compare_members(
@@ -35,7 +36,7 @@ def compare_members(
         holders: Mapping from each member's name to the data holder whose samples the member trained on.
         together: Function that takes a member's name and returns its collaboratively trained model.
         alone: Function that takes a member's name and returns its local-only model, or None if there is none.
-        personalized: The same for a member's personalized model, which replaces `together` on its own samples.
+        personalized: The same for a member's personalized model, which is only tested on its own samples.
 
     Returns:
         One dictionary per member, in the format of `summary.json`. It contains the metrics on the member's own test
@@ -50,19 +51,13 @@ def compare_members(
         is_local = data.test.held_by == holder_index
         together_outputs, alone_model = together(name)(data.test), alone(name)
         alone_outputs = None if alone_model is None else alone_model(data.test)
-        results.append(
-            {
-                "name": name,
-                "holder": holder,
-                "trained_on": train_counts[holder_index],
-                **_compare_outputs(
-                    (personalized(name) or together(name))(data.test)[is_local],
-                    None if alone_outputs is None else alone_outputs[is_local],
-                    data.test.targets[is_local],
-                ),
-                "everyone": _compare_outputs(together_outputs, alone_outputs, data.test.targets),
-            }
-        )
+        own = None if alone_outputs is None else alone_outputs[is_local], data.test.targets[is_local]
+        result = {"name": name, "holder": holder, "trained_on": train_counts[holder_index]}
+        result |= _compare_outputs(together_outputs[is_local], *own)
+        if (tuned_model := personalized(name)) is not None:
+            tuned = _compare_outputs(tuned_model(data.test)[is_local], *own)
+            result |= {"personalized": tuned["together"], "personalized_verdict": tuned.get("verdict", "")}
+        results.append(result | {"everyone": _compare_outputs(together_outputs, alone_outputs, data.test.targets)})
     return results
 
 

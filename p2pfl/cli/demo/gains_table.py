@@ -1,6 +1,6 @@
 """Prints a table and a written summary of how much each demo peer gains from collaborative training."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -23,7 +23,7 @@ def print_gains(console: Console, members: Sequence[Mapping[str, Any]], scenario
     console.print(Text(f"Results on each {scenario.member}'s own test {scenario.example}s", style="bold"))
     console.print()
     if len(members) <= _MAX_ROWS:
-        _print_member_table(console, members, scenario)
+        _print_member_table(console, members, scenario, "model trained together")
     else:
         _print_accuracy_summary(console, members)
     lines = _explain_gains(members, scenario)
@@ -31,6 +31,13 @@ def print_gains(console: Console, members: Sequence[Mapping[str, Any]], scenario
         console.print()
     for line in lines:
         print_prose(console, line)
+    having = [member for member in members if "personalized" in member]
+    tuned = [{**each, "together": each["personalized"], "verdict": each["personalized_verdict"]} for each in having]
+    if 0 < len(tuned) <= _MAX_ROWS:
+        console.print()
+        _print_member_table(console, tuned, scenario, "personalized model")
+    if tuned and all(member["verdict"] for member in tuned):
+        print_prose(console, f"With a personalized model, {_summarize_verdicts(tuned)}")
 
 
 def print_combined_gains(console: Console, members: Sequence[Mapping[str, Any]], scenario: Scenario) -> None:
@@ -46,7 +53,7 @@ def print_combined_gains(console: Console, members: Sequence[Mapping[str, Any]],
         console.print()
 
 
-def _print_member_table(console: Console, members: Sequence[Mapping[str, Any]], scenario: Scenario) -> None:
+def _print_member_table(console: Console, members: Sequence[Mapping[str, Any]], scenario: Scenario, model: str) -> None:
     has_baseline = all("alone" in member for member in members)
     is_binary = all("auc" in member["together"] for member in members)
     columns: list[str | TableColumn] = [scenario.member, number_column("tested on")]
@@ -65,18 +72,12 @@ def _print_member_table(console: Console, members: Sequence[Mapping[str, Any]], 
     for member in members:
         metrics = [member[name] for name in ("alone", "together") if name in member]
         row = [printable(member["holder"]), _format_test_size(member, scenario)]
-        row += [_format_percent(member["counts"]["accuracy"])] if has_counts else []
-        row.append(_format_change(metrics, "accuracy", _format_percent))
+        row += [_format_change([member["counts"]], "accuracy")] if has_counts else []
+        row.append(_format_change(metrics, "accuracy"))
         row += [member["verdict"]] if verdicts_differ else []
-        if is_binary:
-            row += [
-                _format_change(metrics, "auc", _format_two_decimals),
-                _format_change(metrics, "sensitivity", _format_percent),
-                _format_change(metrics, "specificity", _format_percent),
-            ]
+        row += [_format_change(metrics, name) for name in ("auc", "sensitivity", "specificity") if is_binary]
         rows.append(row)
-    if has_baseline:
-        print_prose(console, "Each cell shows: model trained alone → model trained together.")
+    print_prose(console, f"Each cell shows: {'model trained alone → ' * has_baseline}{model}.")
     print_table(console, columns, rows, keys=1)
 
 
@@ -106,16 +107,9 @@ def _positive_class_name(scenario: Scenario) -> str:
     return list(scenario.classes.values())[1] if len(scenario.classes) > 1 else "cases"
 
 
-def _format_change(metrics: Sequence[Mapping[str, Any]], name: str, format_value: Callable[[float], str]) -> str:
-    return " → ".join("–" if values[name] is None else format_value(values[name]) for values in metrics)
-
-
-def _format_percent(fraction: float) -> str:
-    return f"{100 * fraction:.0f} %"
-
-
-def _format_two_decimals(fraction: float) -> str:
-    return f"{fraction:.2f}"
+def _format_change(metrics: Sequence[Mapping[str, Any]], name: str) -> str:
+    values = (each[name] for each in metrics)
+    return " → ".join("–" if v is None else f"{v:.2f}" if name == "auc" else f"{100 * v:.0f} %" for v in values)
 
 
 def _explain_gains(members: Sequence[Mapping[str, Any]], scenario: Scenario) -> list[str]:
@@ -131,7 +125,7 @@ def _explain_gains(members: Sequence[Mapping[str, Any]], scenario: Scenario) -> 
     if all("verdict" in member for member in members):
         verdicts = _summarize_verdicts(members)
         lines.append(verdicts[0].upper() + verdicts[1:])
-        lines.append("A difference is clear if it is statistically significant (p < 0.05 in a paired test).")
+        lines.append("A difference is clear if it is statistically significant (p < 0.05 in an exact paired test).")
     lines += filter(None, (_class_imbalance_note(member, scenario) for member in members[:_MAX_ROWS]))
     if scenario.classes and all("auc" in member["together"] for member in members):
         label, class_name = list(scenario.classes.items())[1]

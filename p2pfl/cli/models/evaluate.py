@@ -70,7 +70,7 @@ def command(
         typer.Option(
             metavar="CLASS",
             help="Positive class of a binary classifier, such as ill, for computing sensitivity and specificity.",
-            show_default="inferred from the class names, or else the rarer class",
+            show_default="inferred from the class names, or else the second class",
         ),
     ] = None,
     use_all: Annotated[bool, typer.Option("--all", help="Use all rows, even those that were trained on.")] = False,
@@ -353,9 +353,10 @@ def _binary_metrics(
     """
     import msgspec
 
+    from p2pfl.learning.decision import positive_class
     from p2pfl.learning.inference import binary_metrics as binary
 
-    index, reason = binary.positive_class(labels, true.bincount().tolist()) if case is None else (case, "")
+    index, reason = positive_class(labels) if case is None else (case, "")
     target, label = metadata.preparation.get("target"), labels[index]
     metrics = binary.compute_binary_metrics(outputs, true, index, metadata.decision_weights)
     sample_counts = {"sensitivity": metrics.cases, "specificity": metrics.others}
@@ -364,7 +365,8 @@ def _binary_metrics(
         for name, count in sample_counts.items()
     }
     case_label = f"{printable(str(target))} = {label}" if target else label
-    others = {"case_reason": reason, "calibration_error": binary.calibration_error(outputs, true)}
+    brier_score, ratio = binary.calibration(outputs, true, index)
+    others = {"case_reason": reason, "brier_score": brier_score, "observed_to_expected": ratio}
     return {"case": case_label, **msgspec.to_builtins(metrics), **intervals, **others}
 
 

@@ -11,6 +11,7 @@ from rich.text import Text
 
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.learning.verdict.record import format_metric
 from p2pfl.printable import pluralize, printable
 
 _MAX_MATRIX_CLASSES = 20  # a confusion matrix with more classes is unreadable
@@ -56,13 +57,13 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
 
 
 def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
-    auc = "–" if metrics["auc"] is None else f"{metrics['auc']:.3f}"
+    auc, ratio = format_metric("AUC", metrics["auc"]), format_metric("O/E ratio", metrics["observed_to_expected"])
     sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
     choice = f"\nThe positive class is chosen by {metrics['case_reason']}. To choose it yourself, add --case CLASS."
     return (
         f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
         f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}\n"
-        f"calibration error {printing.format_percent(metrics['calibration_error'])}"
+        f"calibration: Brier score {metrics['brier_score']:.3f} (ideal: 0), observed/expected cases {ratio} (ideal: 1)"
     ) + choice * bool(metrics["case_reason"])
 
 

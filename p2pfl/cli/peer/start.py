@@ -393,7 +393,7 @@ def command(
         )
         result = run.run()
         if result.verdict and result.mixed and not run.stop_requested and wants_baseline(alone, result):
-            add_baseline(console, live_peer.comparison(), run.summary, folder)
+            add_baseline(console, live_peer.comparison(), run.summary, folder, alone)
         resume_hint = resume_command(context, network, folder) if run.can_resume else ""
         browser_page.show_result(run.summary, [resume_hint] if resume_hint else [])
     if json:

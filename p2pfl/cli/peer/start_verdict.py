@@ -1,5 +1,6 @@
 """Trains the local-only baseline at the end of `p2pfl start`, and prints the verdict."""
 
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,7 +10,6 @@ from rich.console import Console
 
 from p2pfl.cli.output.printing import print_line, print_prose
 from p2pfl.cli.output.tables import number_column, print_table, text_column
-from p2pfl.errors import P2pflError
 from p2pfl.learning.verdict.record import MAE, Verdict
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from p2pfl.live.result import Result
 
 _MAX_ALONE_S = 30.0  # a baseline that is expected to take longer is only trained on request
+_DEADLINE_S = 60.0  # the estimate can be far too low, for example if training alone converges later
 
 
 def record_verdict(summary: PeerSummary, verdict: Verdict | None, command: str = "") -> None:
@@ -40,20 +41,24 @@ def wants_baseline(alone: str, result: "Result") -> bool:
     return alone == "yes" or (alone == "auto" and estimate_s < _MAX_ALONE_S)
 
 
-def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path) -> None:
+def add_baseline(console: Console, comparison: "Comparison", summary: Any, folder: Path, alone: str = "yes") -> None:
     """Train the local-only model, and update the summary and its file. An error or Ctrl-C only ends this training."""
     text = "training on this peer's data only, for comparison (Ctrl-C skips this)"
+    deadline = time.monotonic() + (_DEADLINE_S if alone == "auto" else float("inf"))
     try:
         if not console.is_terminal:
             print_line(console, text)
         with console.status(text) as status:
-            comparison.add_alone(lambda: False, lambda round: status.update(f"{text}: round {round}"))
-        record_verdict(summary, comparison.verdict())
-        RunFolder(folder).write_summary(summary)
+            comparison.add_alone(lambda: time.monotonic() >= deadline, lambda n: status.update(f"{text}: round {n}"))
+        if time.monotonic() >= deadline:
+            print_line(console, f"skipped the comparison with training alone, which takes more than {_DEADLINE_S:g} s")
+        elif (verdict := comparison.verdict()) is not None:
+            record_verdict(summary, verdict)
+            RunFolder(folder).write_summary(summary)
     except KeyboardInterrupt:
         print_line(console, "skipped the comparison with training alone")
-    except (P2pflError, OSError) as error:
-        print_line(console, f"cannot add the comparison with training alone to {folder}: {error}")
+    except Exception as error:  # the run has finished, and its results must still be printed
+        print_line(console, f"cannot add the comparison with training alone to {folder}: {error!r}")
 
 
 def print_verdict(console: Console, entry: Mapping[str, Any] | None) -> None:

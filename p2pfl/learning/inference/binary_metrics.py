@@ -1,21 +1,11 @@
 """Computes the binary classification metrics used in medicine: AUC, sensitivity, specificity and calibration."""
 
-import re
-from collections.abc import Sequence
 from math import sqrt
 
 import msgspec
 import torch
 
 from p2pfl.learning.decision import Weights, decide
-
-_WORD = re.compile(r"-?\d+|[A-Z]+(?![a-z])|[^\W\d_][^\W\dA-Z_]*")  # also splits camelCase and snake_case
-_NEGATIONS = re.compile("no[nt]?|none|never|without|free|absent|neg(ative)?|false|nein|nicht|keine?|ohne|sans|sin")
-_NEGATIVE_WORDS = re.compile("0|-1|n|healthy|well|normal|benign|nevus|controls?|alive|surviv.*|ham|ok|gesund|sain|sano")
-_POSITIVE_WORDS = re.compile(
-    "1|y|yes|ja|oui|true|pos(itive)?|present|cases?|ill|sick|diseased?|abnormal|malignant|cancer|tumou?r|melanoma|"
-    "dead|died|death|spam|fraud"
-)
 
 
 class BinaryMetrics(msgspec.Struct, frozen=True):
@@ -29,23 +19,6 @@ class BinaryMetrics(msgspec.Struct, frozen=True):
     auc: float | None  # probability that a random positive sample scores higher than a random negative one
     sensitivity: float | None  # true positive rate
     specificity: float | None  # true negative rate
-
-
-def positive_class(labels: Sequence[str], counts: Sequence[int] = ()) -> tuple[int, str]:
-    """Return the index of the positive class among two, and what it was chosen by: "name", or else "rarity"."""
-    first, second = _polarity(labels[0], labels[1]), _polarity(labels[1], labels[0])
-    if first != second:
-        return int(second > first), "name"
-    return int(len(counts) < 2 or counts[1] <= counts[0]), "rarity"
-
-
-def _polarity(label: str, other: str) -> int:
-    """Return 1 if a class name denotes a finding, -1 if it denotes its absence, and 0 if it is neutral."""
-    words, other_words = ([word.lower() for word in _WORD.findall(name)] for name in (label, other))
-    prefix = "".join(words).removesuffix("".join(other_words))  # as in nonsmoker beside smoker
-    is_negated = any(map(_NEGATIONS.fullmatch, [*words, prefix]))
-    sign = -1 if any(map(_NEGATIVE_WORDS.fullmatch, words)) else int(any(map(_POSITIVE_WORDS.fullmatch, words)))
-    return -(sign or 1) if is_negated else sign
 
 
 def compute_binary_metrics(
@@ -98,8 +71,8 @@ def placements(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return result
 
 
-def calibration_error(outputs: torch.Tensor, targets: torch.Tensor) -> float:
-    """Return the mean gap between predicted probability and observed frequency, over ten ranges of probability."""
-    probabilities = outputs.double().softmax(1)[:, 1].nan_to_num()
-    gaps = (10 * probabilities).long().clamp(max=9).bincount(probabilities - targets)
-    return float(gaps.abs().sum()) / len(targets)
+def calibration(outputs: torch.Tensor, targets: torch.Tensor, positive_class: int) -> tuple[float, float | None]:
+    """Return the Brier score, and the ratio of observed to expected cases, or None if no case is expected."""
+    risks, is_case = outputs.double().softmax(1)[:, positive_class].nan_to_num(), (targets == positive_class).double()
+    expected = float(risks.sum())
+    return float((risks - is_case).square().mean()), float(is_case.sum()) / expected if expected > 1e-6 else None

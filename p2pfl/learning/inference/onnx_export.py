@@ -30,6 +30,7 @@ except ImportError as error:
     raise MissingExtra("onnx", "the packages for ONNX export") from error
 
 _TOLERANCE = 1e-5
+_LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize)  # ONNX needs a key for each spelling
 _PILLOW_ONE = 1 << 22  # Pillow resizes with fixed-point weights of this precision
 _ADVICE = "To write only the model card, add --card-only. The model still works with p2pfl.load_model."
 
@@ -66,8 +67,10 @@ def _encode(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Ten
             features.append((position, column.mean, column.std))
         else:
             features += [(position, index, 0) for index in range(len(column.categories))]
-            spellings = (str, str.lower, str.upper, str.title, str.capitalize)
-            keys = sorted({"", *(spell(name) for name in column.categories for spell in spellings)})
+            names = {spell(name) for name in column.categories for spell in _LETTER_CASES}
+            numbers = pd.to_numeric(pd.Series(column.categories), errors="coerce").dropna().astype(float)
+            names |= {format(number, style) for number in numbers for style in ("", ".15g", ".2f")}
+            keys = sorted({"", *(key for name in names for key in (name, f" {name}", f"{name} ", f" {name} "))})
             indices = preprocessing.category_indices(pd.Series([key or None for key in keys]), column.categories)
             values = _look_up(values, keys_strings=keys, values_int64s=indices.tolist()).double()
         cells.append(values)

@@ -2,15 +2,17 @@
 
 import torch
 from scipy.special import stdtrit
+from torch import Tensor
 
 from p2pfl.learning.verdict.record import Difference, Outcome
 
 _MIN_GROUPS = 5  # with fewer independent units in a stratum, the variance cannot be estimated
+_MIN_DIFFERING = 6  # fewer units that all favor one model do so by chance in more than 5 % of cases
 _NARROW = 0.05  # an interval within this fraction of the metric's scale shows that any difference is small
 
 
 def paired_difference(
-    changes: torch.Tensor, groups: torch.Tensor, strata: torch.Tensor, *, is_auc: bool = False, error: float = 0.0
+    changes: Tensor, groups: Tensor, strata: Tensor, *, is_auc: bool = False, error: float | None = None
 ) -> Difference:
     """Estimate the difference in a metric that averages a per-sample score within each stratum and then over strata.
 
@@ -22,7 +24,7 @@ def paired_difference(
         groups: Each sample's group. Only samples of different groups are treated as independent.
         strata: Each sample's class if the metric weights all classes equally, or else a constant.
         is_auc: Whether the scores are placement values, of which each class alone averages to the AUC.
-        error: The second model's mean error if the scores are errors, so that lower is better. 0 for fractions.
+        error: The second model's mean error if the scores are errors, so that lower is better. None for fractions.
 
     Source: DeLong, DeLong and Clarke-Pearson, "Comparing the areas under two or more correlated ROC curves", 1988.
     """
@@ -36,9 +38,12 @@ def paired_difference(
     weights = (1.0 if is_auc else 1 / len(sizes)) / sizes
     variance = groups.bincount(weights[strata] * (changes - means[strata])).square().sum() * units / (units - 1)
     # The difference of two unrelated placement values has a variance of 1/6.
-    variance += weights.square().sum() * (changes.square().mean() if error else 1 / 6 if is_auc else 1.0)
+    variance += weights.square().sum() * (changes.square().mean() if error is not None else 1 / 6 if is_auc else 1.0)
     margin = float(stdtrit(units - 1, 0.975)) * float(variance.sqrt())
-    outcome: Outcome = "no clear difference" if margin <= _NARROW * (error or 1.0) else "too few rows"
+    if groups.bincount(changes).count_nonzero() < _MIN_DIFFERING:
+        margin = max(margin, abs(value))
+    is_narrow = abs(value) + margin <= _NARROW * (1.0 if error is None else error)
+    outcome: Outcome = "no clear difference" if is_narrow else "too few rows"
     if abs(value) > margin:
-        outcome = "better" if (value < 0 if error else value > 0) else "worse"
+        outcome = "better" if (value > 0 if error is None else value < 0) else "worse"
     return Difference(value, value - margin, value + margin, outcome)

@@ -71,7 +71,8 @@ def format_metric(metric: str, value: float | None) -> str:
     """Format a value of a metric in `Verdict.scores`."""
     if value is None:
         return "–"
-    return f"{value:.4g}" if metric == MAE else f"{value:.3f}" if metric in ("AUC", "R²") else f"{100 * value:.1f} %"
+    style = {MAE: ".4g", "AUC": ".3f", "R²": ".3f", "Brier score": ".3f", "O/E ratio": ".2f"}.get(metric)
+    return format(value, style) if style else f"{100 * value:.1f} %"
 
 
 def conclude(verdict: Verdict) -> Verdict:

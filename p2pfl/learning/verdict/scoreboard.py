@@ -3,7 +3,7 @@
 import torch
 
 from p2pfl.data.examples import NO_CLASS, Examples
-from p2pfl.learning.decision import class_counts, decide, describe_decision, rare_classes
+from p2pfl.learning.decision import class_counts, decide, describe_decision, positive_class, rare_classes
 from p2pfl.learning.inference import binary_metrics as binary
 from p2pfl.learning.models.next_word import is_in_top3, next_word_probabilities
 from p2pfl.learning.training.peer_metrics import outputs_and_targets
@@ -83,7 +83,7 @@ class Scoreboard:
         test, first = self._test, next(iter(self._results))
         test_counts = [count for count in class_counts(test) if count]
         is_binary = len(self._labels) == 2 and test.targets.ndim == 1
-        positive, reason = binary.positive_class(self._labels, class_counts(self._train)) if is_binary else (0, "")
+        positive, reason = positive_class(self._labels) if is_binary else (0, "")
         is_balanced = bool(rare_classes(test_counts) or self._metadata.decision_weights) and len(test_counts) > 1
         is_balanced &= is_binary or (min(test_counts, default=0) >= _MIN_CLASS_ROWS and not self._is_top3)
         metric = MAE if self._is_regression else "top-3 accuracy" if self._is_top3 else "accuracy"
@@ -97,13 +97,15 @@ class Scoreboard:
         strata = test.targets if is_balanced else torch.zeros_like(units)
 
         def versus(name: str) -> Difference:
-            changes, error = scored[first][0] - scored[name][0], scores[name].get(MAE) or 0.0
+            changes, error = scored[first][0] - scored[name][0], scores[name].get(MAE)
             return paired_difference(changes, units, strata, is_auc=metric == "AUC", error=error)
 
         notes = [*self.notes, describe_decision(self._labels, self._metadata.decision_weights)]
         if is_binary:
             cases = pluralize(int((test.targets == positive).sum()), "test row")
             notes.append(f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}.")
+            notes.append("To choose the other one, use p2pfl evaluate --case CLASS." * (reason == "order"))
+            notes.append("The ideal Brier score is 0, and the ideal ratio of observed to expected cases (O/E) is 1.")
         if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
             notes.append("The model's accuracy is only that of always predicting the majority class.")
         return conclude(
@@ -134,7 +136,7 @@ class Scoreboard:
             is_correct = decide(result.softmax(1), weights) == targets
             found = binary.compute_binary_metrics(result, targets, positive, weights)
             others = {"AUC": found.auc, "sensitivity": found.sensitivity, "specificity": found.specificity}
-            others["calibration error"] = binary.calibration_error(result, targets)
+            others["Brier score"], others["O/E ratio"] = binary.calibration(result, targets, positive)
         hits = is_correct[targets != NO_CLASS].double()
         others = {"top-3 accuracy" if self._is_top3 else "accuracy": float(hits.mean()), **others}
         if metric == "balanced accuracy":

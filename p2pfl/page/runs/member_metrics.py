@@ -34,6 +34,8 @@ class _MemberResult(msgspec.Struct, frozen=True, omit_defaults=True):
     together: _TestMetrics
     alone: _TestMetrics | None = None  # None if no baselines were trained
     counts: _TestMetrics | None = None  # word-count baseline of the keyboard demo
+    personalized: _TestMetrics | None = None
+    personalized_verdict: str = ""
     holder: str = ""
     trained_on: int = 0
     tested_on: int = 0

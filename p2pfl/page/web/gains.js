@@ -28,12 +28,15 @@ export function Gains({ run }) {
   const onAllSamples = members.flatMap(({ everyone, ...member }) =>
     everyone ? [{ ...member, verdict: everyone.verdict }] : [],
   );
+  const tuned = members.map((member) => ({ ...member, verdict: member.personalized_verdict }));
+  const tunedOutcomes = summarizeOutcomes(run, tuned, "With a personalized model");
   const withCounts = members.filter(({ counts }) => counts);
   const unclear = members.some(({ verdict }) => verdict && verdict !== GAINS && verdict !== LOSES);
   const MemberView = members.length > MAX_LISTED ? MemberPlot : isBinary ? MemberCards : MemberTable;
   return html`
     <div class="gains">
       <p class="lead">${summarizeOutcomes(run, members, `On their own ${samples}`)}</p>
+      ${tunedOutcomes && html`<p>${tunedOutcomes}</p>`}
       ${onAllSamples.length > 0 &&
       html`<p>
         ${summarizeOutcomes(run, onAllSamples, `On the ${samples} of all ${memberNoun(run)}s`)}${" "}
@@ -126,7 +129,7 @@ function MemberCards({ run, members }) {
 }
 
 function MemberCard({ run, member }) {
-  const { alone, together, trained_on: trained, tested_on: tested } = member;
+  const { alone, together, personalized, trained_on: trained, tested_on: tested } = member;
   const shown = METRICS.filter(({ id }) => together[id] !== undefined || alone?.[id] !== undefined);
   const samples = `${sampleNoun(run)}s`;
   return html`
@@ -140,6 +143,7 @@ function MemberCard({ run, member }) {
           <td></td>
           ${alone && html`<th scope="col">alone</th>`}
           <th scope="col">together</th>
+          ${personalized && html`<th scope="col">personalized</th>`}
         </tr>
       </thead>
       <tbody>
@@ -149,6 +153,8 @@ function MemberCard({ run, member }) {
               <th scope="row">${metric.name}</th>
               ${alone && html`<td><${MetricValue} metric=${metric} values=${alone} tested=${tested} /></td>`}
               <td class="best"><${MetricValue} metric=${metric} values=${together} tested=${tested} /></td>
+              ${personalized &&
+              html`<td><${MetricValue} metric=${metric} values=${personalized} tested=${tested} /></td>`}
             </tr>
           `,
         )}
@@ -207,7 +213,7 @@ export function MetricDefinitions({ run, positive }) {
     Specificity: `The fraction of ${describeClass(others)} that the model classifies correctly.`,
     AUC: `How often the model assigns a higher risk to a positive ${sampleNoun(run)} than to a negative one. A value of
       0.5 is random guessing, and 1 is perfect.`,
-    ...(positive && { "Calibration error": "The mean gap between predicted probabilities and observed frequencies." }),
+    ...(positive && { "Brier score": "The mean squared difference between predicted probability and outcome." }),
   };
   return html`
     <dl class="terms">
@@ -279,7 +285,7 @@ function MemberPlot({ run, members }) {
 /** Return the metrics of all members as [header, rows], for CSV export. */
 function membersToTable(run) {
   const { members } = run.facts;
-  const variants = ["counts", "alone", "together"].filter((variant) => members.some((member) => member[variant]));
+  const variants = ["counts", "alone", "together", "personalized"].filter((key) => members.some((each) => each[key]));
   const ids = [...METRICS.map(({ id }) => id), "cases", "others"].filter((id) =>
     members.some(({ together }) => together[id] !== undefined),
   );
