@@ -18,6 +18,7 @@ _GROUPS = (
     ("optimizer", "lr"),
     ("lr",),
     ("batch_size",),
+    ("drop_last",),
     ("steps",),
     ("epochs",),
     ("topology",),
@@ -51,7 +52,7 @@ def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     if is_private:
         return {"model": "logistic", "lr": 1.0, "batch_size": 128}
     training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": 0.01, "batch_size": 128, "steps": 10}
-    return {"model": "tabm", **training, "rounds": 150, "stop_after": 20}
+    return {"model": "tabm", **training, "drop_last": True, "rounds": 150, "stop_after": 20}
 
 
 def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:

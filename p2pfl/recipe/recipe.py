@@ -50,6 +50,7 @@ class LocalTraining(TypedDict):
     stepping: NotRequired[OptimizerConfig]  # omitted for plain SGD with a constant `lr`
     named_loss: NotRequired[NamedLoss]  # omitted if the loss is `auto`
     rollback: NotRequired[bool]  # omitted if False
+    drop_last: NotRequired[bool]  # omitted if False
     class_weight: NotRequired[str]  # omitted if the classes are not weighted
 
 
@@ -120,6 +121,8 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
             arguments["named_loss"] = loss
         if self.rollback:
             arguments["rollback"] = True
+        if self.drop_last:
+            arguments["drop_last"] = True
         if self.class_weight:
             arguments["class_weight"] = self.class_weight
         is_default_optimizer = all(

@@ -356,6 +356,15 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         ),
     ] = ""
     batch_size: Annotated[_PositiveInt, SettingInfo("Number of samples per batch.", TRAINING, PROPOSAL_COMMANDS)] = 32
+    drop_last: Annotated[
+        bool,
+        SettingInfo(
+            "Skip the last batch of an epoch if it is incomplete. A few leftover samples give a noisy step.",
+            TRAINING,
+            LIVE_COMMANDS,
+            since="0.2.0",
+        ),
+    ] = False
     alpha: Annotated[
         _NonNegativeFloat,
         SettingInfo(

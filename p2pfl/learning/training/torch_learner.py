@@ -102,6 +102,7 @@ class TorchLearner:
         named_loss: NamedLoss | None = None,
         mixed_precision: str = "",
         rollback: bool = False,
+        drop_last: bool = False,
         class_weight: str = "",
         class_names: Sequence[str] = (),
     ) -> None:
@@ -146,6 +147,7 @@ class TorchLearner:
             mixed_precision: "bfloat16" or "float16" to compute in that dtype where PyTorch considers it safe, as
                 `torch.autocast` does. The weights stay in float32.
             rollback: Whether to repeat a round that diverges, from its initial model and with a lower learning rate.
+            drop_last: Whether to skip the last batch of an epoch if it is smaller than the others.
             class_weight: The class weights in the training loss only: "balanced", or a string such as "yes=5,no=1".
             class_names: The names that `class_weight` refers to, if `train` does not have them.
 
@@ -208,6 +210,7 @@ class TorchLearner:
         self._step_correction: StepCorrection | None = None
         self._poison_labels: Callable[[torch.Tensor], torch.Tensor] | None = None  # label attack, set by `mislead`
         self._local_evaluator: Evaluator | None = None  # for `own_loss`
+        self._drops_last = drop_last
         self._rolls_back = rollback and privacy is None
         self._first_loss: float | None = None  # of the first model, for detecting divergence
         self.rounds = 0
@@ -321,7 +324,7 @@ class TorchLearner:
         is_peer_level = self._private_training is not None and self._private_training.is_peer_level
         initial = self._flat.vector.clone() if is_peer_level or self._outgoing_hook is not None else None
         with DEFAULT_RNG_LOCK:  # time spent waiting for other peers in this process does not count toward the budget
-            attempt = partial(self._train_round, round, budget_s, stopped, even)
+            attempt = partial(self._train_round, round, budget_s, stopped, even or self._drops_last)
             result = self._train_with_rollback(attempt) if self._rolls_back else attempt()
         if self._private_training is not None:
             self._private_training.finish_round(round, result.steps, initial, self._flat.vector)

@@ -31,6 +31,8 @@ def reference_only_reason(problem: Problem) -> str | None:
     train = problem.data.train
     if problem.recipe.optimizer_config.optimizer.own is not None:
         return "the optimizer is custom, and only sgd, adam and adamw can update many peers at once"
+    if problem.recipe.drop_last:
+        return ""
     if problem.recipe.class_weight:
         return "the classes are weighted"
     if problem.recipe.mixed_precision:
