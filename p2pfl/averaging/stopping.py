@@ -7,6 +7,7 @@ from statistics import median
 from typing import Any, Generic, TypeAlias, TypeVar
 
 Losses: TypeAlias = Mapping[Any, float]  # the sum of the loss over the validation samples, by peer
+LOCAL = ""  # the key of this peer's own loss, if it is also part of a sum under another key
 MIN_IMPROVEMENT = 1e-3  # a smaller relative decrease of the loss does not count as an improvement
 _Model = TypeVar("_Model")
 
@@ -15,8 +16,9 @@ _Model = TypeVar("_Model")
 class StoppingRule(Generic[_Model]):
     """Early stopping on losses from a changing set of peers.
 
-    A round is compared with the best round only on the peers that reported both. If there are none, the later round
-    is preferred. Peers that record the same losses reach the same decisions, regardless of the order of the losses.
+    A round is compared with the best round only on the peers that reported both, or else on the `LOCAL` loss. If that
+    is missing too, the later round is preferred, unless only the best round has losses. Peers that record the same
+    losses reach the same decisions, regardless of the order of the losses.
 
     Attributes:
         patience: The number of rounds without improvement after which the run has converged.
@@ -41,9 +43,10 @@ class StoppingRule(Generic[_Model]):
         self.has_converged = round - self.best_round >= self.patience
 
     def _improves(self, losses: Losses) -> bool:
-        pairs = [(loss, self.best_losses[peer]) for peer, loss in losses.items() if peer in self.best_losses]
-        if not pairs:
-            return True
+        common = losses.keys() & self.best_losses.keys()
+        if not common:
+            return bool(losses) or not self.best_losses
+        pairs = [(losses[peer], self.best_losses[peer]) for peer in common - {LOCAL} or common]
         margins = [new - best + MIN_IMPROVEMENT * abs(best) for new, best in pairs]
         if self.is_robust:
             return median((margin > 0) - (margin < 0) for margin in margins) < 0

@@ -355,8 +355,11 @@ class LivePeerRun:
         self._schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._is_persistent:
             column_scales.store_scales(peer.connection.network, model.scales(effect.summed_columns))
+        # Until the peers have agreed on a schema, it is not known which categories and classes the network uses.
+        undecided = () if effect.schema else getattr(model, "schema_notes", ())
         for note in model.notes if isinstance(model, HasSchema) else ():
-            self._warn(note, CHECK_DATA)
+            if note not in undecided:
+                self._warn(note, CHECK_DATA)
         for note in getattr(learner, "notes", ()):
             self._warn(note)
         self.recipe, self._settings = build_network_recipe(settings), dict(settings)
@@ -426,6 +429,8 @@ class LivePeerRun:
         if isinstance(event, Started | ViewTaken) and self._recorder is not None and self.recipe is not None:
             self._recorder.save(member for member in self._members if member.since is not None)
         recipe = self.recipe if isinstance(event, Started) else None
+        for note in getattr(self._config.training.model, "schema_notes", ()) if recipe is not None else ():
+            self._warn(note, CHECK_DATA)
         if recipe is not None and self._is_auto:
             self._is_auto = False
             self.driver.reporter.emit(Told(peer=self._access.peer, text=describe_choices(self._settings)))
@@ -473,8 +478,8 @@ class LivePeerRun:
         layout, peer_id = learner.layout, self._access.peer
         me = next((member for member in self._members if member.peer == peer_id), None)
         settings, stopping = dict(self._settings), self._core.stopping if self._core is not None else None
-        resumed_vector, selection = vector, None
-        if stopping and stopping.best_model is not None and (stopping.has_converged or round == settings["rounds"]):
+        resumed_vector, selection, last_round = vector, None, self.recipe.rounds if self.recipe else 0
+        if stopping and stopping.best_model is not None and (stopping.has_converged or round == last_round):
             settings["rounds"], resumed_vector = round, stopping.best_model  # a converged run is complete
         elif stopping and self.driver.moving_average:
             selection = pack_selection(self.driver.moving_average, stopping)

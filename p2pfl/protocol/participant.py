@@ -291,7 +291,7 @@ class Prepare:
     summed_columns: tuple[str, ...] = ()  # columns whose scales came from a secure sum and should be saved
     include_frozen: bool = False  # whether exchanged models include the frozen parameters; see `frozen_weights`
     is_final: bool = False  # whether the settings are decided; otherwise the driver may reply with `PrepareDeferred`
-    peers: int = 0  # number of waiting peers, from which `auto` chooses the topology
+    peers: int = 0  # number of peers for which `auto` chooses the topology, or 0 for `min_peers`
 
 
 @dataclass(frozen=True)

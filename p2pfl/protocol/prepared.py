@@ -150,7 +150,7 @@ class Prepared:
     selection: State | None = None  # see `CheckpointContents.selection`
     # With `auto`, the fields above describe this peer's provisional choices. Those of the peer that starts the run win.
     request_fingerprint: str = ""  # fingerprint of `settings`, if `auto` was resolved
-    max_peers: int = 0  # the largest number of peers that the choices suit, or 0 for any number
+    suits_peers: Callable[[int], bool] = lambda count: True  # whether the choices suit a number of peers
 
     @property
     def lobby_fingerprint(self) -> str:

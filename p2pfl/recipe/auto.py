@@ -16,7 +16,6 @@ from p2pfl.types import AUTO, Setting
 # another setting, the others keep their defaults. A learning rate, for example, only suits its optimizer.
 _GROUPS = (
     ("optimizer", "lr"),
-    ("lr",),
     ("batch_size",),
     ("drop_last",),
     ("steps",),
@@ -49,10 +48,12 @@ class DataProfile:
 
 
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
+    is_regression = data.outputs == 1
     if is_private:
-        return {"model": "logistic", "lr": 1.0, "batch_size": 128}
-    training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": 0.01, "batch_size": 128, "steps": 10}
-    return {"model": "tabm", **training, "drop_last": True, "rounds": 150, "stop_after": 20}
+        return {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
+    training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": 0.004 if is_regression else 0.01}
+    training |= {"batch_size": 128, "drop_last": True, "steps": 10}
+    return {"model": "tabm", **training, "rounds": 200, "stop_after": 20}
 
 
 def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:
@@ -84,6 +85,7 @@ def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict
         choices["model"] = "log-bilinear"
     needs_tree = parse_name(settings.get("algorithm", "gossip")) == "relay"
     choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True}
+    choices = {"optimizer": SETTINGS["optimizer"].default, **choices}
     choices["personalize"] = not settings.get("tune")
     if "epochs" in settings or "steps" in settings:
         choices = {name: value for name, value in choices.items() if name not in ("epochs", "steps")}
@@ -107,8 +109,7 @@ def choose_settings(
     choices = _choices(resolved, data, peers)
     resolved["model"] = choices["model"]
     for group in _GROUPS:
-        has_other_owner = group == ("lr",) and "optimizer" in {*choices, *settings}
-        if group[0] in choices and group[0] not in resolved and not has_other_owner:
+        if group[0] in choices and group[0] not in resolved:
             extended = {**{name: choices[name] for name in group if name in choices}, **resolved}
             try:
                 check(extended)

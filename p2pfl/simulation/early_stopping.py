@@ -191,7 +191,8 @@ class _Supervisor:
 
     def _evaluate(self, model: torch.Tensor, examples: Examples) -> Evaluation:
         self._learner.load(model)
-        return self._learner.evaluate_on(examples)
+        is_test = examples is self._problem.test
+        return self._learner.evaluate_on(examples) if is_test else self._learner.validate(examples)
 
     def _training_loss(self, model: torch.Tensor) -> float:
         self._learner.load(model)

@@ -1,6 +1,6 @@
 """Tests for the rule that selects the best round from the peers' validation losses."""
 
-from p2pfl.averaging.stopping import StoppingRule
+from p2pfl.averaging.stopping import LOCAL, StoppingRule
 
 
 def decide(rounds, patience=2, **options) -> tuple[int, bool]:
@@ -23,8 +23,14 @@ def test_compares_rounds_only_on_peers_that_reported_both() -> None:
     assert decide([{"a": 2.0}, {"a": 1.0, "b": 9.0}]) == (1, False)
 
 
-def test_prefers_the_latest_round_without_losses() -> None:
-    assert decide([{"a": 1.0}, {}, {}, {}]) == (3, False)
+def test_round_without_losses_is_only_kept_if_no_round_has_any() -> None:
+    assert decide([{}, {}, {}, {}]) == (3, False)
+    assert decide([{"a": 1.0}, {}, {}]) == (0, True)
+
+
+def test_own_loss_decides_only_if_the_sums_are_not_comparable() -> None:
+    assert decide([{"abcd": 4.0, LOCAL: 1.0}, {"abcd": 3.0, LOCAL: 9.0}])[0] == 1
+    assert decide([{"abcd": 4.0, LOCAL: 1.0}, {"abc": 3.0, LOCAL: 9.0}])[0] == 0
 
 
 def test_robust_rule_follows_the_majority() -> None:

@@ -28,6 +28,7 @@ def test_approved_settings_are_complete() -> None:
         "lr_schedule",
         "loss",
         "class_weight",
+        "drop_last",
         "exact_average",
         "personalize",
         "rollback",

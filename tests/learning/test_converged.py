@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.events import RoundFinished, Told
 from p2pfl.learning.training.converged import MovingAverage
@@ -38,6 +39,20 @@ def test_learner_repeats_a_diverging_round_with_a_lower_learning_rate() -> None:
     recovering = learner(True)
     assert [recovering.train(round, None, never_stop).lowered_lr for round in (0, 1)] == [pytest.approx(0.3), None]
     assert recovering.evaluate().loss < 0.2
+
+
+def test_learner_returns_to_its_last_good_model_if_the_average_is_ruined() -> None:
+    learner = TorchLearner(torch.nn.Linear(3, 1), regression(), regression(seed=1), steps=30, rollback=True)
+    learner.train(0, None, never_stop)
+    learner.load(torch.full((4,), 1e30))
+    assert learner.train(1, None, never_stop).lowered_lr == 0.1
+    assert learner.evaluate().loss < 0.2
+
+
+def test_class_weights_apply_to_the_validation_loss_but_not_to_the_test_loss() -> None:
+    data = Examples(torch.zeros(4, 3), torch.tensor([0, 0, 0, 1]))
+    learner = TorchLearner(torch.nn.Linear(3, 2, bias=False), data, data, class_weight="1=5")
+    assert learner.validate(data).loss == pytest.approx(2 * learner.evaluate().loss)
 
 
 @pytest.mark.parametrize("engine", ["matrix", "event"])
@@ -111,3 +126,11 @@ def test_live_peers_adopt_auto_keep_the_best_model_and_log_their_losses(tmp_path
     assert torch.nn.functional.mse_loss(saved(test[0]), test[1]).item() == pytest.approx(first.loss, rel=1e-5)
     assert [entry.what for entry in open_release_log().entries].count("validation") == 1
     assert p2pfl.Peer("a", "auto", train, network="local", out=tmp_path, resume=True, insecure=True).finished(None)
+
+
+def test_drop_last_skips_the_incomplete_batch() -> None:
+    model, sizes = torch.nn.Linear(3, 1), []
+    learner = TorchLearner(model, regression(rows=9), batch_size=4, steps=4, drop_last=True)
+    model.register_forward_hook(lambda _, inputs, outputs: sizes.append(len(outputs)))
+    learner.train(0, None, never_stop)
+    assert sizes == [4, 4, 4, 4]

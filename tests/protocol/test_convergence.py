@@ -65,13 +65,20 @@ def test_secure_reports_reveal_no_single_loss() -> None:
 def test_secure_peers_report_no_loss_while_too_few_others_would_hide_it() -> None:
     net, reports = converging(topology="complete", secure=True), []
     net.links.alter.append(lambda _, __, message: reports.append(message) or message)
-    net.run_to_round(2)
+    net.run_to_round(1)
     net.stop(net[3])
     net.run()
-    late = [report for message in filter(is_report, reports) if (report := decode_report(message.body)).round > 5]
+    late = [report for message in filter(is_report, reports) if (report := decode_report(message.body)).round > 2]
     assert late
     assert not any(report.loss for report in late)
-    assert {rounds for rounds, _ in endings(net.nodes[:3])} == {MAXIMUM}
+    assert [net[index].core.stopping.best_round for index in (0, 2)] == [2, 2]  # their own lowest loss
+
+
+def test_secure_sum_is_unreadable_if_a_member_has_no_loss() -> None:
+    net = converging(topology="complete", secure=True)
+    net[3].validation_loss = lambda round: None if round == 1 else 1.0 + (round - 6) ** 2
+    net.run()
+    assert endings(net.nodes) == {(9, 4)}
 
 
 @pytest.mark.parametrize("fault", ["leave", "crash"])

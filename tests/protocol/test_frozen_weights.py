@@ -67,15 +67,13 @@ def make_lobby() -> Lobby:
 
 def test_model_is_rebuilt_when_legacy_peer_joins_and_leaves() -> None:
     lobby = make_lobby()
-    assert lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0) == Prepare({}, peers=1)
+    assert lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0) == Prepare({})
     assert lobby.accept_model(prepared(complete=False))
-    assert lobby.negotiate(PRESENT, lambda peer: True, 1.0, has_legacy_peer=True) == Prepare(
-        {}, include_frozen=True, peers=2
-    )
+    assert lobby.negotiate(PRESENT, lambda peer: True, 1.0, has_legacy_peer=True) == Prepare({}, include_frozen=True)
     assert not lobby.accept_model(prepared(complete=False))  # this build was already in progress
     assert lobby.accept_model(prepared(complete=True))
     assert lobby.negotiate(PRESENT, lambda peer: True, 2.0, has_legacy_peer=True) is None
-    assert lobby.negotiate(PRESENT[:1], lambda peer: True, 3.0) == Prepare({}, peers=1)
+    assert lobby.negotiate(PRESENT[:1], lambda peer: True, 3.0) == Prepare({})
 
 
 @pytest.mark.parametrize("has_legacy", [False, True])
@@ -96,17 +94,15 @@ def test_late_joiner_builds_model_with_layout_of_run(frozen: str) -> None:
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
     running = RunDescriptor({}, "recipe", "thin" if frozen else "thick", (), 0, frozen=frozen)
-    assert lobby.adopt_run(running) == (None if frozen else Prepare({}, include_frozen=True, is_final=True, peers=1))
+    assert lobby.adopt_run(running) == (None if frozen else Prepare({}, include_frozen=True, is_final=True))
 
 
 def test_model_being_replaced_is_not_used_for_run() -> None:
     lobby = make_lobby()
     lobby.negotiate(PRESENT[:1], lambda peer: True, 0.0)
     lobby.accept_model(prepared(complete=False))
-    assert lobby.negotiate([(ME, {}), (OTHER, {"lr": 0.5})], lambda peer: True, 1.0) == Prepare({"lr": 0.5}, peers=2)
-    assert lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights")) == Prepare(
-        {}, is_final=True, peers=2
-    )
+    assert lobby.negotiate([(ME, {}), (OTHER, {"lr": 0.5})], lambda peer: True, 1.0) == Prepare({"lr": 0.5})
+    assert lobby.adopt_run(RunDescriptor({}, "recipe", "thin", (), 0, frozen="weights")) == Prepare({}, is_final=True)
 
 
 def test_newcomer_with_different_frozen_weights_needs_complete_snapshot() -> None:

@@ -67,6 +67,7 @@ def test_fingerprint_depends_on_every_setting() -> None:
         "batch_size": 8,
         "alpha": 1.0,
         "stop_after": 3,
+        "drop_last": True,
         "rollback": True,
         "classes": "no,yes",
         "min_peers": 3,
@@ -143,6 +144,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         'loss = "auto"\n'
         'class_weight = ""\n'
         "batch_size = 32\n"
+        "drop_last = false\n"
         "alpha = 0.3\n"
         "min_peers = 2\n"
         'classes = ""\n'

@@ -114,7 +114,7 @@ def export_onnx(model: predict.SavedModel) -> tuple[bytes, float]:
         results = [session.run(None, feed) for feed in feeds]
     except Exception as error:  # tracing runs the user's code, and the ONNX libraries have no common error type
         reason = printable(str(error.__cause__ or error).strip().partition("\n")[0][:200])
-        hint = "A custom model must not branch on its inputs or call len() on them."
+        hint = "If it is a custom model, check that it does not branch on its inputs or call len() on them."
         raise ModelError(f"cannot convert {model.name} to ONNX ({reason}). {hint} {_ADVICE}") from error
     deviation = np.max([_deviation(pipeline, *pair) for pair in zip(results, expected, strict=True)])
     if not deviation <= _TOLERANCE:

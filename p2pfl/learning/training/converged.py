@@ -90,7 +90,7 @@ def train_until_converged(
         learner.train(round, None, stopped)
         learner.parameters(model)
         learner.load(candidate := average.update(model))
-        loss = None if validation is None else total_loss(learner.evaluate_on(validation, {}).loss, len(validation))
+        loss = None if validation is None else total_loss(learner.validate(validation).loss, len(validation))
         rule.record(round, {} if loss is None else {"": loss}, candidate)
         learner.load(model)
         on_round(round := round + 1)

@@ -80,5 +80,5 @@ def personalize(learner: TorchLearner, common: Vector, round: int) -> Vector | N
 def _group_losses(learner: TorchLearner, examples: Examples) -> torch.Tensor:
     """Return the model's mean loss on each of up to `_GROUPS` interleaved groups of samples, or NaN if not finite."""
     groups = (torch.arange(start, len(examples), _GROUPS) for start in range(min(_GROUPS, len(examples))))
-    losses = (learner.evaluate_on(examples.subset(group), {}).loss for group in groups)
+    losses = (learner.validate(examples.subset(group)).loss for group in groups)
     return torch.tensor([torch.nan if loss is None else loss for loss in losses])

@@ -85,6 +85,7 @@ class LearnerBuilder:
     local_schema: LocalSchema | None = field(default=None, init=False)  # the schema of the local data
     kept: Mapping[str, Scale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
     notes: tuple[str, ...] = field(default=(), init=False)  # notes about the last conversion of the data
+    schema_notes: tuple[str, ...] = field(default=(), init=False)  # those of `notes` that depend on the schema
     recipe: NetworkRecipe | None = field(default=None, init=False)
     plan: PrivacyPlan | None = field(default=None, init=False)  # differential privacy plan, if any
     earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
@@ -347,7 +348,7 @@ class LearnerBuilder:
         if self.local_schema is not None:
             converted = convert_to_schema(data, decode_agreed_schema(self.local_schema.common))
             data, self.notes = converted.data, self.notes + converted.notes
-            self._suspect_columns = converted.suspect_columns
+            self._suspect_columns, self.schema_notes = converted.suspect_columns, converted.notes
             is_declared = self._is_declared and data.preparation.get("kind") == "table"
             if is_declared and self.local_schema.common != self.local_schema.standalone:
                 self.notes += (

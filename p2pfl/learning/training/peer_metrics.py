@@ -47,7 +47,7 @@ class PeerMetricsCallback:
                     self._warned_metrics.add(metric.name)
                     warnings.warn(f"{without_period(error)}. The run continues without this metric.", stacklevel=1)
         if self._validation is not None:
-            scores = learner.evaluate_on(self._validation)
+            scores = learner.validate(self._validation)
             values = zip(VALIDATION_COLUMNS, (scores.accuracy, scores.loss), strict=True)
             results |= {name: value for name, value in values if value is not None}
         return {name: value for name, value in results.items() if not math.isnan(value)}

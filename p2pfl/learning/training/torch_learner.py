@@ -214,6 +214,7 @@ class TorchLearner:
         self._rolls_back = rollback and privacy is None
         self._first_loss: float | None = None  # of the first model, for detecting divergence
         self.rounds = 0
+        self._last_good: Vector | None = None  # the last result of training that had not diverged
         self.validation_examples: Examples | None = None
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
 
@@ -369,10 +370,14 @@ class TorchLearner:
             with suppress(TrainingError):
                 result = attempt()
                 if not has_diverged(self.own_loss(), first_loss, previous_loss, is_retry=lowered_lr is not None):
+                    self._last_good = self._flat.vector.clone()
                     return replace(result, lowered_lr=lowered_lr)
+            factor = LR_FACTOR
+            if self._last_good is not None and has_diverged(previous_loss, first_loss, -math.inf, is_retry=False):
+                initial, previous_loss, factor = self._last_good, first_loss, 1.0  # the average was the cause
             self._flat.load(initial)
             self._optimizer.reset_state()
-            lowered_lr = self._optimizer.lower_lr(LR_FACTOR)
+            lowered_lr = self._optimizer.lower_lr(factor)
         return replace(attempt(), lowered_lr=lowered_lr)
 
     def _train_round(
@@ -447,6 +452,12 @@ class TorchLearner:
             evaluator = Evaluator(self._loss, selected, self._batch_size, self._eval_batch_size)
             self._evaluator = evaluator if examples is self._test else self._evaluator
         return evaluator(self._metrics if metrics is None else metrics)
+
+    def validate(self, examples: Examples) -> Evaluation:
+        """Evaluate the current model on validation samples, with the loss that is trained, including class weights."""
+        if self._training_loss is self._loss:
+            return self.evaluate_on(examples)
+        return Evaluator(self._training_loss, examples, self._batch_size, self._eval_batch_size)(self._metrics)
 
     def own_loss(self) -> float:
         """Return the loss of the current model on a fixed subset of the local training samples."""

@@ -47,7 +47,7 @@ from p2pfl.protocol.frozen_weights import FrozenWeights
 from p2pfl.protocol.messages import Settings
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import LocalSchema
-from p2pfl.recipe.auto import MAX_COMPLETE_PEERS, is_auto, without_auto
+from p2pfl.recipe.auto import choose_topology, is_auto, without_auto
 from p2pfl.recipe.from_settings import build_network_recipe, effective_settings, resolve_auto
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules
 from p2pfl.recipe.recipe import NetworkRecipe
@@ -230,7 +230,7 @@ class LearnerSetup:
             agreed_schema: The encoded schema that all members agreed on. If empty, the schema of the local data is
                 used.
             include_frozen: Whether to share frozen parameters too.
-            peers: The number of waiting peers, which `auto` takes into account.
+            peers: The number of peers that `auto` chooses for, if it exceeds `min_peers`.
 
         Raises:
             RecipeError: If the model or data is incompatible with the settings.
@@ -245,9 +245,12 @@ class LearnerSetup:
                 profile = self.model.profile()
             peers = max(peers, requested.min_peers)
             prepared, learner = self._build(resolve_auto(settings, profile, peers), include_frozen)
-            max_peers = MAX_COMPLETE_PEERS if peers <= MAX_COMPLETE_PEERS else 0
-            fingerprint = requested.fingerprint
-            return replace(prepared, settings=settings, request_fingerprint=fingerprint, max_peers=max_peers), learner
+            return replace(
+                prepared,
+                settings=settings,
+                request_fingerprint=requested.fingerprint,
+                suits_peers=lambda count: choose_topology(count) == choose_topology(peers),
+            ), learner
 
     def _build(self, settings: Settings, include_frozen: bool) -> tuple[Prepared, Learner]:
         recipe = build_network_recipe(settings)

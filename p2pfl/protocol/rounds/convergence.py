@@ -4,7 +4,8 @@ After each round, a peer reports its validation loss to all members. It finishes
 reports, and then applies the `StoppingRule` to them. On a complete graph the reports arrive before the next models, so
 nobody waits. A member whose report misses the deadline is not waited for again until it has caught up.
 
-With secure aggregation, each report is masked, and only the sum of all reports of a round can be read.
+With secure aggregation, each report is masked, and only the sum of all reports of a round can be read. If a
+report is missing, or the members have changed, each peer compares its own losses instead.
 """
 
 from dataclasses import replace
@@ -13,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from p2pfl.averaging.stopping import Losses, StoppingRule
+from p2pfl.averaging.stopping import LOCAL, Losses, StoppingRule
 from p2pfl.errors import ProtocolError
 from p2pfl.privacy.aggregation.differencing import DifferencingGuard
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumSender, SecureSumSpec, derive_masking
@@ -72,7 +73,7 @@ class ConvergenceMonitor:
             self.rule.best_model = saved.tensors["best"]
         self.deadline: float | None = None
         self._reports: dict[int, dict[PeerId, LossReport]] = {}
-        self._undecided: tuple[int, Vector, RoundView] | None = None  # the last reported round, its model and members
+        self._undecided: tuple[Mixed, RoundView] | None = None  # the last reported round and its members
         self._held: Mixed | None = None
         self._late: set[PeerId] = set()
         self._last_rounds: dict[PeerId, int] = {}  # the round count of each member that has finished
@@ -81,7 +82,7 @@ class ConvergenceMonitor:
 
     def on_report(self, peer: PeerId, report: LossReport, current_round: int) -> None:
         """Store a member's first report for a round that is still undecided."""
-        first_round = current_round if self._undecided is None else self._undecided[0]
+        first_round = current_round if self._undecided is None else self._undecided[0].round
         if first_round <= report.round <= current_round + _MAX_ROUNDS_AHEAD and self._context.takes_part(
             peer, report.round
         ):
@@ -118,7 +119,7 @@ class ConvergenceMonitor:
         rule.has_converged = not is_last and (rule.has_converged or self._have_most_finished(event.round + 1, view))
         effects: list[Effect] = []
         if not rule.has_converged and event.candidate is not None and me in view.positions:
-            self._undecided = event.round, event.candidate, view
+            self._undecided = event, view
             report = self._reports.setdefault(event.round, {})[me] = self._make_report(event, view)
             message = Extension(VALIDATION_LOSS, msgspec.msgpack.encode(report))
             receivers = [peer for peer in view.positions if peer != me and not self._context.withholds(peer)]
@@ -133,14 +134,17 @@ class ConvergenceMonitor:
         """Record the last reported round in the stopping rule, and return False if its reports are still awaited."""
         if self._undecided is None:
             return True
-        round, model, view = self._undecided
+        event, view = self._undecided
+        round, own_loss = event.round, event.validation_loss
+        assert event.candidate is not None  # other rounds are not reported
         reports = self._reports.get(round, {})
         ahead = {peer for later in self._reports if later > round for peer in self._reports[later]}
         missing = view.positions.keys() - reports.keys() - ahead - self._late - self._last_rounds.keys()
         if self.deadline is not None and now < self.deadline and any(map(self._context.reachable, missing)):
             return False
         self._late, self._undecided = self._late | missing, None
-        self.rule.record(round, self._losses(reports, view), model)
+        local = {} if own_loss is None else {LOCAL: own_loss}
+        self.rule.record(round, {**self._losses(reports, view), **local}, event.candidate)
         return True
 
     def _have_most_finished(self, rounds: int, view: RoundView) -> bool:
@@ -150,10 +154,11 @@ class ConvergenceMonitor:
         return rounds > self.rule.patience and 2 * finished > len(others)
 
     def _make_report(self, event: Mixed, view: RoundView) -> LossReport:
-        loss = event.validation_loss
-        value = 0 if loss is None else round(max(-_MAX_LOSS, min(loss, _MAX_LOSS)) * _SCALE)
+        if event.validation_loss is None:  # a masked 0 would hide nobody's loss, and would look like an improvement
+            return LossReport(event.round)
+        value = round(max(-_MAX_LOSS, min(event.validation_loss, _MAX_LOSS)) * _SCALE)
         if not self._context.rules.secure:
-            return LossReport(event.round, b"" if loss is None else _to_bytes(value))
+            return LossReport(event.round, _to_bytes(value))
         assert self._exchange is not None  # secure aggregation requires it
         if len(view.members) <= MIN_SENDERS or not self._guard.record_if_safe(event.round, view.positions.keys()):
             return LossReport(event.round)

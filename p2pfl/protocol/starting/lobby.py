@@ -259,9 +259,9 @@ class Lobby:
             [peer for peer in all_peers if peer == self._me or reachable(peer)], prepared
         ):
             return None
-        if 0 < prepared.max_peers < len(chosen):
+        if not prepared.suits_peers(len(chosen)):
             self.prepared = None
-            return self._build_request(settings)
+            return replace(self._build_request(settings), peers=len(chosen))
         self._startable_since = now if startable_since is None else startable_since
         stable_at = inf if run_has_started else self._last_change_time + QUIET_PERIOD_S
         start_at = min(stable_at, self._startable_since + _MAX_QUIET_WAIT_S)
@@ -427,8 +427,7 @@ class Lobby:
 
     def _build_request(self, settings: Settings, *, is_final: bool = False) -> Prepare:
         self._deferred = None
-        schema, peers = self._common_schema, len(self._present)
-        return Prepare(settings, schema, self._summed_columns, self._shares_frozen_parameters, is_final, peers)
+        return Prepare(settings, self._common_schema, self._summed_columns, self._shares_frozen_parameters, is_final)
 
     def defer_model(self, deferred: PrepareDeferred) -> None:
         """Wait without a model until the settings change, enough peers are present, or the time is up."""
