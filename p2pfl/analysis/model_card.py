@@ -45,6 +45,8 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
     ]
     rule = "" if has_budget else describe_decision(facts.labels, facts.decision_weights)
     origin = "all simulated sites" if "engine" in summary else "this site"
+    best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
+    source = f"from round {best['round']} (the best by validation), " if best and best.get("final") else ""
     sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
@@ -60,7 +62,7 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
             f"Names: {format_names(members, _MAX_NAMES) or _UNKNOWN} (saved by: {facts.peer or _UNKNOWN})",
         ],
         "Settings": [
-            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, saved after round {facts.round or _UNKNOWN}",
+            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, {source}saved after round {facts.round or _UNKNOWN}",
             f"Training: {', '.join(shown) or _UNKNOWN}",
         ],
         "Privacy": [

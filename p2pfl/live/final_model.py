@@ -54,7 +54,7 @@ class EndedRun:
             return None
         round = min(stopping.best_round + 1, self.outcome.round)  # with overlap, an extra exchange ends the last round
         scores = {**evaluation.metrics, "test_accuracy": evaluation.accuracy, "test_loss": evaluation.loss}
-        return BestRound(round, {name: scores.get(name) for name in BEST_ROUND_METRICS})
+        return BestRound(round, {name: scores.get(name) for name in BEST_ROUND_METRICS}, is_final=True)
 
     def save(self, vector: Vector | None, *, has_new_rounds: bool) -> ModelSaveResult:
         """Load the final model into the learner, and save it unless a resumed run has left it unchanged."""

@@ -82,18 +82,20 @@ class BestRound:
         round: The round number, starting at 1.
         figures: The round's validation and test metrics, averaged over peers. The test metrics play no part in the
             selection.
+        is_final: Whether this round supplied the run's final model, as with `stop_after`.
     """
 
     round: int
     figures: Mapping[str, float | None]
+    is_final: bool = False
 
     @classmethod
-    def of(cls, row: Row) -> "BestRound | None":
+    def of(cls, row: Row, *, is_final: bool = False) -> "BestRound | None":
         """Create an instance from a row of rounds.csv, or return None if the row has no validation metrics."""
         metrics = {name: row.get(name) for name in BEST_ROUND_METRICS}
         if metrics["validation_accuracy"] is None and metrics["validation_loss"] is None:
             return None
-        return cls(int(row["round"] or 0) + 1, metrics)
+        return cls(int(row["round"] or 0) + 1, metrics, is_final)
 
     def beats(self, other: "BestRound | None", *, by_loss: bool = False) -> bool:
         """Return whether this round has a strictly better validation score than `other`, or `other` is None.
@@ -106,7 +108,7 @@ class BestRound:
     @property
     def summary(self) -> dict[str, int | float | None]:
         """The round number and its metrics, as stored in the run's summary."""
-        return {"round": self.round, **self.figures}
+        return {"round": self.round, **self.figures} | ({"final": True} if self.is_final else {})
 
     def _score(self, by_loss: bool) -> float:
         accuracy, loss = self.figures["validation_accuracy"], self.figures["validation_loss"]

@@ -172,7 +172,7 @@ class _Supervisor:
                 last, test_accuracy=accuracies, test_loss=losses, mean_accuracy=mean.accuracy, mean_loss=mean.loss
             )
             row |= {name: round_metrics(record.last_evaluated)[name] for name in ("test_accuracy", "test_loss")}
-        record.best = BestRound.of(row)
+        record.best = BestRound.of(row, is_final=True)
         record.has_converged = self._has_converged and ending.round < self._problem.recipe.rounds
         return replace(ending, vectors=best)
 

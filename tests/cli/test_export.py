@@ -149,3 +149,9 @@ def test_custom_model_that_onnx_cannot_match_is_refused(run: Run, inputs: str, p
     )
     status, _, err = run("export", write_clinic_model(MODEL), "--model", "custom.py:Net")
     assert (status, problem in err, MODEL.with_suffix(".onnx").exists()) == (2, True, False), err
+
+
+def test_card_names_the_round_that_supplied_the_model(run: Run) -> None:
+    write_run()
+    Path("run/summary.json").write_text(json.dumps({"peer": "alice", "best": {"round": 3, "final": True}}))
+    assert "from round 3 (the best by validation)" in card(run, "run")

@@ -234,3 +234,9 @@ def test_code_named_by_another_peer_is_not_imported(
     for name in ("model.py:Model", f"{tmp_path}/model.py:Model", "../model.py:Model"):
         with pytest.raises(RecipeError, match=naming("code", "members", "trust")):
             LearnerBuilder("mnist10k", own_model=model_spec)(build_network_recipe({"model": name}))
+
+
+def test_join_command_names_recipe_file_without_slash(tmp_path):
+    (recipe := tmp_path / "recipe.toml").touch()
+    command = join_command("home", "a.csv", None, "", None, ["--target", "y"], project=recipe)
+    assert command == "p2pfl start recipe.toml --data ITS-OWN-DATA --target y"

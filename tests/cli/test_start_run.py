@@ -6,15 +6,18 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from p2pfl.cli.output.printing import format_percent
 from p2pfl.cli.peer.start_run import exit_status, print_summary
 from p2pfl.events import RoundFinished
 from p2pfl.live.result import Result
+from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.types import Setting
 from tests.support.messages import mentions
 
 ROUNDS = (RoundFinished(peer="p" * 52, round=0, steps=1, neighbors=1, missing=1),)
 SUMMARY: dict[str, Any] = {
     "converged": False,
+    "stopped_by": None,
     "accuracy": {"mean": 0.5},
     "loss": 1.0,
     "metrics": {},
@@ -74,3 +77,14 @@ def test_resumed_summary_reports_total_time_and_rounds_trained() -> None:
     _traffic, result, *others = out.getvalue().splitlines()
     assert mentions(result, "8 rounds", "2.0 s", "earlier starts", "50.0 %")
     assert any(mentions(line, "took part", 5) for line in others)
+
+
+def test_interrupted_run_names_the_round_of_its_model_and_one_test_accuracy() -> None:
+    out, best = StringIO(), BestRound.of({"round": 2, "validation_loss": 0.25, "test_accuracy": 0.9}, is_final=True)
+    print_summary(Console(file=out, width=200), {**SUMMARY, "stopped_by": "SIGINT", "best": best.summary}, "")
+    assert mentions(out.getvalue(), "Stopped after 8 rounds", "from round 3", "validation loss 0.25")
+    assert out.getvalue().count("%") == 1
+
+
+def test_percentage_below_100_is_not_rounded_up_to_100() -> None:
+    assert [format_percent(value, 0) for value in (0.994, 0.996, 0.9998, 1)] == ["99 %", "99.6 %", "99.98 %", "100 %"]

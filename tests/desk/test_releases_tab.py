@@ -16,6 +16,7 @@ from p2pfl.grid.training.training_records import TrainingRecord
 from p2pfl.privacy.release_chain import Release
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.log import ReleaseLogEntry, open_release_log
+from p2pfl.release.runs import summarize_sent_models
 from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.budget.ledger import Ledger, Limit, limits, set_limit
 from tests.support.messages import mentions
@@ -248,3 +249,13 @@ def test_training_that_failed_before_first_round_is_not_shown_as_pending(overvie
 def test_policy_denial_is_attributed_to_policy(overview):
     queue_request(policy=NO_NOISE_POLICY.replace('"train", ', "").replace("ab" * 32, "cd" * 32) + 'others = "deny"\n')
     assert mentions(overview.read()["kept"][0], "sofia", "scans", "your policy denied")
+
+
+@pytest.mark.parametrize(("round", "pretrained", "warns"), [(0, False, False), (1, False, True), (0, True, True)])
+def test_untrained_initial_model_is_no_warning(round, pretrained, warns):
+    log_release("", run="run", summed=3)
+    log_release("", "snapshot", (BEN,), round, run="run", pretrained=pretrained)
+    entries = open_release_log().entries
+    runs = summarize_sent_models(entries, lambda _: 0.0)
+    (summary,) = summarize_releases(entries, runs, DisplayNames({}, {}), lambda _: 0.0)
+    assert ("unmasked model" in summary.hidden, "initial model" in str(summary)) == (warns, not warns)

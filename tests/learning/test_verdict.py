@@ -5,8 +5,10 @@ from dataclasses import replace
 import msgspec
 import pytest
 import torch
+from rich.console import Console
 from torch import nn
 
+from p2pfl.cli.peer.start_verdict import print_verdict
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.errors import ModelError
 from p2pfl.learning.decision import compute_decision_weights, decide, describe_decision
@@ -174,3 +176,13 @@ def test_next_words_are_compared_by_top_three():
     targets = 2 + ROWS % 10
     verdict = judge(targets, ModelMetadata(preparation={"kind": "next word"}), together=torch.eye(12)[targets])
     assert verdict.scores == {"together": {"top-3 accuracy": 1}, "trivial": {"top-3 accuracy": 0.3}}
+
+
+@pytest.mark.parametrize(("settings", "has_advice"), [({"rounds": 5}, True), ({"stop_after": 5}, False)])
+def test_two_cases_give_no_auc_but_next_steps(settings, has_advice, capsys):
+    targets = (ROWS < 2).long()
+    verdict = judge(targets, together=torch.stack([2 - targets, 0 * targets], 1))
+    assert (verdict.scores["together"]["AUC"], verdict.versus_trivial.outcome) == (None, "too few rows")
+    assert mentions(verdict.sentence, "balanced accuracy", "p2pfl evaluate")
+    print_verdict(Console(), msgspec.to_builtins(verdict), settings)
+    assert ("--model auto or --class-weight balanced" in capsys.readouterr().out) == has_advice

@@ -76,7 +76,9 @@ def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:
     if any(metrics[f"{name}_range"] is None for name in names):
         return ""
     intervals = (
-        f"{name} {100 * low:.0f} to {100 * high:.0f} %" for name in names for low, high in [metrics[f"{name}_range"]]
+        f"{name} {printing.format_percent(low, 0).removesuffix(' %')} to {printing.format_percent(high, 0)}"
+        for name in names
+        for low, high in [metrics[f"{name}_range"]]
     )
     return f"\n95 % confidence intervals: {', '.join(intervals)}"
 

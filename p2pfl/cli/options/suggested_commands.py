@@ -45,7 +45,7 @@ def join_command(
         arguments += [] if warning == insecure_warning(("127.0.0.1",)) else ["--interface", "ITS-ADDRESS"]
     is_partitioned = part is not None and part[1] > 1
     if project is not None:
-        arguments += [f"{project.resolve().name}/"]
+        arguments += [project.name if project.is_file() else f"{project.resolve().name}/"]
     if project is None or not (is_partitioned or is_function_reference(data)):
         spec = f"ITS-OWN-DATA{_shared_text_options(data) if project is None else ''}"  # a project already sets them
         arguments += ["--data", data if is_partitioned or data == "mnist10k" else spec]

@@ -57,8 +57,11 @@ class _DeferredProgress(Progress):
         return super().add_task(*arguments, **fields)
 
 
-def format_percent(fraction: float | None) -> str:
-    return "–" if fraction is None else f"{100 * fraction:.1f} %"
+def format_percent(fraction: float | None, decimals: int = 1) -> str:
+    """Format a fraction as a percentage, with more decimals if it would otherwise be rounded up to 100 %."""
+    while fraction is not None and round(fraction, 7) < 1 and round(100 * fraction, decimals) == 100:
+        decimals += 1
+    return "–" if fraction is None else f"{100 * fraction:.{decimals}f} %"
 
 
 def format_bytes(size: int) -> str:
@@ -74,6 +77,9 @@ def format_majority(accuracy: float, majority: float) -> str:
 
 def format_best_round(best: Any) -> str:
     """Return a sentence that reports the best round by validation score, with its validation and test scores."""
+    if best.get("final"):  # the test scores of the final model are printed separately
+        detail = "" if best["validation_loss"] is None else f", with validation loss {best['validation_loss']:.4g}"
+        return f"The saved model is from round {best['round']}{detail}."
     scores = []
     for split in ("validation", "test"):
         accuracy, loss = best[f"{split}_accuracy"], best[f"{split}_loss"]

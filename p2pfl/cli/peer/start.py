@@ -212,6 +212,7 @@ def command(
     """
     console = printing.console(json)
     shape = None if image_shape is None else parse_image_shape(image_shape)
+    read_flags = read_options(read_settings)
     if study is not None:
         project = read_project(study, context, settings, read_settings)
         data, read_settings = project.data, project.read_settings
@@ -319,8 +320,7 @@ def command(
             context.with_resource(lock_run_folder(folder))
         columns = [argument for declaration in column or () for argument in ("--column", declaration)]
         columns += ["--image-shape", image_shape] if image_shape else []
-        # A project folder already specifies the target and how to read the table.
-        shared = shared_read_options(builder.read(), reading, same_file=bool(part)) if study is None else {}
+        shared = shared_read_options(builder.read(), read_flags, same_file=bool(part))  # a project provides the rest
         command_to_join = join_command(
             network, data, data_part, warning, settings, [*read_arguments(shared), *columns], project=study
         )
@@ -406,7 +406,7 @@ def command(
             kind = builder.read().preparation.get("kind")
             if predict_hint := predict_command(run.summary["model"] or "", kind, str(model or ""), reading):
                 print_line(console, f"to make predictions:  {predict_hint}")
-            print_verdict(console, run.summary["verdict"])
+            print_verdict(console, run.summary["verdict"], result.settings)
         else:
             checkpoint_notice = (
                 (f"Stopped without finishing a new round. The checkpoint is still at round {result.round}.")

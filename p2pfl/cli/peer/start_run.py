@@ -215,7 +215,7 @@ def print_summary(console: Console, summary: PeerSummary, attack_notice: str) ->
         console.print(Text(f"Lost or rejected models, by reason: {failures}."))
     console.print(Text(f"Network traffic: {sent} sent, {received} received."))
     duration = f"{summary['wall_s']:.1f} s{', including earlier starts' if summary['resumed'] else ''}"
-    outcome = "Converged after" if summary["converged"] else "Finished"
+    outcome = "Converged after" if summary["converged"] else "Stopped after" if summary["stopped_by"] else "Finished"
     console.print(Text(f"{outcome} {rounds} in {duration}. {scores}."))
     if summary["rounds_trained"] < summary["rounds"]:
         console.print(Text(f"This peer took part in {summary['rounds_trained']} of these rounds."))

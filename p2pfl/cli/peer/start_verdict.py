@@ -10,7 +10,7 @@ from rich.console import Console
 
 from p2pfl.cli.output.printing import print_line, print_prose
 from p2pfl.cli.output.tables import number_column, print_table, text_column
-from p2pfl.learning.verdict.record import MAE, Verdict
+from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Verdict
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
 
@@ -61,8 +61,8 @@ def add_baseline(console: Console, comparison: "Comparison", summary: Any, folde
         print_line(console, f"cannot add the comparison with training alone to {folder}: {error!r}")
 
 
-def print_verdict(console: Console, entry: Mapping[str, Any] | None) -> None:
-    """Print the "verdict" entry of summary.json, if there is one."""
+def print_verdict(console: Console, entry: Mapping[str, Any] | None, settings: Mapping[str, Any] | None = None) -> None:
+    """Print the "verdict" entry of summary.json, if there is one, with advice that suits the run's `settings`."""
     if entry is None:
         return
     verdict = msgspec.convert(entry, Verdict)
@@ -71,5 +71,8 @@ def print_verdict(console: Console, entry: Mapping[str, Any] | None) -> None:
     print_table(console, [text_column(""), *map(number_column, header[1:])], rows, keys=1)
     print_prose(console, " ".join(verdict.notes))
     print_prose(console, verdict.sentence)
+    if settings and MAJORITY_NOTE in verdict.notes and not any(map(settings.get, ("stop_after", "epsilon", "noise"))):
+        alternative = " or --class-weight balanced" * (settings.get("class_weight") != "balanced")
+        print_prose(console, f"To predict the other classes too, try --model auto{alternative}.")
     if verdict.command:
         print_line(console, f"to compare with training alone:  {verdict.command}")

@@ -239,9 +239,12 @@ def _summarize_run(
     """Summarize the models sent in a training run that the owner started on this machine."""
     if run.network.endswith(".statistics"):  # log format 2 recorded a statistics query as a run with one model
         return _summarize_legacy_query(run, names)
-    unmasked_recipients = names.peers(sent.to for sent in run.sent if not sent.masked)
+    initial = [sent for sent in run.sent if not (sent.masked or sent.last_round or sent.unsure or run.pretrained)]
+    unmasked_recipients = names.peers(sent.to for sent in run.sent if not sent.masked and sent not in initial)
     protection = _describe_protection(run.epsilon, any(sent.masked for sent in run.sent), unmasked_recipients)
     notes = [f"Through averaging, the model also reaches {names.peers(run.also)}"] if run.also else []
+    if initial and any(sent.masked for sent in run.sent):
+        notes.append(f"{names.peers(sent.to for sent in initial)} also received the initial model, before any training")
     notes.append("Any member of the network who joins the run receives the averaged model")
     if run.pretrained and run.epsilon is not None:
         notes.append(_PRETRAINED_NOTE)

@@ -8,6 +8,7 @@ from p2pfl.printable import pluralize
 
 Outcome: TypeAlias = Literal["better", "worse", "no clear difference", "too few rows"]
 MAE = "mean absolute error"
+MAJORITY_NOTE = "The model's accuracy is only that of always predicting the majority class."
 
 _VERSUS_ALONE = {
     "better": "Training together was worth it",
@@ -94,4 +95,6 @@ def conclude(verdict: Verdict) -> Verdict:
         sentence += " It has not been compared with training alone."
     elif verdict.versus_trivial.outcome != "better":
         sentence += f" {_VERSUS_TRIVIAL[verdict.versus_trivial.outcome]}."
+    if "too few rows" in (difference.outcome, verdict.versus_trivial.outcome):
+        sentence += " Test the model on more labeled rows with p2pfl evaluate."
     return msgspec.structs.replace(verdict, sentence=sentence)

@@ -9,12 +9,13 @@ from p2pfl.learning.models.next_word import is_in_top3, next_word_probabilities
 from p2pfl.learning.training.peer_metrics import outputs_and_targets
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.difference import paired_difference
-from p2pfl.learning.verdict.record import MAE, Difference, Verdict, conclude
+from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Difference, Verdict, conclude
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
 
 _CHUNK = 256  # samples whose outputs are in memory at once, since a language model has thousands per sample
 _MIN_CLASS_ROWS = 5  # with fewer test samples of a class, a metric that weights all classes equally is mostly noise
+_MIN_AUC_ROWS = 3  # with fewer test samples of a class, no AUC is reported
 
 
 class Scoreboard:
@@ -87,9 +88,10 @@ class Scoreboard:
         is_balanced = bool(rare_classes(test_counts) or self._metadata.decision_weights) and len(test_counts) > 1
         is_balanced &= is_binary or (min(test_counts, default=0) >= _MIN_CLASS_ROWS and not self._is_top3)
         metric = MAE if self._is_regression else "top-3 accuracy" if self._is_top3 else "accuracy"
-        metric = ("AUC" if is_binary else "balanced accuracy") if is_balanced else metric
+        has_auc = is_binary and min(test_counts, default=0) >= _MIN_AUC_ROWS
+        metric = ("AUC" if has_auc else "balanced accuracy") if is_balanced else metric
         names = sorted(self._results, key=["together", "personalized", "alone", "trivial"].index)
-        scored = {name: self._score(name, metric, positive) for name in names}
+        scored = {name: self._score(name, metric, positive, has_auc) for name in names}
         scores = {name: metrics for name, (_, metrics) in scored.items()}
         known_groups = None if test.rows is None else test.rows.groups
         groups = torch.arange(len(test)) if known_groups is None else torch.from_numpy(known_groups)
@@ -107,7 +109,7 @@ class Scoreboard:
             notes.append("To choose the other one, use p2pfl evaluate --case CLASS." * (reason == "order"))
             notes.append("The ideal Brier score is 0, and the ideal ratio of observed to expected cases (O/E) is 1.")
         if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
-            notes.append("The model's accuracy is only that of always predicting the majority class.")
+            notes.append(MAJORITY_NOTE)
         return conclude(
             Verdict(
                 sentence="",
@@ -122,7 +124,9 @@ class Scoreboard:
             )
         )
 
-    def _score(self, name: str, metric: str, positive: int) -> tuple[torch.Tensor, dict[str, float | None]]:
+    def _score(
+        self, name: str, metric: str, positive: int, has_auc: bool
+    ) -> tuple[torch.Tensor, dict[str, float | None]]:
         """Return a model's per-sample scores for `metric` (see `paired_difference`), and its metrics."""
         result, targets, others = self._results[name], self._test.targets, dict[str, float | None]()
         if self._is_regression:
@@ -135,7 +139,8 @@ class Scoreboard:
             weights = () if name == "trivial" else self._metadata.decision_weights
             is_correct = decide(result.softmax(1), weights) == targets
             found = binary.compute_binary_metrics(result, targets, positive, weights)
-            others = {"AUC": found.auc, "sensitivity": found.sensitivity, "specificity": found.specificity}
+            auc = found.auc if has_auc else None
+            others = {"AUC": auc, "sensitivity": found.sensitivity, "specificity": found.specificity}
             others["Brier score"], others["O/E ratio"] = binary.calibration(result, targets, positive)
         hits = is_correct[targets != NO_CLASS].double()
         others = {"top-3 accuracy" if self._is_top3 else "accuracy": float(hits.mean()), **others}
