@@ -7,7 +7,8 @@ from torch import nn
 from torch.nn import functional
 
 _INPUT_BOUND = 12.0  # in standard deviations; it limits the effect of outliers
-_LINEAR_GAIN = 2.0  # makes the linear path learn first, which suits small tables
+# These factors make the linear path learn first, which suits small tables.
+_CLASSIFICATION_GAIN, _REGRESSION_GAIN = 2.0, 10.0
 _FREQUENCY_STD = 6.0  # of the initial frequencies, in radians per standard deviation
 _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
@@ -39,6 +40,7 @@ class TabM(nn.Module):
             self.body.extend([nn.Linear(width, hidden), nn.ReLU(), nn.Dropout(dropout)])
         self.heads = nn.Parameter(torch.zeros(members, hidden, outputs))
         self.linear = nn.Linear(columns, outputs)
+        self.linear_gain = _REGRESSION_GAIN if outputs == 1 else _CLASSIFICATION_GAIN
         nn.init.zeros_(self.linear.weight)
         nn.init.zeros_(self.linear.bias)
 
@@ -54,7 +56,7 @@ class TabM(nn.Module):
         else:
             hidden = self.body(features * self.scales.unsqueeze(1))
         ensemble: torch.Tensor = (hidden @ self.heads * shares.t().unsqueeze(2)).sum(0)
-        return ensemble.add(self.linear(inputs), alpha=_LINEAR_GAIN)
+        return ensemble.add(self.linear(inputs), alpha=self.linear_gain)
 
     def _member_shares(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the members' weights [batch, members]: one-hot at random in training, and equal in evaluation.
