@@ -33,13 +33,13 @@ def create_figure():
 
     alone_x = len(accuracy) + 0.7
     for peer, style in plots.line_styles(counts.index).items():  # distinct markers and dashes for grayscale printing
-        right.plot(accuracy.index + 1, accuracy[peer], label=peer, markevery=2, **style)
+        right.plot(accuracy.index + 1, accuracy[peer], label=peer, markevery=0.1, **style)
         right.plot(alone_x, 100 * run.summary["alone_by_peer"][peer], color=style["color"], marker=style["marker"])
     right.axhline(pooled, color="black", linestyle="--", linewidth=1)
-    right.text(1, pooled - 1, "centralized training", fontsize=7, va="top")
-    right.text(alone_x - 0.5, alone, "each peer alone", fontsize=7, ha="right", va="center")
+    right.text(1, pooled + 0.5, "centralized training", fontsize=7, va="bottom")
+    right.text(0.98 * alone_x, alone, "each peer alone", fontsize=7, ha="right", va="center")
     right.set(title=f"Training together ({run.summary['topology']})", xlabel="rounds", ylabel="test accuracy (%)")
-    right.set(xticks=range(1, len(accuracy) + 1, 2), ylim=(None, 100))
+    right.set(ylim=(None, 100))
     plots.legend_below(figure, *right.get_legend_handles_labels())
     return figure
 
