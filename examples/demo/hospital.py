@@ -24,8 +24,7 @@ def predictors(run, personalized=False):
 
 repeats = int(sys.argv[1]) if len(sys.argv) > 1 else 20
 epsilon = float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
-scenario = SCENARIOS["hospital"]
-comparisons, plain_comparisons = [], []
+scenario, comparisons, plain_comparisons = SCENARIOS["hospital"], [], []
 for fold in range(repeats):
     data = p2pfl.load_data(f"{scenario.data}:fold={fold}")
     settings = {"data": data.name, "peers": scenario.peers, "epsilon": epsilon}
