@@ -9,8 +9,10 @@ import p2pfl
 from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.events import RoundFinished, Told
-from p2pfl.learning.training.converged import MovingAverage
+from p2pfl.learning.learner import Evaluation
+from p2pfl.learning.training.converged import MovingAverage, reported_loss
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.toml import read_recipe
 from p2pfl.release.log import open_release_log
 from tests.support.linear_learners import never_stop
@@ -26,6 +28,13 @@ def test_moving_average_forgets_early_models_quickly_and_returns_copies() -> Non
     average = MovingAverage()
     results = [average.update(torch.tensor([value])) for value in (8.0, 0.0, 0.0)]
     assert torch.cat(results).tolist() == pytest.approx([8.0, 2.0, 0.8])
+
+
+@pytest.mark.parametrize(("privacy", "loss"), [(None, 5.0), (PrivacySettings(0.0, 1e-5, 1.0, 1.0, "sample"), None)])
+def test_learner_with_differential_privacy_reports_no_validation_loss(privacy, loss) -> None:
+    learner = TorchLearner(torch.nn.Linear(3, 1), regression(), privacy=privacy, rounds=1)
+    learner.validation_examples = Examples(*regression(rows=10))
+    assert reported_loss(learner, Evaluation(metrics={"validation_loss": 0.5})) == loss
 
 
 def test_learner_repeats_a_diverging_round_with_a_lower_learning_rate() -> None:
