@@ -303,6 +303,13 @@ def test_import_loads_no_heavy_library(module: str) -> None:
     assert (process.stdout, process.stderr) == ("[]\n", "")
 
 
+def test_importing_a_peer_loads_no_analysis_library() -> None:
+    modules, heavy = "p2pfl.live.peer, p2pfl.learning.training.learner_builder", ("scipy", "pandas", "networkx")
+    program = f"import sys, {modules}; print([name for name in {heavy} if name in sys.modules])"
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (process.stdout, process.stderr) == ("[]\n", "")
+
+
 def test_protocol_messages_and_events_import_no_io_modules() -> None:
     program = (
         "import sys, p2pfl.protocol.messages, p2pfl.events; print('asyncio' in sys.modules, 'socket' in sys.modules)"

@@ -4,7 +4,6 @@ from contextlib import suppress
 from itertools import count
 
 import torch
-from scipy.special import stdtr
 
 from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingError
@@ -58,6 +57,8 @@ def personalize(learner: TorchLearner, common: Vector, round: int) -> Vector | N
     The first candidate only shifts the outputs, so any fall of the validation loss confirms it. The others fine-tune
     all parameters, so their validation loss must be significantly lower. The learner ends with the common model.
     """
+    from scipy.special import stdtr  # imported here, because SciPy would add 15 MB to every idle peer
+
     train, validation = learner.training_examples, learner.validation_examples
     if train is None or validation is None:
         return None

@@ -1,7 +1,6 @@
 """Tests whether one model is better than another on the same samples."""
 
 import torch
-from scipy.special import stdtrit
 from torch import Tensor
 
 from p2pfl.learning.verdict.record import Difference, Outcome
@@ -28,6 +27,8 @@ def paired_difference(
 
     Source: DeLong, DeLong and Clarke-Pearson, "Comparing the areas under two or more correlated ROC curves", 1988.
     """
+    from scipy.special import stdtrit  # imported here, because SciPy would add 15 MB to every idle peer
+
     _, strata, sizes = torch.unique(strata, return_inverse=True, return_counts=True)
     groups = torch.unique(groups, return_inverse=True)[1]
     means = strata.bincount(changes) / sizes
