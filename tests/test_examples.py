@@ -168,14 +168,8 @@ def test_hospital_demo_beats_local_training_on_all_patients() -> None:
     alone, together = map(float, re.search(r"all hospitals: ([\d.]+)% alone, ([\d.]+)% together", output).groups())
     assert together > 75
     assert together > alone + 4
-    assert (
-        len(
-            re.findall(
-                r"^.*'s own patients: .* together, significantly better \d times, worse \d times$", output, re.MULTILINE
-            )
-        )
-        == 5
-    )
+    own_patients = r"^.*'s own patients: .* personalized, significantly better \d times, worse \d times$"
+    assert len(re.findall(own_patients, output, re.MULTILINE)) == 5
 
 
 @pytest.mark.exhaustive
