@@ -1,6 +1,7 @@
 """Builds image models from the pretrained backbones of timm, with augmentation and a cache of frozen features."""
 
 import hashlib
+import warnings
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -118,7 +119,8 @@ def is_pretrained_name(name: str) -> bool:
         MissingExtra: The name is that of a ResNet, and timm is not installed.
     """
     try:
-        import timm
+        with warnings.catch_warnings(action="ignore"):  # older versions of timm use deprecated parts of torch
+            import timm
     except ImportError as error:
         if name.startswith("resnet"):
             raise MissingExtra("timm", f"the packages for model {name}") from error
