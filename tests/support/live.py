@@ -276,7 +276,8 @@ class Live:
         pipes = [self._context.Pipe(duplex=False) for _ in range(2)]
         writers = [writer for _, writer in pipes]
         namespace = None if host is None else host.namespace
-        arguments = (*writers, function, argument, str(self.home), namespace)
+        environment = {"P2PFL_HOME": str(self.home), **({} if host is None else host.environment)}
+        arguments = (*writers, function, argument, environment, namespace)
         process = self._context.Process(target=_child_main, args=arguments, daemon=True)
         process.start()
         streams = []
@@ -295,13 +296,18 @@ class Live:
 
 
 def _child_main(
-    out: Connection, err: Connection, function: Callable[[Any], None], argument: Any, home: str, namespace: str | None
+    out: Connection,
+    err: Connection,
+    function: Callable[[Any], None],
+    argument: Any,
+    environment: dict[str, str],
+    namespace: str | None,
 ) -> None:
     signal.alarm(_MAX_LIFETIME_S)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the inherited handler ignores SIGHUP if pytest runs under nohup
     if namespace is not None:
         enter_namespace(namespace)
-    os.environ.update(COLUMNS="400", P2PFL_HOME=home)
+    os.environ.update(environment, COLUMNS="400")
     programs.reset_process_state([os.open(os.devnull, os.O_RDONLY), os.dup(out.fileno()), os.dup(err.fileno())])
     out.close()
     err.close()

@@ -5,6 +5,7 @@ This requires root on Linux. Call `namespace_blocker` to check.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 
 from p2pfl.bench.chaos import hosts
 from p2pfl.bench.chaos.hosts import _run, heal_partition, namespace_blocker, partition_hosts
@@ -12,8 +13,11 @@ from p2pfl.bench.chaos.hosts import _run, heal_partition, namespace_blocker, par
 __all__ = ["Host", "heal_partition", "lan", "namespace_blocker", "partition_hosts"]
 
 
+@dataclass
 class Host(hosts.Host):
     """A benchmark host with additional fault injection methods that only tests need."""
+
+    environment: dict[str, str] = field(default_factory=dict)  # added for the processes that `Live` starts here
 
     def set_link(self, state: str, nic: int = 0) -> None:
         """Set the host's interface `up` or `down`. When it goes down, local connections fail immediately."""

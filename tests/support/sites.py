@@ -25,7 +25,7 @@ _SECOND_SITE_PREFIX = "10.88.0"  # address prefix of the second site
 
 
 class Tunnel:
-    """A forwarder of packets between two TUN devices that delays each packet by `delay_s` seconds."""
+    """A link between two TUN devices, or from one device to itself, that delays each packet by `delay_s` seconds."""
 
     def __init__(self, devices: Sequence[int], delay_s: float) -> None:
         self.forwarded = self.dropped = 0
@@ -44,7 +44,7 @@ class Tunnel:
         self._is_up = True
 
     def close(self) -> None:
-        """Stop the forwarding thread, and close both devices."""
+        """Stop the forwarding thread, and close the devices."""
         os.close(self._waker)
         self._thread.join()
         for device in (*self._devices, self._wake):
@@ -61,7 +61,7 @@ class Tunnel:
             for device in ready:
                 packet = os.read(device, 65536)
                 if self._is_up:
-                    other = self._devices[1 - self._devices.index(device)]
+                    other = self._devices[-1 - self._devices.index(device)]
                     heapq.heappush(in_flight, (time.monotonic() + self._delay_s, next(order), other, packet))
                 else:
                     self.dropped += 1
@@ -84,7 +84,7 @@ def tunnel(
     partition_hosts(first_site, second_site)
     for host in second_site:
         host.change_address(f"{_SECOND_SITE_PREFIX}.{host.number + 1}")
-    devices = [_create_tun_device(site[0], mtu) for site in (first_site, second_site)]
+    devices = [create_tun_device(site[0], mtu) for site in (first_site, second_site)]
     forwarder = Tunnel(devices, delay_s)
     try:
         for site, others in ((first_site, second_site), (second_site, first_site)):
@@ -98,7 +98,7 @@ def tunnel(
         forwarder.close()
 
 
-def _create_tun_device(host: Host, mtu: int) -> int:
+def create_tun_device(host: Host, mtu: int) -> int:
     """Create the device `tun0` on a host, and return its file descriptor."""
     descriptors: list[int] = []
 
