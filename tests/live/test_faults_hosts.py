@@ -26,8 +26,7 @@ pytestmark = [
 DEAD_S = 6.0  # maximum time until a silent peer is declared dead
 DEAD_WITHIN_S = DEAD_S * SLACK
 REJOIN_WITHIN_S = 10.0 * SLACK
-DOWN_S = 30.0
-SPLIT_S = 30.0
+DOWN_S = SPLIT_S = 15.0  # `p2pfl bench faults` and the tests on the virtual clock use 30 s
 SETTINGS: dict[str, Any] = {
     "rounds": 0,
     "steps": 4,
