@@ -170,7 +170,7 @@ class LivePeerRun:
                 self._defer_build_error,
                 self._release_initial_weights,
             ),
-            sink=tee(self._on_event, *config.output.sinks),
+            sink=tee(self._on_event, self._notify_sinks),
             status=self._status_json,
             checkpoints=self if files is not None else None,
             rekey=access.rekey,
@@ -448,6 +448,15 @@ class LivePeerRun:
             self._threads = threads_per_peer(self._access.peer, self._members, self._available_threads)
         elif isinstance(event, PeerJoined) and self._discovery is not None:
             self._discovery.mark_verified(event.other)
+
+    def _notify_sinks(self, event: RunEvent) -> None:
+        """Pass an event to the user's sinks, which must not count an observer such as a forwarder as a participant."""
+        if isinstance(event, PeerJoined) and any(
+            m.peer == event.other and m.state == "observer" for m in self._members
+        ):
+            event = Told(peer=event.peer, time_s=event.time_s, text=f"connected to {event.name}, which does not train")
+        for sink in self._config.output.sinks:
+            sink(event)
 
     def _status_json(self) -> bytes:
         """Return this peer's status as JSON, in reply to a status request from a network member."""

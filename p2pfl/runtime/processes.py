@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 StartMethod: TypeAlias = Literal["server", "server if running", "spawn", "fork"]
 
 EXIT_GRACE_S = 5.0  # time allowed for a child to exit on its own
+_MAX_OPEN_FILES = 8192  # open file limit to request for a process with many connections
 _TERMINAL_SIGNALS = {signal.SIGINT, HANGUP or signal.SIGINT}  # signals sent to every process of a terminal
 
 
@@ -355,3 +356,15 @@ def _run_interpreter(module: str, function: str, descriptor: str, *arguments: st
 
 if __name__ == "__main__":
     _run_interpreter(*sys.argv[1:])
+
+
+def raise_open_file_limit() -> None:
+    """Raise the soft limit on open files to `_MAX_OPEN_FILES`, or to the hard limit if that is lower."""
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit
+        return
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_MAX_OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))

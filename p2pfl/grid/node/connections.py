@@ -77,9 +77,6 @@ class NodeConnections:
         self.links = ControlLinks(me, transport, self.handle, TrafficCounters(), report, _CONNECTION_LIMITS, origins)
         self.calls = CallManager(handlers, self._send_frame, self._fetch, self.reject_peer, on_answered, self.peer_name)
         self._timer: asyncio.TimerHandle | None = None
-        self._connection_waiters: dict[
-            PeerId, asyncio.Future[None]
-        ] = {}  # peers that `ensure_connected` is waiting for
         self._fetcher = BodyFetcher(me, transport, self.links.remote_addresses.get)
 
     def start(self, roster: Roster, tasks: NamedTaskGroup) -> None:
@@ -107,23 +104,11 @@ class NodeConnections:
         if link is not None:
             self._execute_effects(self.roster.reject_link(link, error))
 
-    async def ensure_connected(self, peer: PeerId) -> None:
-        """Wait until a peer is connected, dialing the peer if necessary."""
-        if self.roster.is_connected(peer):
-            return
-        self.roster.schedule_dial(peer, asyncio.get_running_loop().time())
-        waiter = self._connection_waiters.setdefault(peer, asyncio.get_running_loop().create_future())
-        self._step_roster(Tick())
-        try:
-            await asyncio.shield(waiter)  # other callers may be waiting for the same peer
-        finally:
-            if self._connection_waiters.get(peer) is waiter:
-                del self._connection_waiters[peer]
-
-    def notify_connected(self, peer: PeerId) -> None:
-        """Wake the callers of `ensure_connected` that are waiting for a peer that has just connected."""
-        if peer in self._connection_waiters and not self._connection_waiters[peer].done():
-            self._connection_waiters[peer].set_result(None)
+    def dial(self, peer: PeerId) -> None:
+        """Start connecting to a peer, unless it is already connected."""
+        if not self.roster.is_connected(peer):
+            self.roster.schedule_dial(peer, asyncio.get_running_loop().time())
+            self._step_roster(Tick())
 
     def handle(self, event: Event) -> None:
         """Dispatch an incoming call frame to `calls`, and any other event to the roster."""

@@ -42,10 +42,12 @@ class NodeEventDispatcher:
         """Wait until `condition` is true, rechecking it after each event. Return False on timeout."""
         waiter = asyncio.Event()
         self._waiters.add(waiter)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not condition():
-                    waiter.clear()
-                    await waiter.wait()
-        self._waiters.discard(waiter)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    while not condition():
+                        waiter.clear()
+                        await waiter.wait()
+        finally:
+            self._waiters.discard(waiter)
         return condition()

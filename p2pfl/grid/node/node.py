@@ -9,8 +9,8 @@ import json
 import secrets
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -22,6 +22,7 @@ from p2pfl.grid.node.calls import Handler
 from p2pfl.grid.node.catalog_exchange import CatalogExchange, Compare, Complete
 from p2pfl.grid.node.connections import NodeConnections
 from p2pfl.grid.node.event_dispatcher import NodeEventDispatcher
+from p2pfl.grid.node.observer_roster import ObserverRoster
 from p2pfl.grid.node.requests import Request
 from p2pfl.grid.node.roster import Roster
 from p2pfl.live.access.config import ConnectionConfig
@@ -42,6 +43,8 @@ from p2pfl.types import PeerId
 
 R = TypeVar("R", bound=Request[Any])
 A = TypeVar("A")
+
+_FORWARDING_DELAY_S = 6.0  # additional time allowed for a first connection that needs a forwarder
 
 
 class GridNode:
@@ -172,7 +175,8 @@ class GridNode:
         scope = asyncio.timeout(timeout_s)
         try:
             async with scope:
-                await self._connections.ensure_connected(peer)
+                if not self.is_connected(peer):
+                    await self.try_connect(peer, timeout_s)
                 return await self._connections.calls.ask(peer, request)
         except TimeoutError:
             if not scope.expired():
@@ -181,11 +185,18 @@ class GridNode:
             raise NetworkError(f"{self.peer_name(peer)} {problem} within {timeout_s:g} s") from None
 
     async def try_connect(self, peer: PeerId, timeout_s: float) -> bool:
-        """Connect to another node if necessary, and return whether it is connected before the timeout."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._connections.ensure_connected(peer)
-        return self.is_connected(peer)
+        """Connect to another node if necessary, and return whether it is connected. See `wait_for_peers`."""
+        self._connections.dial(peer)
+        return not await self.wait_for_peers({peer}, timeout_s)
+
+    async def wait_for_peers(self, peers: Collection[PeerId], timeout_s: float) -> frozenset[PeerId]:
+        """Wait until the given nodes are connected, and return those that are not.
+
+        The timeout is extended for nodes that other members report as online, since they may need a forwarder.
+        """
+        await self.wait_until(lambda: all(map(self.is_connected, peers)), timeout_s)
+        await self.wait_until(lambda: not any(map(self._connections.roster.is_connecting, peers)), _FORWARDING_DELAY_S)
+        return frozenset(peer for peer in peers if not self.is_connected(peer))
 
     def warn(self, text: str) -> None:
         """Emit a warning event about a problem that does not stop the node."""
@@ -297,12 +308,14 @@ class GridNode:
         known_addresses = access.load_known_addresses()
         self._lockout = LockoutDetector(self.network, known_addresses)
         self._tasks = await self._stack.enter_async_context(NamedTaskGroup())
-        connections.start(Roster(access.member_config(local_member, secrets.token_hex(16))), self._tasks)
+        roster_type = Roster if self._purpose else ObserverRoster
+        connections.start(roster_type(access.member_config(local_member, secrets.token_hex(16))), self._tasks)
         self._stack.push_async_callback(self._leave)
         self.table = CatalogTable(self.network, self.id)
         self.table.set_banned(access.banned)
         self._catalogs = CatalogExchange(self, self.table, self._on_catalogs_changed, self._seed)
-        self._tasks.start(self._catalogs.run())
+        if self._purpose:  # training peers have no catalogs
+            self._tasks.start(self._catalogs.run())
         self._report(Listening(peer=self.id, name=self.name, seat=self.id, addresses=local_member.addresses))
         for address in (*config.peers, *known_addresses):
             connections.handle(PeerDiscovered("", (address,), address in config.peers))
@@ -365,8 +378,8 @@ class GridNode:
         """Update the node's state in response to an event, and forward the event to the sinks."""
         if isinstance(event, PeerJoined):
             self._presence.mark_verified(event.other)
-            self._tasks.start(self._catalogs.exchange(event.other))
-            self._connections.notify_connected(event.other)
+            if self._purpose:
+                self._tasks.start(self._catalogs.exchange(event.other))
         if self._lockout.observe(event) and self._tasks.is_open:
             asyncio.get_running_loop().call_later(LOCKOUT_DELAY_S, self._warn_about_lockout)
         self._events.report(event)

@@ -12,6 +12,7 @@ from p2pfl.errors import ProtocolError
 from p2pfl.protocol.membership.dissemination import MembershipChanges
 from p2pfl.protocol.membership.handshake import HelloAccepted
 from p2pfl.protocol.membership.membership import MemberConfig, MembershipLayer
+from p2pfl.protocol.membership.table import DEPARTED_STATES
 from p2pfl.protocol.messages import (
     AdmissionRecord,
     Goodbye,
@@ -69,6 +70,12 @@ class Roster:
 
     def is_connected(self, peer: PeerId) -> bool:
         return self._membership.links.is_connected(peer)
+
+    def is_connecting(self, peer: PeerId) -> bool:
+        """Return whether other members report a peer as present, and the first attempt to connect is not over yet."""
+        member, links = self._membership.table.get(peer), self._membership.links
+        is_present = member is not None and member.state not in DEPARTED_STATES
+        return is_present and not (links.is_connected(peer) or links.last_dial_failed(peer))
 
     def peer_for_link(self, link: LinkId) -> PeerId | None:
         """Return the peer ID of a connection, or None if the peer has not sent its hello yet or is banned."""
@@ -149,7 +156,7 @@ class Roster:
                 return self._merge_records(members, link, now)
             case Goodbye(me):
                 effects = self._merge_records((me,), link, now)
-                self._membership.links.remove_target(me.peer)
+                self._membership.links.mark_left(me.peer, now)
                 return [*effects, Close(link, "goodbye")]
         return []
 

@@ -72,9 +72,7 @@ def find_models(session: Session, query: str, wait_s: float) -> FoundModels:
     async def search() -> FoundModels:
         await node.wait_until(lambda: bool(node.table.search_models(query)), wait_s)
         cards = node.table.search_models(query)
-        owners = {card.owner for card in cards}
-        await node.wait_until(lambda: all(map(node.is_connected, owners)), _CONNECT_TIMEOUT_S)
-        offline = frozenset(owner for owner in owners if not node.is_connected(owner))
+        offline = await node.wait_for_peers({card.owner for card in cards}, _CONNECT_TIMEOUT_S)
         return FoundModels(
             cards, "" if cards else explain_no_match(CatalogQuery.parse(query), node.table.models, "model"), offline
         )

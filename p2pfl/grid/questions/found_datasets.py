@@ -166,9 +166,7 @@ def search(session: Session, query: str, wait_s: float = 0.0) -> FoundDatasets:
     async def search() -> FoundDatasets:
         await node.wait_until(lambda: bool(node.table.search(query)), wait_s)
         entries = node.table.search(query)
-        owners = {entry.owner for entry in entries}
-        await node.wait_until(lambda: all(map(node.is_connected, owners)), _CONNECT_TIMEOUT_S)
-        offline = frozenset(owner for owner in owners if not node.is_connected(owner))
+        offline = await node.wait_for_peers({entry.owner for entry in entries}, _CONNECT_TIMEOUT_S)
         return FoundDatasets(entries, "" if entries else node.table.explain_empty_search(query), offline, session)
 
     return session.run_coroutine(search)

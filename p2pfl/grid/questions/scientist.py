@@ -163,12 +163,11 @@ class _QueryState:
         return answers[0]
 
     async def _check_owner_ready(self, entry: DatasetCard) -> tuple[QueryParticipant, ParticipationOffer] | None:
-        name, timeout_s = (
-            self.names[entry.owner],
-            _READY_TIMEOUT_S if self._node.is_connected(entry.owner) else _CONNECT_TIMEOUT_S,
-        )
+        name = self.names[entry.owner]
         try:
-            ready = await self._node.ask(entry.owner, Question(entry.name, self._queries), timeout_s=timeout_s)
+            if not await self._node.try_connect(entry.owner, _CONNECT_TIMEOUT_S):
+                raise NetworkError(f"{name} could not be reached")
+            ready = await self._node.ask(entry.owner, Question(entry.name, self._queries), timeout_s=_READY_TIMEOUT_S)
         except P2pflError as error:
             self._exclude(entry.owner, _error_message(error))
             return None

@@ -22,14 +22,13 @@ from p2pfl.live.processes.messages import (
     PulseReply,
     encode_child_message,
 )
-from p2pfl.runtime.processes import describe_exception, listen_to_parent
+from p2pfl.runtime.processes import describe_exception, listen_to_parent, raise_open_file_limit
 from p2pfl.telemetry.streams import escape_streams
 
 if TYPE_CHECKING:
     from p2pfl.learning.training.learner_builder import LearnerBuilder
 
 _CLONE_NEWNET = 0x40000000
-_MAX_OPEN_FILES = 8192  # open file limit to request when many peers share one process
 _SWITCH_INTERVAL_S = (
     0.0005  # thread switch interval, a tenth of the default, so that training does not starve the event loop
 )
@@ -98,7 +97,7 @@ def run_peers(connection: Connection, encoded: bytes) -> None:
     if specs[0].namespace is not None:
         enter_namespace(specs[0].namespace)
     if len(specs) > 1:
-        _raise_open_file_limit()
+        raise_open_file_limit()
         serialize_computation()
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
     pipe = _ParentPipe(connection)
@@ -189,18 +188,6 @@ def enter_namespace(name: str) -> None:
     with Path("/var/run/netns", name).open() as file:  # `os.setns` requires Python 3.12
         if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), _CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
-
-
-def _raise_open_file_limit() -> None:
-    """Raise the soft limit on open files to `_MAX_OPEN_FILES`, or to the hard limit if that is lower."""
-    try:
-        import resource
-    except ImportError:  # Windows has no such limit
-        return
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_MAX_OPEN_FILES, hard)
-    if soft != resource.RLIM_INFINITY and soft < limit:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
 def run_baselines(connection: Connection, encoded: bytes) -> None:

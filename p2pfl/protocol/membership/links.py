@@ -153,6 +153,14 @@ class LinkTable:
         if key in self._targets:
             self._targets[key].is_dead = True
 
+    def mark_left(self, key: str, now: float) -> None:
+        """Stop dialing a peer that has left, unless the user specified it and may restart it outside this site."""
+        target = self._targets.get(key)
+        if target is not None and target.is_user_specified:
+            target.next_dial_at = now + MAX_MEMBER_BACKOFF_S
+        else:
+            self.remove_target(key)
+
     def remove_target(self, key: str) -> None:
         """Remove a peer from the dial targets."""
         target = self._targets.pop(key, None)
@@ -368,8 +376,9 @@ class LinkTable:
 
     @property
     def accepted_peer_count(self) -> int:
-        """The number of connected peers whose connection has not been rejected by either end."""
-        return len({peer for link, peer in self._peer_by_link.items() if link not in self._rejected})
+        """The number of connected peers, except observers, whose connection has not been rejected by either end."""
+        observers = {peer for peer, hello in self._hello_by_peer.items() if hello.me.state == "observer"}
+        return len({peer for link, peer in self._peer_by_link.items() if link not in self._rejected} - observers)
 
     def is_retired_by_remote(self, link: LinkId) -> bool:
         """Return whether the remote peer has announced that it sends no more messages on a connection."""

@@ -232,6 +232,11 @@ class MemberTable:
         self._put(self._sign(record) if peer == self._me else record)
         return self._records[peer]
 
+    def remove(self, peer: PeerId) -> None:
+        """Remove another peer's record, if there is one, without leaving a tombstone."""
+        self._records.pop(peer, None)
+        self._invalidate_caches()
+
     def view(self, round: int) -> RoundView:
         """Return the members that take part in a given round, according to the local table."""
         return RoundView(
@@ -298,8 +303,7 @@ class MemberTable:
         if not candidates:
             return False
         evicted = min(candidates)[-1]
-        del self._records[evicted.peer]
-        self._invalidate_caches()
+        self.remove(evicted.peer)
         if evicted.state in DEPARTED_STATES:
             self._tombstones[evicted.peer] = _Tombstone(
                 evicted.incarnation, evicted.state, evicted.since, evicted.until

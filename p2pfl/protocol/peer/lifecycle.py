@@ -612,7 +612,8 @@ class Lifecycle:
         if self.convergence is None:
             return []
         self.convergence.on_finished(peer, rounds)
-        if self.state != "joining" or not self._progress.all_done(m.peer for m in self._messenger.connected_members()):
+        others = (m.peer for m in self._messenger.connected_members() if m.state != "observer")
+        if self.state != "joining" or not self._progress.all_done(others):
             return []
         if self._is_rejoining:
             return self.leave("rounds")

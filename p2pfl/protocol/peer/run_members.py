@@ -65,7 +65,7 @@ class RunMembers:
         return [self._progress.last_round(peer) for peer in peers]
 
     def _rounds_of_connected(self) -> list[int]:
-        return self._rounds_reported_by(member.peer for member in self._messenger.connected_members())
+        return self._rounds_reported_by(m.peer for m in self._messenger.connected_members() if m.state != "observer")
 
     def earliest_change_round(self, local_round: int, *, joining: bool) -> int:
         """Return the first round in which a membership change announced now can take effect.
