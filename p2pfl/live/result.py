@@ -48,6 +48,8 @@ class Result:
         personalization: A sentence that states the outcome of `personalize` and which model to use, or an empty string.
         verdict: The comparison with a trivial baseline and, if `Peer` was given `alone=True`, with local-only training.
             None without test samples, after an error, and for a custom module without `alone=True`.
+        undelivered: Whether no other peer downloaded the models that the peer offered in its last rounds, or in any
+            round.
     """
 
     name: str
@@ -71,6 +73,7 @@ class Result:
     personalized: nn.Module | None = None
     personalization: str = ""
     verdict: Verdict | None = None
+    undelivered: bool = False
 
     @property
     def accuracy(self) -> float | None:
@@ -119,11 +122,12 @@ class Results(dict[str, Result]):
 def _table_cells(result: Result) -> dict[str, str]:
     """Return the table cells for a result by column title, with an empty string for each missing value."""
     metrics = {"test loss": result.loss, **result.metrics}
+    delivery_note = "its models reached no other peer" if result.undelivered else ""
     return {
         "peer": result.name,
         "rounds": str(result.round),
         "accuracy": "" if result.accuracy is None else f"{100 * result.accuracy:.1f} %",
         **{name: "" if value is None else f"{value:.4g}" for name, value in metrics.items()},
         _TRAILING_COLUMNS[0]: str(sum(result.failures.values()) or ""),
-        _TRAILING_COLUMNS[1]: result.error or ("mixed with no other peer" if result.isolated else ""),
+        _TRAILING_COLUMNS[1]: result.error or ("mixed with no other peer" if result.isolated else delivery_note),
     }

@@ -578,6 +578,9 @@ class LivePeerRun:
             personalized,
             personalization,
             verdict=self.comparison.verdict(),
+            undelivered=self._isolation.is_undelivered(
+                tally.sent, self.recipe is not None and len(self._history) == self.recipe.rounds
+            ),
         )
 
 

@@ -11,6 +11,7 @@ from p2pfl.cli.peer.start_run import exit_status, print_summary
 from p2pfl.events import RoundFinished
 from p2pfl.live.result import Result
 from p2pfl.recipe.saved_rounds import BestRound
+from p2pfl.storage.models.model_files import RunTotals
 from p2pfl.types import Setting
 from tests.support.messages import mentions
 
@@ -69,6 +70,14 @@ def test_summary_reports_results_and_isolation(rounds_mixed: int, isolated: bool
     assert mentions(lines[1], "8 rounds", "2.0 s", "50.0 %")
     assert not mentions(lines[1], "earlier starts")
     assert [mentions(line, *facts) for line in lines if line.startswith("ALONE")] == ([True] if isolated else [])
+
+
+@pytest.mark.parametrize(("sent", "status", "period"), [(0, 3, "any round"), (9, 0, "last rounds")])
+def test_undelivered_models_are_reported(sent: int, status: int, period: str) -> None:
+    assert exit_status(Result("ann", 1, ROUNDS, mixed=1, tally=RunTotals(sent=sent), undelivered=True)) == status
+    out = StringIO()
+    print_summary(Console(file=out, width=200), {**SUMMARY, "undelivered": True, "bytes_sent": sent}, "")
+    assert mentions(out.getvalue(), "NOT DELIVERED", period)
 
 
 def test_resumed_summary_reports_total_time_and_rounds_trained() -> None:

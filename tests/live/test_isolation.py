@@ -6,13 +6,11 @@ from collections import Counter
 import pytest
 
 from p2pfl.events import (
-    Listening,
     PeerGone,
     Refusal,
     RoundFinished,
     ShareReceived,
     ShareRejected,
-    ShareSent,
     ViewTaken,
 )
 from p2pfl.live.monitors.isolation import (
@@ -47,11 +45,18 @@ class Run:
         self.detector.observe(ViewTaken(peer=ME, round=self.round, members=names, topology="ring"), self.now)
 
     def rounds(
-        self, count: int, *, neighbors: int | None = None, declined: str = "", fetched: bool = True, **outcomes: str
+        self,
+        count: int,
+        *,
+        neighbors: int | None = None,
+        declined: str = "",
+        fetched: bool | None = True,
+        **outcomes: str,
     ) -> list[str]:
         """Finish `count` rounds, and return the reported messages.
 
         `outcomes` maps each neighbor to the reason why its share was rejected, or to "" if the share was accepted.
+        `fetched` is None if the peer offers no model.
         """
         messages = []
         for _ in range(count):
@@ -63,13 +68,19 @@ class Run:
                 else:
                     event = ShareReceived(peer=ME, round=self.round, other=other, bytes=1)
                 self.detector.observe(event, self.now)
-            if fetched:
-                self.detector.observe(ShareSent(peer=ME, round=self.round, other=ANN, bytes=1), self.now)
+            self.detector.offers += fetched is not None
             if declined:
                 self.detector.observe(Refusal(peer=ME, what="offer", reason=declined, other=ANN), self.now)
             missing = sum(bool(reason) for reason in outcomes.values())
             neighbor_count = len(outcomes) if neighbors is None else neighbors
-            finished = RoundFinished(peer=ME, round=self.round, steps=1, neighbors=neighbor_count, missing=missing)
+            finished = RoundFinished(
+                peer=ME,
+                round=self.round,
+                steps=1,
+                neighbors=neighbor_count,
+                missing=missing,
+                bytes_sent=int(bool(fetched)),
+            )
             self.detector.observe(finished, self.now)
             self.round += 1
             if self.detector.has_messages(self.now):
@@ -199,14 +210,20 @@ def test_neighbor_rejecting_local_models_is_reported() -> None:
     assert is_one_message(run.rounds(3, a="", b=""), "a accepts", "again")
 
 
-def test_undownloaded_models_warning_names_port_to_open() -> None:
+def test_peer_that_offers_no_model_expects_no_download() -> None:
     run = Run()
-    run.detector.observe(Listening(peer=ME, name="m", seat="0", addresses=("10.0.0.1:7471",)), run.now)
+    assert run.rounds(30, a="", b="", fetched=None) == []
+    assert not run.detector.undelivered
+
+
+def test_undownloaded_models_are_reported_until_one_is_downloaded() -> None:
+    run = Run()
     assert run.rounds(4, a="", b="", fetched=False) == []
     [text] = run.rounds(30, a="", b="", fetched=False)
-    assert mentions(text, "no other peer", "downloaded", "5 rounds", "cannot reach")
-    assert "ufw allow 7471/tcp" in text
+    assert mentions(text, "no other peer", "downloaded", "5 rounds", "p2pfl doctor")
+    assert run.detector.undelivered
     assert is_one_message(run.rounds(1, a="", b=""), "downloading", "again")
+    assert not run.detector.undelivered
 
 
 @pytest.mark.exhaustive

@@ -9,10 +9,12 @@ import torch
 from aiohttp import web
 from torch import nn
 
-from p2pfl.events import IsolationChanged, RunEvent, Warned
+from p2pfl.errors import FetchError
+from p2pfl.events import IsolationChanged, Listening, RunEvent, Warned
 from p2pfl.live.local import LocalNetwork
 from p2pfl.live.monitors import isolation, isolation_monitor
 from p2pfl.live.monitors.isolation_monitor import probe_peer
+from p2pfl.network.memory import MemoryTransport
 from tests.support.messages import mentions
 
 CLASSES = torch.zeros(8, dtype=torch.int64)
@@ -38,6 +40,37 @@ def run_peers(peers: int, rounds: int) -> tuple[list[RunEvent], list[tuple[int, 
 
 def test_mixing_peers_get_no_isolation_warning() -> None:
     assert run_peers(2, 12) == ([], [(12, False), (12, False)])
+
+
+@pytest.mark.parametrize(
+    ("settings", "blocked"),
+    [
+        ({}, ""),
+        ({}, "2"),
+        ({"overlap": True}, ""),
+        ({"topology": "one-peer-exponential"}, ""),
+    ],
+)
+def test_only_peer_whose_models_cannot_be_downloaded_is_undelivered(
+    monkeypatch: pytest.MonkeyPatch, settings: dict[str, object], blocked: str
+) -> None:
+    fetch, ids = MemoryTransport.fetch, {}
+
+    async def fetch_unless_blocked(self, address, token, peer, into, owner=""):
+        if owner == ids.get(blocked):
+            raise FetchError("unreachable", address)
+        await fetch(self, address, token, peer, into, owner)
+
+    def record_id(event: RunEvent) -> None:
+        if isinstance(event, Listening):
+            ids[event.name] = event.peer
+
+    monkeypatch.setattr(MemoryTransport, "fetch", fetch_unless_blocked)
+    network = LocalNetwork(sinks=(record_id,), steps=1, **settings)
+    for name in "012":
+        network.add(name, nn.Linear(2, 2), (torch.full((8, 2), float(name)), CLASSES), device="cpu")
+    undelivered = [name for name, result in network.run(1).items() if result.undelivered]
+    assert undelivered == list(blocked)
 
 
 def test_peer_in_empty_network_is_warned_once() -> None:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from p2pfl.telemetry.run_folder.writer import RunFolderSink
 
 
-EXIT_NEVER_AVERAGED = 3  # exit status of a run that never averaged with another peer
-_RESULT_KEYS: Final = ("peers", "members", "isolated", "accuracy", "loss", "metrics", "personalization")
+EXIT_NEVER_AVERAGED = 3  # exit status of a run in which the peer received no model or delivered none
+_RESULT_KEYS: Final = ("peers", "members", "isolated", "undelivered", "accuracy", "loss", "metrics", "personalization")
 _VERDICT_KEYS: Final = ("alone", "verdict")
 
 
@@ -135,6 +135,7 @@ class ForegroundRun:
             "rounds_trained": tally.rounds,
             "rounds_mixed": tally.mixed,
             "isolated": result.isolated,
+            "undelivered": result.undelivered,
             "topology": recipe.topology,
             "algorithm": recipe.algorithm,
             "objective": recipe.objective,
@@ -186,11 +187,11 @@ def exit_status(result: "Result") -> int:
     """Return the exit status of a run that ended without an error.
 
     The status is `EXIT_NEVER_AVERAGED` if the recipe requires other peers but no round averaged with another peer's
-    model, and 0 otherwise.
+    model or none of this peer's models reached another peer, and 0 otherwise.
     """
     from p2pfl.recipe.from_settings import build_network_recipe
 
-    never_averaged = bool(result.history) and not result.mixed
+    never_averaged = bool(result.history) and (not result.mixed or (result.undelivered and not result.tally.sent))
     return EXIT_NEVER_AVERAGED if never_averaged and build_network_recipe(result.settings).min_peers > 1 else 0
 
 
@@ -222,6 +223,9 @@ def print_summary(console: Console, summary: PeerSummary, attack_notice: str) ->
     if summary["isolated"]:
         period = "the last rounds" if summary["rounds_mixed"] else "any round, so it trained on its local data only"
         console.print(Text(f"ALONE: this peer did not average with any other peer in {period}.", style="bold red"))
+    elif summary.get("undelivered"):
+        period = "the last rounds" if summary["bytes_sent"] else "any round, so the others learned nothing from it"
+        console.print(Text(f"NOT DELIVERED: this peer's models reached no other peer in {period}.", style="bold red"))
     if summary.get("best"):
         console.print(Text(format_best_round(summary["best"])))
     if summary["model"]:

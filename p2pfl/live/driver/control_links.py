@@ -52,6 +52,7 @@ class TrafficCounters:
     received: int = 0
     control_sent: int = 0
     control_received: int = 0
+    offers: int = 0  # number of models that were offered to neighbors
 
 
 # Takes a message and its recipient, and returns None if the message can be sent immediately. Otherwise it returns an

@@ -97,6 +97,7 @@ class ModelTransfer:
     def serve(self, effect: Serve) -> None:
         """Make a model available for download by its intended recipients."""
         self._served[effect.token] = effect
+        self._traffic.offers += bool(effect.targets)
 
     def drop(self, token: str) -> None:
         """Stop serving the model identified by `token`. Downloads in progress can still finish."""

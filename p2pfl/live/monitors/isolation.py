@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from p2pfl.events import (
-    Listening,
     PeerGone,
     PeerJoined,
     Refusal,
@@ -20,12 +19,9 @@ from p2pfl.events import (
     RunEvent,
     ShareReceived,
     ShareRejected,
-    ShareSent,
     Started,
     ViewTaken,
 )
-from p2pfl.network.addresses.host_port import split_address
-from p2pfl.network.addresses.port_probe import firewall_instructions
 from p2pfl.reasons import explain_reason
 from p2pfl.types import PeerId
 
@@ -92,12 +88,13 @@ class IsolationDetector:
     Attributes:
         isolated: Whether this peer has not averaged with any other peer for several rounds.
         mixed_rounds: The number of rounds in which this peer averaged with another peer.
+        offers: The number of models that this peer has offered to its neighbors. The caller updates it.
     """
 
     def __init__(self, network: str) -> None:
         self._network = network
         self.isolated = False
-        self.mixed_rounds = 0
+        self.mixed_rounds = self.offers = 0
         self._member_count = 1
         self._round_outcomes: dict[PeerId, str] = {}  # rejection reason of each neighbor's share, empty if accepted
         self._late: set[PeerId] = set()
@@ -107,8 +104,7 @@ class IsolationDetector:
         self._neighbors: dict[PeerId, int] = {}  # last round in which each peer was a neighbor
         self._departed: dict[PeerId, bool] = {}  # departed peers, True for neighbors that vanished without a goodbye
         self._unfetched: _Streak | None = None  # rounds in which models arrived but the local one was not fetched
-        self._sent = False
-        self._port = 0
+        self._offers_before = 0  # value of `offers` at the end of the previous round
         self._isolation_streak: _Streak | None = None
         self._unmixed_rounds = 0  # consecutive rounds without a model from another peer
         self._period_start = 0  # first round of the current period with or without models
@@ -120,16 +116,17 @@ class IsolationDetector:
         self._resolved_messages: list[str] = []
         self._report_times: dict[tuple[PeerId, str], float] = {}
 
+    @property
+    def undelivered(self) -> bool:
+        """Whether the warning that no other peer downloads this peer's models was due, and still applies."""
+        return self._unfetched is not None and self._unfetched.next_check > MIN_FAILED_ROUNDS
+
     # Event tracking
 
     def observe(self, event: RunEvent, now: float) -> None:
         match event:
             case ShareReceived(other=other):
                 self._round_outcomes[other] = ""
-            case ShareSent():
-                self._sent = True
-            case Listening(addresses=(first, *_)):
-                self._port = split_address(first)[1]
             case ShareRejected(other=other, reason="late"):
                 self._late.add(other)
             case ShareRejected(other=other, reason=reason):
@@ -175,13 +172,13 @@ class IsolationDetector:
         for peer in [peer for peer, streak in self._refusing.items() if streak.last_round < event.round - 1]:
             del self._refusing[peer]
             self._mark_resolved(peer, "out")
-        if self._sent:
+        if event.bytes_sent:
             self._unfetched = None
             self._mark_resolved("", "out")
-        elif senders:
+        elif senders and self.offers > self._offers_before:
             self._unfetched = self._unfetched or _Streak(now)
             self._unfetched.add("", event.round)
-        self._sent = False
+        self._offers_before = self.offers
         expected_models = bool(self._round_outcomes or event.neighbors or self._member_count == 1)
         self._round_outcomes, self._declined, self._late = {}, {}, set()
         self._update_isolation(bool(senders), expected_models, event.round, now)
@@ -274,8 +271,7 @@ class IsolationDetector:
             self._unfetched.next_check = 2 * self._unfetched.rounds
             text = (
                 f"no other peer has downloaded this peer's model for {self._unfetched.rounds} rounds. The other peers "
-                "cannot reach this peer, are not allowed to receive its model, or are offered it too late. If this "
-                f"machine has a firewall, open the port: {firewall_instructions(self._port)}."
+                "are offered it too late, or have no path to this peer. Run  p2pfl doctor  to test both directions."
             )
             messages += self._report_once(
                 "", "out", "", text, "other peers are downloading this peer's models again", now
@@ -373,10 +369,9 @@ def diagnose_missing_models(status: PeerStatus, reasons: Counter[str]) -> tuple[
             "faster connection."
         )
     if status.port in ("closed", "silent"):
-        firewall_hint = f" To open the port on that machine: {firewall_instructions(split_address(status.address)[1])}."
         return "fetch", (
-            f"that peer is connected, but its models cannot be downloaded{at_address}. The cause is a firewall or a "
-            f"wrong address.{firewall_hint}"
+            f"that peer is connected, but its models cannot be downloaded{at_address}, and it does not call back. "
+            "Calling back needs an encrypted network and a current release of p2pfl on that machine."
         )
     if status.transfer_timed_out:
         return "slow link", "the connection to that peer is too slow to transfer its models before the round deadline."
@@ -401,8 +396,8 @@ def _diagnose_disconnected(status: PeerStatus, at_address: str) -> tuple[str, st
         )
     return (
         "no link",
-        f"that peer is in the network, but this machine cannot reach it{at_address}. Check for a firewall or a "
-        "missing route between the two machines.",
+        f"that peer is in the network, but this machine cannot reach it{at_address}, and no member forwards between "
+        "the two. Run  p2pfl doctor  on both machines.",
     )
 
 

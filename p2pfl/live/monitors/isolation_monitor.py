@@ -12,7 +12,7 @@ from p2pfl.events import IsolationChanged, PeerJoined, RoundFinished, RunEvent
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.driver.driver import PeerDriver
-from p2pfl.live.monitors.isolation import IsolationDetector, PeerStatus, PortStatus
+from p2pfl.live.monitors.isolation import MIN_FAILED_ROUNDS, IsolationDetector, PeerStatus, PortStatus
 from p2pfl.network.addresses.port_probe import probe_tcp_port
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
@@ -55,8 +55,20 @@ class IsolationMonitor:
         """The number of rounds in which this peer averaged with another peer."""
         return self._detector.mixed_rounds
 
+    def is_undelivered(self, sent_bytes: int, ran_all_rounds: bool) -> bool:
+        """Return whether no other peer downloaded this peer's models in the last rounds, or in any round.
+
+        Args:
+            sent_bytes: The model bytes sent in the entire run, including earlier starts.
+            ran_all_rounds: Whether the peer trained from the first round to the last. A peer that joins late or is
+                stopped can lose a few models without any fault.
+        """
+        min_offers = 1 if ran_all_rounds else MIN_FAILED_ROUNDS
+        return self._detector.undelivered or (not sent_bytes and self._driver.reporter.traffic.offers >= min_offers)
+
     def observe(self, event: RunEvent) -> None:
         now = time.monotonic()
+        self._detector.offers = self._driver.reporter.traffic.offers
         self._detector.observe(event, now)
         if isinstance(event, PeerJoined):
             self._last_addresses[event.other] = next(iter(self._driver.known_addresses(event.other)), "")

@@ -53,6 +53,7 @@ class PeerSummary(RunSummary):
     rounds_trained: int
     rounds_mixed: int
     isolated: bool
+    undelivered: bool
     resumed: bool
     loss: float | None
     metrics: Mapping[str, float]
