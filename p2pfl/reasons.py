@@ -21,6 +21,14 @@ CONNECTION: Mapping[str, str] = {
     "unknown name": "The host name could not be resolved. Check its spelling, or use the IP address.",
     "other key": "The remote peer uses another key. Either the network key changed while this machine was offline, "
     "or that peer belongs to a different network.",
+    "other mode": "The remote member runs another command (p2pfl start, serve or forward), so it can only forward "
+    "connections for this peer.",
+    "proxy": "The proxy in HTTPS_PROXY cannot be reached, refused the connection, or intercepts TLS. Run "
+    "'p2pfl doctor' for details.",
+    "unknown ticket": "The client presented a ticket that has expired or belongs to another peer. A member may be "
+    "testing whether it can dial a peer that shares this address.",
+    "too many streams": "A member asked this peer to forward more connections than it allows. Make a second member "
+    "reachable.",
     "wrong code": "The joining peer entered the wrong invitation code or is guessing codes. Create a new invitation.",
     "wrong clock": "The remote machine runs release 0.1.0, and its clock is off by years. Correct the clock or "
     "update p2pfl on that machine.",
@@ -32,8 +40,8 @@ CONNECTION: Mapping[str, str] = {
     "interrupted.",
     "said nothing": "The client opened a connection but sent no handshake message in time. It may be a port scanner "
     "or an unresponsive machine.",
-    "too many connections": "A single address has opened more connections than a peer allows. Check what is running "
-    "on that machine.",
+    "too many connections": "A single address or peer has opened more connections than a peer allows. Check what "
+    "is running on that machine.",
     "no descriptors": "This process has run out of file descriptors. Raise the limit, for example with 'ulimit -n "
     "4096'.",
     "too many requests": "The client exceeded the request rate limit. Check what is running on that machine.",

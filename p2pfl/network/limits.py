@@ -17,7 +17,10 @@ class TransportLimits:
         max_message_bytes: Maximum size of a control message in bytes. A higher value lets remote peers use more memory.
         idle_s: Time after which an idle connection is closed, plus up to one second. A lower value may disconnect slow
             machines.
+        keep_s: Time for which an encrypted connection stays open after a download. A lower value frees memory sooner,
+            but longer rounds then need a new TLS handshake.
         connect_s: Connection timeout. Increase it for slow links, or decrease it to try the next address sooner.
+        indirect_connect_s: Time allowed for a peer to call back, or for one member to start forwarding.
         stall_s: Time without data after which a transfer is aborted.
         min_bytes_per_s: Average speed below which a transfer is aborted.
         retired_key_grace_s: Time after which connections that use a retired key are closed. Members receive the new key
@@ -25,8 +28,12 @@ class TransportLimits:
         heartbeat_s: Ping interval on control connections. A connection is lost if no reply arrives within half of it.
         max_connections: Maximum number of connections, each of which uses a file descriptor. Increase it for larger
             networks.
-        max_connections_per_host: Maximum number of connections from one host. A higher value allows more peers per
-            machine, but leaves fewer connections for other hosts.
+        max_connections_per_host: Maximum number of unauthenticated connections from one host. A higher value lets more
+            peers of one site connect at once, but leaves fewer connections for other hosts.
+        max_connections_per_peer: Maximum number of authenticated connections from one peer.
+        max_forwarded_streams: Maximum number of connections forwarded for other members. Each uses two file
+            descriptors, and up to half a megabyte while data flows.
+        max_forwarded_streams_per_peer: Maximum number of connections forwarded at the request of one member.
         max_handshakes: Maximum number of concurrent TLS handshakes. Each uses a quarter of a megabyte.
         max_handshakes_per_host: Maximum number of concurrent TLS handshakes from one host. A lower value leaves more
             for other hosts if one host is slow.
@@ -39,13 +46,18 @@ class TransportLimits:
 
     max_message_bytes: int = 1 << 18
     idle_s: float = 4.0
+    keep_s: float = 1200.0
     connect_s: float = 3.0
+    indirect_connect_s: float = 4.0
     stall_s: float = 20.0
     min_bytes_per_s: float = 16 * 1024
     retired_key_grace_s: float = 10.0
     heartbeat_s: float = 5.0
     max_connections: int = 1024
     max_connections_per_host: int = 256
+    max_connections_per_peer: int = 64
+    max_forwarded_streams: int = 400
+    max_forwarded_streams_per_peer: int = 96
     max_handshakes: int = 32
     max_handshakes_per_host: int = 8
     max_uploads: int = 64

@@ -98,6 +98,7 @@ class TransportHandlers:
     on_sent: Callable[[str, str, int], None]  # called with token, peer and byte count after a complete upload
     get_status: Callable[[], bytes]  # returns the status of the local peer as JSON
     on_rejected: Callable[[Rejected], None] = ignore_rejection
+    on_found: Callable[[PeerId, tuple[str, ...]], None] | None = None  # receives peers that a forwarder reports
 
 
 class Transport(Protocol):

@@ -25,6 +25,7 @@ _TOKEN_PATTERN = re.compile(r"(?P<name>[^\s:]{1,64}):(?P<key>[a-z2-7-]{56,80})(?
 _TOKEN_GROUP_LENGTH = 7  # number of characters between the dashes of a token
 _MAX_EPOCH = 1 << 40  # limit imposed by the `KeyChange` message
 GRID_PURPOSE = "grid"  # purpose (see `KeyRing.beside`) of the derived network in which members find published data
+FORWARD_PURPOSE = "forward"  # purpose of the derived key with which any process of a member uses a forwarding member
 # Number of retired key tags to remember. With a larger value, members with even older keys get a clear message.
 MAX_RETIRED_TAGS = 16
 # Number of former keys to accept. A larger value admits members that missed more rotations, but also older stolen keys.

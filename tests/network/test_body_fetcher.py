@@ -6,9 +6,9 @@ import socket
 import pytest
 
 from p2pfl.errors import FetchError
-from p2pfl.network.body_fetcher import BodyFetcher
 from p2pfl.network.http.connection_loss import enable_keepalive
 from p2pfl.network.memory import MemoryTransport
+from p2pfl.network.paths.body_fetcher import BodyFetcher
 
 OLD, NEW, IPV6 = "10.0.0.2:7470", "10.0.0.77:7470", "[fd00::2]:7470"
 

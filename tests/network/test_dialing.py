@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import LinkClosed, Unreachable
-from p2pfl.network.dialing import MAX_ADDRESSES, connect_to_any
+from p2pfl.network.paths.dialing import MAX_ADDRESSES, connect_to_any
 from p2pfl.network.transport import Link, TransportHandlers
 from p2pfl.protocol.membership.dial_budget import DialBudget
 from tests.support.messages import naming

@@ -11,9 +11,9 @@ import time
 
 from p2pfl.errors import LinkClosed, Unreachable
 from p2pfl.network.addresses.interfaces import listening_hosts
-from p2pfl.network.dialing import connect_to_any
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import HttpTransport
+from p2pfl.network.paths.dialing import connect_to_any
 from p2pfl.network.transport import Link, TransportHandlers
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey

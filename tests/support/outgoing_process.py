@@ -9,9 +9,9 @@ from typing import Any
 
 from p2pfl.errors import FetchError, Unreachable
 from p2pfl.live.access.discovery import lan_transport
-from p2pfl.network.body_fetcher import fetch_from_any
-from p2pfl.network.dialing import connect_to_any
 from p2pfl.network.http.transport import fetch_status
+from p2pfl.network.paths.body_fetcher import fetch_from_any
+from p2pfl.network.paths.dialing import connect_to_any
 from tests.support.dialing_process import _credentials, _service
 
 

@@ -14,7 +14,7 @@ from p2pfl.grid.node.calls import CallManager, Handlers
 from p2pfl.grid.node.roster import Roster
 from p2pfl.live.driver.control_links import ControlLinkLimits, ControlLinks, TrafficCounters
 from p2pfl.network.addresses.origins import AddressOrigins
-from p2pfl.network.body_fetcher import BodyFetcher
+from p2pfl.network.paths.body_fetcher import BodyFetcher
 from p2pfl.network.transport import Transport
 from p2pfl.protocol.messages import Extension, KeyChange
 from p2pfl.protocol.participant import (
@@ -82,6 +82,7 @@ class NodeConnections:
     def start(self, roster: Roster, tasks: NamedTaskGroup) -> None:
         self.roster = roster
         self._tasks = tasks
+        tasks.start(self.links.seek_direct_paths())
 
     async def leave(self) -> None:
         """Send a goodbye message to all peers and stop accepting connections and calls."""

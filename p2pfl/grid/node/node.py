@@ -293,7 +293,12 @@ class GridNode:
         )
         links, calls = connections.links, connections.calls
         service = TransportHandlers(
-            links.accept, calls.offered_body, calls.mark_fetched, self._status_json, self._on_connection_rejected
+            links.accept,
+            calls.offered_body,
+            calls.mark_fetched,
+            self._status_json,
+            self._on_connection_rejected,
+            lambda peer, addresses: connections.handle(PeerDiscovered(peer, addresses)),
         )
         await self._stack.enter_async_context(self._transport.serve(service))
         # No connection is accepted until the next `await` that yields to the event loop.

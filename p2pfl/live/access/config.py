@@ -35,6 +35,8 @@ class ConnectionConfig:
     allowed_peers: frozenset[PeerId] | None = None
     wait_s: float | None = None
     process: InProcessRegistry | None = None
+    announce: tuple[str, ...] = ()
+    forwards: bool = True
 
     def resolve(self, network: str | None) -> Self:
         """Validate the options, and return a copy with the network name, interface and peer IP addresses resolved.
@@ -74,7 +76,15 @@ class ConnectionConfig:
 
     def make_transport(self, access: NetworkAccess) -> Transport:
         """Return the custom transport if one was provided, or else a new HTTP transport."""
-        return self.transport or lan_transport(self.interface, self.port, access.credentials, self.process)
+        return self.transport or lan_transport(
+            self.interface,
+            self.port,
+            access.credentials,
+            self.process,
+            announced=self.announce,
+            forwards=self.forwards,
+            user_addresses=access.origins.user_provided,
+        )
 
     def make_discovery(self, access: NetworkAccess) -> DiscoveryFactory:
         """Return the custom discovery factory if one was provided, or else a factory for mDNS discovery."""
@@ -87,7 +97,7 @@ class ConnectionConfig:
         """
         if self.interface is None and self.uses_http and isinstance(transport, HttpTransport):
             return (f"0.0.0.0:{transport.port}",)
-        return transport.addresses
+        return transport.addresses[len(self.announce) if self.uses_http else 0 :]
 
     def resolve_address(self, address: str) -> tuple[str, ...]:
         """Resolve a host:port that the user adds during a run to IP addresses.

@@ -148,7 +148,7 @@ class NetworkAccess:
         self.ring = key
         self._active_ring = self._derive_active_ring()
         self.credentials = (
-            TlsCredentials(self.identity, self._active_ring, allowed_peers, self._sibling_credentials)
+            TlsCredentials(self.identity, self._active_ring, allowed_peers, self._sibling_credentials, self.ring)
             if self._active_ring is not None
             else None
         )
@@ -356,7 +356,7 @@ class NetworkAccess:
         if self.ring is None or self.credentials is None:
             return
         self._active_ring = self._derive_active_ring()
-        self.credentials.set_key_ring(self._active_ring or self.ring)
+        self.credentials.set_key_ring(self._active_ring or self.ring, self.ring)
         if self._locked_identity is not None:
             self._locked_identity.record_key_ring(self.ring)
         expiry = self._old_key_expiry

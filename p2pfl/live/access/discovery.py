@@ -1,7 +1,7 @@
 """Announces a peer and discovers other peers, using HTTP and mDNS by default."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
@@ -111,10 +111,14 @@ def lan_transport(
     port: int | None,
     credentials: TlsCredentials | None,
     process: InProcessRegistry | None = None,
+    *,
+    announced: Sequence[str] = (),
+    forwards: bool = True,
+    user_addresses: Container[str] = (),
 ) -> HttpTransport:
     """Create an HTTP transport that listens on one network interface, or on all if `interface` is None.
 
-    Peers that share the same `process` communicate without sockets.
+    Peers that share the same `process` communicate without sockets. See `HttpTransport` for the other arguments.
     """
     hosts = listening_hosts(interface)
     make_transport = HttpTransport if process is None else partial(InProcessHttpTransport, process)
@@ -125,6 +129,9 @@ def lan_transport(
         credentials=credentials,
         interface=interface,
         present=None if interface is None else lambda: listening_hosts(interface),
+        announced=announced,
+        forwards=forwards,
+        user_addresses=user_addresses,
     )
 
 

@@ -16,8 +16,9 @@ from p2pfl.events import Refusal, RunEvent, Warned
 from p2pfl.network.addresses.host_port import join_address, parse_host, split_address
 from p2pfl.network.addresses.origins import AddressOrigins
 from p2pfl.network.addresses.seed_addresses import SeedFailureReporter
-from p2pfl.network.dialing import connect_to_any
 from p2pfl.network.http.websockets import CLOSED_BY_REMOTE
+from p2pfl.network.paths.dialing import connect_to_any, connect_to_peer
+from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Link, Transport
 from p2pfl.protocol.messages import Hello, Message, decode, encode
 from p2pfl.protocol.participant import DialFailed, Event, LinkId, LinkLost, LinkOpened, MessageReceived
@@ -28,6 +29,9 @@ _HELLO_WAIT_STEPS = 5  # the hello timeout is split into this many waits, so tha
 _MAX_UNREACHABLE = 1024  # maximum number of addresses and peers remembered as reported unreachable
 _MAX_RATE_LIMITERS = 1024  # maximum number of peers whose rate limiter is retained
 _FLUSH_TIMEOUT_S = 0.5  # time allowed for the last messages when a connection closes
+# Period of attempts to replace a forwarded link. The protocol prefers the newer of two links only after 15 seconds.
+_DIRECT_RETRY_S = 16.0
+_MAX_DIRECT_RETRY_PERIODS = 40  # the pause doubles up to this many periods
 
 _log = logging.getLogger(__name__)
 
@@ -129,9 +133,10 @@ class ControlLinks:
         expected_peer = "" if ":" in key else key
         start_time = asyncio.get_running_loop().time()
         try:
-            link = await connect_to_any(
-                self._transport, addresses, expected_peer=expected_peer, subnet_only=self._origins.is_subnet_only(key)
-            )
+            if expected_peer:
+                link = await connect_to_peer(self._transport, expected_peer, addresses)
+            else:
+                link = await connect_to_any(self._transport, addresses, subnet_only=self._origins.is_subnet_only(key))
         except Unreachable as error:
             # A refused TCP connection only means that nothing is listening, so it is not reported. Other errors are
             # reported once per peer and reason.
@@ -151,6 +156,27 @@ class ControlLinks:
             await self._serve_connection(link, key, addresses)
         else:
             await link.close("left")
+
+    async def seek_direct_paths(self) -> None:
+        """Keep dialing the peers whose links are forwarded, with growing pauses, until canceled.
+
+        A direct link replaces the forwarded one, like any newer link.
+        """
+        paths = paths_of(self._transport)
+        periods: dict[PeerId, int] = {}  # number of periods for which each peer has been forwarded
+        async with asyncio.TaskGroup() as group:
+            while paths is not None:
+                await asyncio.sleep(_DIRECT_RETRY_S)
+                forwarded = paths.forwarded_peers()
+                periods = {peer: periods.get(peer, -1) + 1 for peer in forwarded}
+                for peer, count in periods.items():
+                    if count.bit_count() == 1 or count % _MAX_DIRECT_RETRY_PERIODS == _MAX_DIRECT_RETRY_PERIODS - 1:
+                        group.create_task(self._dial_directly(peer, forwarded[peer]))
+
+    async def _dial_directly(self, peer: PeerId, addresses: Sequence[str]) -> None:
+        with suppress(Unreachable):
+            link = await connect_to_any(self._transport, addresses, expected_peer=peer)
+            await (self._serve_connection(link, peer, addresses) if self.is_open else link.close("left"))
 
     def send(self, link: LinkId, message: Message) -> None:
         """Queue a message for sending, in order. Do nothing if the connection is closed."""

@@ -41,6 +41,7 @@ from p2pfl.protocol.participant import (
     LoadInitialWeights,
     Mix,
     Participant,
+    PeerDiscovered,
     Prepare,
     PrepareDeferred,
     Rekey,
@@ -193,6 +194,7 @@ class PeerDriver:
             self._transfer.record_sent,
             self._status,
             self.reporter.report_rejection,
+            lambda peer, addresses: self.handle(PeerDiscovered(peer, addresses)),
         )
         network = self._transport.serve(service)
         await network.__aenter__()
@@ -211,6 +213,7 @@ class PeerDriver:
         try:
             async with self._tasks:
                 self._tasks.start(_await(on_start(self)))
+                self._tasks.start(self._links.seek_direct_paths())
                 done = await done_future
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_FLUSH_TIMEOUT_S):

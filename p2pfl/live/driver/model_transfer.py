@@ -22,8 +22,8 @@ from p2pfl.averaging.shares.frozen_weights import (
 from p2pfl.errors import FetchError, ProtocolError
 from p2pfl.events import Refusal, RunEvent, ShareSent, Warned
 from p2pfl.live.driver.control_links import TrafficCounters
-from p2pfl.network.body_fetcher import BodyFetcher
 from p2pfl.network.buffers import BufferPool
+from p2pfl.network.paths.body_fetcher import BodyFetcher
 from p2pfl.network.transport import PIECE_BYTES, Body, Transport, body_from_blocks
 from p2pfl.privacy.aggregation.additive import AdditiveShare
 from p2pfl.privacy.aggregation.fixed_point import WORD_BYTES

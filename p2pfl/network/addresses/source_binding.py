@@ -28,6 +28,10 @@ _IP_BIND_ADDRESS_NO_PORT = (
     24  # IP_BIND_ADDRESS_NO_PORT on Linux, so that connections to different hosts can share a port
 )
 _BOUND_IF = {socket.AF_INET: (socket.IPPROTO_IP, 25), socket.AF_INET6: (socket.IPPROTO_IPV6, 125)}  # on macOS
+# RFC 1918, 6598 and 4193. `is_private` would add reserved ranges, such as those for documentation.
+_PRIVATE_NETWORKS = tuple(
+    map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
 
 
 @dataclass(frozen=True)
@@ -137,6 +141,27 @@ def is_local_address(host: str) -> bool:
         address = _parse_ip(host)
         return not address.is_loopback and current_routes(None).route_to(host) == OutgoingRoute()
     return False
+
+
+def is_loopback_host(host: str) -> bool:
+    with suppress(ValueError):
+        return _parse_ip(host).is_loopback
+    return host == "localhost"
+
+
+def is_on_local_subnet(host: str) -> bool:
+    """Return whether `host` is an IP address that this machine reaches without a router."""
+    with suppress(OSError, ValueError):
+        return _parse_ip(host).is_link_local or current_routes(None).route_to(host, subnet_only=True) is not None
+    return False
+
+
+def is_lan_host(host: str) -> bool:
+    """Return whether `host` is a loopback, link-local or private IP address, which other sites cannot reach."""
+    with suppress(ValueError):
+        address = _parse_ip(host)
+        return address.is_loopback or address.is_link_local or any(address in network for network in _PRIVATE_NETWORKS)
+    return host == "localhost"
 
 
 def resolve_for_interface(interface: str | None, addresses: Sequence[str]) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
 """Admits or rejects incoming connections, and reports the reason for each rejection.
 
 The checks run in this order: free file descriptors, connection limits (total and per host), whether the first byte
-starts a TLS handshake, a free handshake slot, the handshake itself, and whether the peer is banned. No resources are
-allocated for a check until the previous checks have passed.
+starts a TLS handshake or a ticket, a free handshake slot, the handshake itself, whether the peer is banned, and the
+connection limit per peer. No resources are allocated for a check until the previous checks have passed.
 
 With encryption, a rejected connection receives at most a TLS alert, and only an authenticated peer learns that it is
 banned. Without encryption, a rejected connection receives an empty 503 response.
@@ -25,6 +25,7 @@ from p2pfl.network.http.connection_loss import abort
 from p2pfl.network.http.handshake_slots import HandshakeSlots
 from p2pfl.network.http.tls import TlsCredentials, authenticated_peer_id
 from p2pfl.network.limits import TransportLimits, site_key
+from p2pfl.network.paths.tickets import TICKET_BYTES, TICKET_MARKER, Tickets
 from p2pfl.network.transport import Rejected
 from p2pfl.types import PeerId
 
@@ -60,6 +61,7 @@ class IncomingConnection:
     idle_since: float | None  # None while a request is being handled
     context: ssl.SSLContext | None = None  # TLS context of the network key in use
     has_sent_request: bool = False  # whether the client has sent a request
+    is_kept_open: bool = False  # whether an authenticated peer has used it for a download, and may do so again
     is_marked_for_removal: bool = False  # whether `_cleanup_loop` will drop the connection on its next pass
     was_rejected: bool = False  # whether the peer was banned when it connected, so that it only receives a ban notice
 
@@ -73,6 +75,7 @@ class ConnectionAcceptor:
         credentials: TlsCredentials | None,
         protocol_factory: Callable[[], asyncio.Protocol],
         on_rejected: Callable[[Rejected], None],
+        tickets: Tickets | None = None,
     ) -> None:
         """Create the connection acceptor without opening any socket.
 
@@ -81,7 +84,10 @@ class ConnectionAcceptor:
             credentials: TLS credentials, or None to admit unencrypted connections.
             protocol_factory: Factory for the protocol that serves an admitted connection.
             on_rejected: Callback that is called for each rejected connection.
+            tickets: The tickets that a member's port accepts. Only such a port counts authenticated connections per
+                peer instead of per host, because anyone can create an identity for an invitation.
         """
+        self._tickets = tickets
         self._limits = limits
         self._credentials = credentials
         self._protocol_factory = protocol_factory
@@ -141,16 +147,19 @@ class ConnectionAcceptor:
                     await self._reject_with_spare_descriptor(listener)
                 await asyncio.sleep(0)  # other errors only affect this connection, which is already closed
                 continue
-            sock.setblocking(False)
-            host = str(address[0])
-            reason = self._exceeded_limit(sock, host)
-            if reason:
-                self._reject(sock, host, reason)
-            else:
-                task = asyncio.create_task(self._admit(sock, host))
-                self._pending[task] = host
-                task.add_done_callback(partial(self._on_admission_done, sock))
+            self.adopt(sock, str(address[0]))
             await asyncio.sleep(0)  # lets other tasks run during a flood of connections
+
+    def adopt(self, sock: socket.socket, host: str) -> None:
+        """Admit or reject a socket as an incoming connection from `host`, whichever end has opened it."""
+        sock.setblocking(False)
+        reason = self._exceeded_limit(sock, host)
+        if reason:
+            self._reject(sock, host, reason)
+        else:
+            task = asyncio.create_task(self._admit(sock, host))
+            self._pending[task] = host
+            task.add_done_callback(partial(self._on_admission_done, sock))
 
     def _on_admission_done(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
         """Remove a finished admission task from the pending list, and close its socket if it was cancelled.
@@ -168,16 +177,18 @@ class ConnectionAcceptor:
         """
         if sock.fileno() > self._max_descriptor:
             return "no descriptors"
-        connected_hosts = [
-            connection.host for connection in self.connections.values() if not connection.transport.is_closing()
-        ]
+        connected = self._open_connections()
+        connected_hosts = [other.host for other in connected if self._tickets is None or other.was_rejected]
         sites = [site_key(other_host) for other_host in (*connected_hosts, *self._pending.values())]
         site = site_key(host)
         is_within_limits = sites.count(site) < self._limits.max_connections_per_host
         is_within_limits = is_within_limits and (
-            len(sites) < self._limits.max_connections or self._evict_pending_connection(site)
+            len(connected) + len(self._pending) < self._limits.max_connections or self._evict_pending_connection(site)
         )
         return "" if is_within_limits else "too many connections"
+
+    def _open_connections(self) -> list[IncomingConnection]:
+        return [connection for connection in self.connections.values() if not connection.transport.is_closing()]
 
     def _evict_pending_connection(self, site: str) -> bool:
         """Drop the oldest pending connection of the busiest site to make room, and return whether one was dropped.
@@ -237,6 +248,11 @@ class ConnectionAcceptor:
         try:
             async with asyncio.timeout_at(deadline):
                 first_byte = await _peek(sock, 1)
+                if first_byte and first_byte[0] == TICKET_MARKER and self._tickets is not None:
+                    ticket = sock.recv(len(await _peek(sock, 1 + TICKET_BYTES)))[1:].hex()
+                    if not self._tickets.redeem(ticket, sock):
+                        self._reject(sock, host, "unknown ticket")
+                    return
                 if first_byte and first_byte[0] != _TLS_HANDSHAKE_BYTE:
                     self._reject(sock, host, "no TLS", _TLS_REQUIRED_ALERT)
                     return
@@ -283,6 +299,9 @@ class ConnectionAcceptor:
                 self._on_rejected(Rejected("connection", "banned" if peer else "foreign certificate", host, peer))
             if not peer:
                 return None
+            if sum(other.peer == peer for other in self._open_connections()) >= self._limits.max_connections_per_peer:
+                self._on_rejected(Rejected("connection", "too many connections", host, peer))
+                return None
         protocol = self._protocol_factory()
         self.admitted_count += not banned
         now = asyncio.get_running_loop().time()
@@ -309,6 +328,7 @@ class ConnectionAcceptor:
         while True:
             await asyncio.sleep(min(1.0, self._limits.idle_s / 4))
             for protocol, connection in list(self.connections.items()):
+                max_idle_s = self._limits.keep_s if connection.is_kept_open else self._limits.idle_s
                 if connection.transport.is_closing():
                     if connection.is_marked_for_removal:
                         del self.connections[protocol]
@@ -323,7 +343,7 @@ class ConnectionAcceptor:
                         self._on_rejected(Rejected("connection", "banned", connection.host, connection.peer))
                 elif connection.idle_since is not None and not self.is_still_authorized(connection):
                     abort(connection.transport)
-                elif connection.idle_since is not None and loop.time() - connection.idle_since > self._limits.idle_s:
+                elif connection.idle_since is not None and loop.time() - connection.idle_since > max_idle_s:
                     abort(connection.transport)
                     if not connection.has_sent_request:
                         self._on_rejected(Rejected("connection", "said nothing", connection.host, connection.peer))

@@ -5,20 +5,24 @@ With TLS, a connection uses the newest network key that both ends know.
 
 import asyncio
 import re
+import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
+from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote
 from weakref import WeakSet
 
 import aiohttp
 from aiohttp.client import ClientTimeout
+from aiohttp.client_proto import ResponseHandler
 
 from p2pfl.errors import FetchError, Unreachable
 from p2pfl.network.addresses.dns import TrackingResolver
-from p2pfl.network.addresses.host_port import join_address, split_address
+from p2pfl.network.addresses.host_port import indirect_peer, join_address, split_address
+from p2pfl.network.addresses.proxy import ProxyError, configured_proxy
+from p2pfl.network.addresses.sockets import PROXY_EXTRA_S, open_socket, proxy_for, proxy_in_use
 from p2pfl.network.addresses.source_binding import bound_socket_factory
 from p2pfl.network.http.connect_errors import (
     NOT_A_PEER,
@@ -31,8 +35,10 @@ from p2pfl.network.http.downloads import receive_body
 from p2pfl.network.http.tls import TlsCredentials, authenticated_peer_id
 from p2pfl.network.http.websockets import WebSocketLink
 from p2pfl.network.limits import TransportLimits
+from p2pfl.network.paths.signals import SIGNALS_HEADER
 from p2pfl.network.transport import BANNED_STATUS
 from p2pfl.seeds import derive_seed
+from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
 
 _MAX_STATUS_BYTES = 1 << 16
@@ -40,19 +46,70 @@ _BODY_PATH_PREFIX = "/v1/body/"
 _RETRY_STATUSES = (429, 503)  # HTTP status codes after which a download is retried
 _MIN_WAIT_S, _MAX_WAIT_S = 0.2, 8.0  # bounds of the delay between two attempts
 _T = TypeVar("_T")
+_OpenStream: TypeAlias = Callable[[PeerId], Awaitable[socket.socket]]
 
 # ID of the peer that must answer the current task's request, or "" to accept any peer.
 _expected_peer: ContextVar[PeerId] = ContextVar("owner", default="")
 
 
 class _VerifyingConnector(aiohttp.TCPConnector):
-    """An aiohttp connector that verifies the identity of the remote peer before a request is sent."""
+    """An aiohttp connector that also uses proxies and indirect addresses, and verifies the remote peer's identity.
 
-    def __init__(self, credentials: TlsCredentials | None, **settings: Any) -> None:  # `settings` are passed to aiohttp
+    See `open_client` for the arguments. `settings` are passed to aiohttp.
+    """
+
+    def __init__(
+        self,
+        credentials: TlsCredentials | None,
+        interface: str | None,
+        user_addresses: Container[str],
+        open_stream: _OpenStream | None = None,
+        **settings: Any,
+    ) -> None:
         self.resolver = TrackingResolver()
-        super().__init__(resolver=self.resolver, **settings)
+        super().__init__(resolver=self.resolver, socket_factory=bound_socket_factory(interface), limit=0, **settings)
         self._credentials = credentials
+        self._interface = interface
+        self._user_addresses = user_addresses
+        self._open_stream = open_stream
         self._opened_transports: WeakSet[asyncio.Transport] = WeakSet()
+
+    async def _create_connection(
+        self, req: aiohttp.ClientRequest, traces: list[Any], timeout: ClientTimeout
+    ) -> ResponseHandler:
+        address = join_address(req.url.host or "", req.url.port or 0)
+        peer, is_user_address = indirect_peer(address), address in self._user_addresses
+        if not isinstance(req.ssl, ssl.SSLContext) or not (peer or await proxy_for(address, is_user_address)):
+            return await super()._create_connection(req, traces, timeout)
+        try:
+            if peer and self._open_stream is not None:
+                sock = await self._open_stream(peer)
+            else:
+                sock = await open_socket(address, self._interface, is_user_address=is_user_address)
+            return await self._start_tls(sock, req, address, timeout)
+        except OSError as error:  # includes TimeoutError and ssl.SSLError
+            raise aiohttp.ClientConnectorError(req.connection_key, error) from error
+
+    async def _start_tls(
+        self, sock: socket.socket, req: aiohttp.ClientRequest, address: str, timeout: ClientTimeout
+    ) -> ResponseHandler:
+        """Perform the TLS handshake on a connected socket, or raise `ProxyError` if the proxy interferes with it."""
+        try:
+            _, protocol = await asyncio.get_running_loop().create_connection(
+                self._factory,
+                sock=sock,
+                ssl=req.ssl if isinstance(req.ssl, ssl.SSLContext) else None,
+                server_hostname=req.server_hostname,
+                ssl_handshake_timeout=timeout.sock_connect,
+            )
+        except ssl.SSLError as error:
+            if (proxy := proxy_in_use(address)) is None or is_unknown_key_error(error):
+                raise
+            raise ProxyError(
+                f"the proxy {proxy} intercepts TLS, or this address is not a p2pfl member: another program answered "
+                "the handshake. Ask your administrator to exempt this address from TLS inspection."
+            ) from error
+        return protocol
 
     async def connect(
         self, req: aiohttp.ClientRequest, traces: list[Any], timeout: ClientTimeout
@@ -67,7 +124,9 @@ class _VerifyingConnector(aiohttp.TCPConnector):
             authenticated_peer = (
                 authenticated_peer_id(transport.get_extra_info("ssl_object")) if transport is not None else ""
             )
-            problem = "the peer at this address is banned" if self._credentials.is_banned(authenticated_peer) else ""
+            # A forwarder need not be one of the peers that may take part.
+            credentials = self._credentials.forwarding if req.url.path == "/v1/forward" else self._credentials
+            problem = "the peer at this address is banned" if credentials.is_banned(authenticated_peer) else ""
             if not authenticated_peer or (expected_peer and authenticated_peer != expected_peer):
                 problem = f"{authenticated_peer or 'an unidentified peer'} answered instead of the expected peer"
             if problem:
@@ -82,68 +141,62 @@ class _VerifyingConnector(aiohttp.TCPConnector):
 
 
 class PeerHttpClient:
-    """The client side of the HTTP transport, which connects to other peers and downloads bodies from them."""
+    """The client side of the HTTP transport, which connects to other peers and downloads bodies from them.
+
+    Links and downloads use separate sessions, so that a link never takes over an idle download connection.
+    """
 
     def __init__(
         self,
         limits: TransportLimits,
         credentials: TlsCredentials | None,
+        link_session: aiohttp.ClientSession,
         session: aiohttp.ClientSession,
         resolver: TrackingResolver,
-        interface: str | None = None,
     ) -> None:
         self._resolver = resolver
-        self._interface = interface
+        self._link_session = link_session
         self._limits = limits
         self._credentials = credentials
         self._session = session
 
     async def connect(self, address: str) -> WebSocketLink:
-        try:
-            async with translate_connection_errors(address, self._credentials is not None, self._resolver):
-                async with asyncio.timeout(self._limits.connect_s):
-                    socket = await _request_with_key_fallback(
-                        self._credentials, lambda options: self._open_websocket(address, options)
-                    )
-        except Unreachable as error:
-            if error.reason == "other key" and await self._is_member_in_other_mode(address):
-                text = (
-                    f"{address}: the peer belongs to this network, but is in a different mode (one side runs p2pfl "
-                    "serve, and the other trains)"
-                )
-                raise Unreachable(text, answered=True) from error
-            raise
-        host = split_address(address)[0]
-        tls = socket.get_extra_info("ssl_object") if self._credentials is not None else None
+        """Open a control connection, or raise `Unreachable`."""
+        return await self._open_link(address, self._credentials, "control")
+
+    async def open_forwarder_link(self, address: str, network: str, ring: KeyRing | None) -> WebSocketLink:
+        """Open a forwarder link for a process of `network`, or raise `Unreachable`. See `PathFinder.use_forwarders`."""
+        assert self._credentials is not None  # only encrypted transports have a `PathFinder`
+        credentials = self._credentials.forwarding if ring is None else self._credentials.with_ring(ring)
+        return await self._open_link(address, credentials, f"forward?network={quote(network, safe='')}")
+
+    async def _open_link(self, address: str, credentials: TlsCredentials | None, path: str) -> WebSocketLink:
+        limits, is_indirect = self._limits, bool(indirect_peer(address))
+        signals = {SIGNALS_HEADER: "forwarded" if is_indirect else "direct"}
+
+        async def open_websocket(options: _RequestOptions) -> aiohttp.ClientWebSocketResponse:
+            websocket: aiohttp.ClientWebSocketResponse = await self._link_session.ws_connect(
+                options.url(address, path),
+                max_msg_size=limits.max_message_bytes + 1,  # aiohttp also rejects messages of exactly the limit
+                compress=0,
+                heartbeat=limits.heartbeat_s,
+                **{"headers": signals, **options.settings},
+            )
+            return websocket
+
+        extra_s = 3 * limits.indirect_connect_s if is_indirect else _proxy_extra_s()
+        async with (
+            translate_connection_errors(address, credentials is not None, self._resolver),
+            asyncio.timeout(limits.connect_s + extra_s),
+        ):
+            websocket = await _request_with_key_fallback(credentials, open_websocket)
+        host = "" if is_indirect else split_address(address)[0]
+        tls = websocket.get_extra_info("ssl_object") if credentials is not None else None
         return (
-            WebSocketLink(socket, host)
+            WebSocketLink(websocket, host)
             if tls is None
-            else WebSocketLink(socket, host, authenticated_peer_id(tls), tls.context)
+            else WebSocketLink(websocket, host, authenticated_peer_id(tls), tls.context)
         )
-
-    async def _is_member_in_other_mode(self, address: str) -> bool:
-        """Return whether the peer at an address is a member of this network that runs in a different mode.
-
-        Such a peer uses a key that is derived from the key of this network.
-        """
-        credentials = self._credentials.for_other_mode() if self._credentials is not None else None
-        if credentials is None:
-            return False
-        try:
-            await fetch_status(address, self._limits.connect_s, credentials, self._interface)
-        except Unreachable:
-            return False
-        return True
-
-    async def _open_websocket(self, address: str, options: "_RequestOptions") -> aiohttp.ClientWebSocketResponse:
-        socket: aiohttp.ClientWebSocketResponse = await self._session.ws_connect(
-            options.url(address, "control"),
-            max_msg_size=self._limits.max_message_bytes + 1,  # aiohttp also rejects messages of exactly the limit
-            compress=0,
-            heartbeat=self._limits.heartbeat_s,
-            **options.settings,
-        )
-        return socket
 
     async def fetch(self, address: str, token: str, peer: str, into: memoryview, owner: PeerId = "") -> None:
         """Download a body from a peer into the buffer `into`, retrying with backoff while the peer is busy.
@@ -193,9 +246,14 @@ class PeerHttpClient:
 
 @asynccontextmanager
 async def open_client(
-    limits: TransportLimits, credentials: TlsCredentials | None, interface: str | None = None
+    limits: TransportLimits,
+    credentials: TlsCredentials | None,
+    interface: str | None = None,
+    *,
+    user_addresses: Container[str] = (),
+    open_stream: _OpenStream | None = None,
 ) -> AsyncIterator[PeerHttpClient]:
-    """Open an HTTP client session for outgoing connections to peers, as an async context manager.
+    """Open an HTTP client for outgoing connections to peers, as an async context manager.
 
     Connections for body downloads are reused.
 
@@ -203,22 +261,29 @@ async def open_client(
         limits: Timeouts and size limits.
         credentials: TLS credentials, or None for plain HTTP.
         interface: Name or address of the network interface to use, or None for all interfaces.
+        user_addresses: The addresses that the user gave. See `open_socket`.
+        open_stream: Function that opens the connection to the peer of an `indirect_address`.
     """
-    connector = _VerifyingConnector(
-        credentials,
-        limit=0,
-        force_close=False,
-        keepalive_timeout=limits.idle_s / 2,
-        socket_factory=bound_socket_factory(interface),
-    )
-    async with aiohttp.ClientSession(
-        auto_decompress=False,
-        connector=connector,
-        cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=ClientTimeout(total=None, sock_connect=limits.connect_s, sock_read=limits.stall_s),
-    ) as session:
-        yield PeerHttpClient(limits, credentials, session, connector.resolver, interface)
-    connector.abort_all()
+    keep_s = (limits.idle_s if credentials is None else limits.keep_s) / 2  # the client closes before the server does
+    timeout = ClientTimeout(total=None, sock_connect=limits.connect_s, sock_read=limits.stall_s)
+    async with AsyncExitStack() as stack:
+
+        async def open_session() -> tuple[aiohttp.ClientSession, TrackingResolver]:
+            connector = _VerifyingConnector(
+                credentials, interface, user_addresses, open_stream, keepalive_timeout=keep_s
+            )
+            stack.callback(connector.abort_all)
+            session = aiohttp.ClientSession(
+                auto_decompress=False, connector=connector, cookie_jar=aiohttp.DummyCookieJar(), timeout=timeout
+            )
+            return await stack.enter_async_context(session), connector.resolver
+
+        (link_session, resolver), (session, _) = await open_session(), await open_session()
+        yield PeerHttpClient(limits, credentials, link_session, session, resolver)
+
+
+def _proxy_extra_s() -> float:
+    return 0.0 if configured_proxy() is None else PROXY_EXTRA_S
 
 
 async def fetch_status(
@@ -249,10 +314,10 @@ async def fetch_status(
                     raise Unreachable(f"{address}: {NOT_A_PEER}")
             return bytes(status)
 
-    connector = _VerifyingConnector(credentials, socket_factory=bound_socket_factory(interface))
+    connector = _VerifyingConnector(credentials, interface, (address,))
     async with (
         translate_connection_errors(address, credentials is not None, connector.resolver),
-        asyncio.timeout(timeout_s),
+        asyncio.timeout(timeout_s + _proxy_extra_s()),
         aiohttp.ClientSession(auto_decompress=False, connector=connector) as session,
     ):
         return await _request_with_key_fallback(credentials, request_status)

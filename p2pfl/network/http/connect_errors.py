@@ -9,6 +9,7 @@ import aiohttp
 
 from p2pfl.errors import Unreachable
 from p2pfl.network.addresses.dns import UNKNOWN_NAME, TrackingResolver, explain_dns_failure
+from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.transport import BANNED_STATUS
 
 NOT_A_PEER = "not a p2pfl peer"
@@ -28,6 +29,8 @@ async def translate_connection_errors(address: str, encrypted: bool, resolver: T
             f"{address}: {explain_dns_failure(error.host, error.os_error)}", reason=UNKNOWN_NAME
         ) from error
     except aiohttp.ClientConnectorError as error:
+        if isinstance(error.os_error, ProxyError):
+            raise Unreachable(f"{address}: {error.os_error}", reason="proxy") from error
         answered = isinstance(error.os_error, ssl.SSLError | ConnectionResetError)
         refused = error.os_error.errno == errno.ECONNREFUSED
         reason = "other key" if is_unknown_key_error(error.os_error) else "unreachable"

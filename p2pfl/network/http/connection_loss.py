@@ -1,10 +1,11 @@
 """Aborts connections without waiting for the remote end, and detects lost connections with TCP keepalive."""
 
 import asyncio
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
+
+from p2pfl.network.addresses.sockets import set_keepalive
 
 
 def abort(transport: asyncio.Transport) -> None:
@@ -35,13 +36,8 @@ def enable_keepalive(transport: asyncio.Transport) -> None:
     address has disappeared.
     """
     connection = transport.get_extra_info("socket")
-    if connection is None:
-        return
-    with suppress(OSError):  # the connection has just closed
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _KEEPALIVE_OPTIONS.items():
-            if hasattr(socket, name):
-                connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    if connection is not None:
+        set_keepalive(connection, _KEEPALIVE_OPTIONS)
 
 
 @contextmanager

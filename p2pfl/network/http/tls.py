@@ -24,6 +24,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import TypeAlias
@@ -42,7 +43,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from p2pfl.trust.identity import Identity, peer_id_from_spki
-from p2pfl.trust.network_key import KeyRing, NetworkKey
+from p2pfl.trust.network_key import FORWARD_PURPOSE, KeyRing, NetworkKey
 from p2pfl.types import PeerId
 
 _NOT_BEFORE = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
@@ -62,6 +63,7 @@ class TlsCredentials:
         ring: KeyRing,
         allowed_peers: frozenset[PeerId] | None = None,
         for_other_mode: "Callable[[], TlsCredentials | None]" = lambda: None,
+        root_ring: KeyRing | None = None,
     ) -> None:
         """Create the server and client TLS contexts for each key of the network.
 
@@ -70,6 +72,7 @@ class TlsCredentials:
             allowed_peers: IDs of the only peers that may connect. By default, any peer with a valid key may connect.
             for_other_mode: Function that creates the peer's credentials for a second network with the same members (see
                 `KeyRing.beside`).
+            root_ring: The keys from which `ring` is derived, if it belongs to such a second network.
         """
         _suppress_sni_tracebacks()
         self._allowed_peers = allowed_peers
@@ -85,7 +88,8 @@ class TlsCredentials:
             self._initial_context
         )  # accepts no client itself, since `_select_context` switches to the context of the client's key
         self._initial_context.sni_callback = self._select_context
-        self.set_key_ring(ring)
+        self._forwarding: TlsCredentials | None = None
+        self.set_key_ring(ring, root_ring)
 
     @property
     def peer(self) -> PeerId:
@@ -96,13 +100,32 @@ class TlsCredentials:
         """The current network keys and banned peers."""
         return self._ring
 
-    def set_key_ring(self, ring: KeyRing) -> None:
+    def set_key_ring(self, ring: KeyRing, root_ring: KeyRing | None = None) -> None:
         """Switch to another key ring for new connections, without affecting open connections."""
         servers, clients = {}, {}
         for key in ring.keys:
             servers[key.tag] = self._server_contexts.get(key.tag) or self._create_context(key, ssl.PROTOCOL_TLS_SERVER)
             clients[key.tag] = self._client_contexts.get(key.tag) or self._create_context(key, ssl.PROTOCOL_TLS_CLIENT)
         self._ring, self._server_contexts, self._client_contexts = ring, servers, clients
+        root_ring = root_ring or ring
+        self._forwarding_ring = replace(root_ring.beside(FORWARD_PURPOSE), banned=root_ring.banned)
+        if self._forwarding is not None:
+            self._forwarding.set_key_ring(self._forwarding_ring)
+
+    @property
+    def forwarding(self) -> "TlsCredentials":
+        """The credentials for forwarder links. All modes of a network derive the same key for them."""
+        if self._forwarding is None:
+            self._forwarding = self.with_ring(self._forwarding_ring)
+        return self._forwarding
+
+    def with_ring(self, ring: KeyRing) -> "TlsCredentials":
+        """Return credentials for the same identity and other keys."""
+        return TlsCredentials(self._identity, ring)
+
+    def is_forwarding_key(self, context: ssl.SSLContext | None) -> bool:
+        """Return whether a connection, given its local TLS context, uses an accepted key of `forwarding`."""
+        return self._forwarding is not None and self._forwarding.is_key_accepted(context)
 
     @property
     def server_context(self) -> ssl.SSLContext:
@@ -119,7 +142,8 @@ class TlsCredentials:
 
     def is_key_accepted(self, context: ssl.SSLContext | None) -> bool:
         """Return whether the network key of a connection is still accepted, given its local TLS context."""
-        return context in self._server_contexts.values() or context in self._client_contexts.values()
+        contexts = (*self._server_contexts.values(), *self._client_contexts.values())
+        return context in contexts or self.is_forwarding_key(context)
 
     def requested_retired_key(self, tls: TlsConnection | None) -> bool:
         """Return whether the client of a rejected TLS handshake requested a retired key of this network."""
@@ -128,6 +152,8 @@ class TlsCredentials:
     def _select_context(self, tls: TlsConnection, tag: str | None, _: ssl.SSLContext) -> int | None:
         """Select the TLS context of the network key that the client names by SNI, or return a TLS alert."""
         context = self._server_contexts.get(tag or "")
+        if context is None and any(key.tag == tag for key in self._forwarding_ring.keys):
+            context = self.forwarding._server_contexts[tag or ""]
         if context is None:  # retired keys get the same alert, since anyone on the LAN can read and send tags
             if tag in self._ring.retired:
                 self._retired_key_clients.add(tls)

@@ -1,6 +1,7 @@
 """Implements the transport between machines with aiohttp, on a single port and encrypted by default.
 
     GET /v1/control        WebSocket that carries binary control messages
+    GET /v1/forward        WebSocket that carries only signals, for other modes of the same network (see `paths`)
     GET /v1/body/TOKEN     body of known length, streamed into the receiver's buffer
     GET /v1/status         status of the peer as JSON, for commands that list the network
 
@@ -11,14 +12,14 @@ connection that sends no complete request for a few seconds is closed. The modul
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from weakref import WeakKeyDictionary, WeakSet
 
 from aiohttp import web
 
 from p2pfl.errors import FetchError, Unreachable
-from p2pfl.network.addresses.host_port import join_address
+from p2pfl.network.addresses.host_port import indirect_peer, join_address, parse_host
 from p2pfl.network.http.admission import ConnectionAcceptor, IncomingConnection
 from p2pfl.network.http.client import PeerHttpClient, fetch_status, open_client
 from p2pfl.network.http.connection_loss import abort, suppress_double_close_errors
@@ -29,15 +30,23 @@ from p2pfl.network.http.uploads import BodyUploader, error_response, retry_later
 from p2pfl.network.http.web_server import SHUTDOWN_TIMEOUT_S, create_runner
 from p2pfl.network.http.websockets import CLOSE_TIMEOUT_S, WebSocketLink
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
+from p2pfl.network.paths.finder import LocalEndpoint, PathFinder, serve_signals
+from p2pfl.network.paths.signals import SIGNALS_HEADER
 from p2pfl.network.transport import BANNED_STATUS, Link, Rejected, TransportHandlers
 
 __all__ = ["DEFAULT_PORT", "HttpTransport", "TransportLimits", "fetch_status"]
 
+_FORWARD_PATH = "/v1/forward"
+_OTHER_MODE = "the peer belongs to this network, but is in a different mode (p2pfl start, serve or forward)"
 _BURST_S = 5.0  # a burst may contain as many requests as the rate limit allows in this time
 
 
 class HttpTransport:
-    """A `Transport` that exchanges control messages and bodies with other peers over HTTP."""
+    """A `Transport` that exchanges control messages and bodies with other peers over HTTP.
+
+    Attributes:
+        paths: The component that calls back and forwards. None without encryption, and until the transport is serving.
+    """
 
     def __init__(
         self,
@@ -48,6 +57,10 @@ class HttpTransport:
         credentials: TlsCredentials | None = None,
         interface: str | None = None,
         present: Callable[[], Sequence[str]] | None = None,
+        *,
+        announced: Sequence[str] = (),
+        forwards: bool = True,
+        user_addresses: Container[str] = (),
     ) -> None:
         """Configure the HTTP transport without opening any socket until `serve` is entered.
 
@@ -62,6 +75,9 @@ class HttpTransport:
                 port.
             interface: Name or address of the network interface for outgoing connections, or None for all interfaces.
             present: Function that returns the current addresses to listen on. Needed if `hosts` can change.
+            announced: Addresses at which other sites reach this transport, as host:port, or host for the same port.
+            forwards: Whether to forward connections for members that cannot dial each other.
+            user_addresses: The peer addresses that the user gave, which may use a proxy even if they are private.
         """
         self._hosts, self._get_current_hosts = hosts, present
         self._requested_port = port
@@ -69,6 +85,8 @@ class HttpTransport:
         self._limits = limits or TransportLimits()
         self.interface = interface
         self.credentials = credentials
+        self.paths: PathFinder | None = None
+        self._announced, self._forwards, self._user_addresses = announced, forwards, user_addresses
         self._port = 0
         self._service: TransportHandlers | None = None  # None when not serving or when shutting down
         self._client: PeerHttpClient | None = None
@@ -83,7 +101,14 @@ class HttpTransport:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        return tuple(join_address(host, self._port) for host in self._advertised())
+        return (*self._announced_addresses, *(join_address(host, self._port) for host in self._advertised()))
+
+    @property
+    def _announced_addresses(self) -> tuple[str, ...]:
+        return tuple(
+            address if parse_host(address) else join_address(address.strip("[]"), self._port)
+            for address in self._announced
+        )
 
     @property
     def admitted_count(self) -> int:
@@ -101,10 +126,11 @@ class HttpTransport:
         """
         limits = self._limits
         app = web.Application(middlewares=[self._check_request])
-        app.router.add_get("/v1/control", self._serve_control, allow_head=False)
+        app.router.add_get("/v1/control", self._serve_link, allow_head=False)
+        app.router.add_get(_FORWARD_PATH, self._serve_link, allow_head=False)
         app.router.add_get("/v1/body/{token}", self._serve_body, allow_head=False)
         app.router.add_get("/v1/status", self._serve_status, allow_head=False)
-        runner = create_runner(app, f"{__name__}.server", limits)
+        runner = create_runner(app, f"{__name__}.server", limits, limits.keep_s)
         async with AsyncExitStack() as stack:  # cleanup runs in reverse order
             stack.enter_context(suppress_double_close_errors())
             bound = bind_listeners(self._hosts, self._requested_port)
@@ -116,9 +142,23 @@ class HttpTransport:
             assert protocol is not None  # set by `runner.setup`
             self._rate_limiter = SenderRateLimiter(limits.max_requests_per_s, _BURST_S * limits.max_requests_per_s)
             self._uploads = BodyUploader(limits)
-            self._client = await stack.enter_async_context(open_client(limits, self.credentials, self.interface))
-            self._acceptor = ConnectionAcceptor(limits, self.credentials, protocol, service.on_rejected)
+            client = self._client = await stack.enter_async_context(
+                open_client(
+                    limits,
+                    self.credentials,
+                    self.interface,
+                    user_addresses=self._user_addresses,
+                    open_stream=self._open_stream,
+                )
+            )
+            if self.credentials is not None:
+                endpoint = self._local_endpoint(self.credentials, service)
+                self.paths = PathFinder(endpoint, limits, client.open_forwarder_link)
+            tickets = self.paths.tickets if self.paths is not None else None
+            self._acceptor = ConnectionAcceptor(limits, self.credentials, protocol, service.on_rejected, tickets)
             await stack.enter_async_context(self._acceptor.open(bound.values()))
+            if self.paths is not None:
+                stack.push_async_callback(self.paths.close)
             if self._get_current_hosts is not None:
                 stack.push_async_callback(
                     _cancel_and_wait,
@@ -130,6 +170,25 @@ class HttpTransport:
                 stack.push_async_callback(_cancel_and_wait, rekey_task)
             self._service = service
             yield
+
+    def _local_endpoint(self, credentials: TlsCredentials, service: TransportHandlers) -> LocalEndpoint:
+        def adopt(sock: socket.socket, host: str) -> None:
+            assert self._acceptor is not None  # set before the first link is opened
+            self._acceptor.adopt(sock, host)
+
+        return LocalEndpoint(
+            peer=credentials.peer,
+            network=credentials.ring.name,
+            is_banned=credentials.is_banned,
+            adopt=adopt,
+            interface=self.interface,
+            port=self._port,
+            announced=self._announced_addresses,
+            addresses=lambda: self.addresses,
+            forwards=self._forwards,
+            on_found=service.on_found,
+            on_rejected=service.on_rejected,
+        )
 
     async def _shut_down(self) -> None:
         """Shut down the server by aborting uploads, closing control connections cleanly and ending open requests."""
@@ -155,6 +214,9 @@ class HttpTransport:
         if not acceptor.is_still_authorized(connection):  # opened before a key rotation, and would now be rejected
             abort(connection.transport)
             return error_response(403, "the network key has changed")
+        has_forwarding_key = self.credentials is not None and self.credentials.is_forwarding_key(connection.context)
+        if has_forwarding_key != (request.path == _FORWARD_PATH):
+            return error_response(404, "this route needs another key")
         connection.idle_since, connection.has_sent_request = None, True
         self._requests.add(task)
         loop = asyncio.get_running_loop()
@@ -172,7 +234,7 @@ class HttpTransport:
             self._requests.discard(task)
             connection.idle_since = loop.time()
 
-    async def _serve_control(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_link(self, request: web.Request) -> web.StreamResponse:
         response = web.WebSocketResponse(
             max_msg_size=self._limits.max_message_bytes + 1,  # aiohttp also rejects messages of exactly the limit
             compress=False,
@@ -185,11 +247,18 @@ class HttpTransport:
             return error_response(503, "the connection was closed")  # aiohttp cannot finish a half-prepared WebSocket
         connection = self._connection_for(request)
         peer, context = (connection.peer, connection.context) if connection is not None else ("", None)
-        link = WebSocketLink(response, request.remote or "", peer, context)
+        signals, is_control = request.headers.get(SIGNALS_HEADER), request.path != _FORWARD_PATH
+        is_forwarded = signals == "forwarded"
+        link = WebSocketLink(response, "" if is_forwarded else request.remote or "", peer, context)
         self._links.add(link)
         try:
+            if self.paths is not None and self.credentials is not None:
+                network = self.credentials.ring.name if is_control else request.query.get("network", "")[:64]
+                tracked = self.paths.add_link(link, network, is_control=is_control, is_forwarded=is_forwarded)
+                if signals is not None:
+                    await self.paths.greet(tracked)
             if self._service is not None:
-                await self._service.accept(link)
+                await (self._service.accept(link) if is_control else serve_signals(link))
         finally:
             await link.close("left")
         return response
@@ -200,6 +269,8 @@ class HttpTransport:
         claimed_peer = request.query.get("peer", "")[:64]
         connection = self._connection_for(request)
         peer = claimed_peer if self.credentials is None else connection.peer if connection is not None else ""
+        if connection is not None:
+            connection.is_kept_open = bool(connection.peer)
         return await self._uploads.serve(self._service, request, peer)
 
     async def _serve_status(self, request: web.Request) -> web.StreamResponse:
@@ -236,14 +307,57 @@ class HttpTransport:
     async def connect(self, address: str) -> Link:
         if self._service is None or self._client is None:
             raise Unreachable("this peer has left the network")
-        link = await self._client.connect(address)
+        paths, peer = self.paths, indirect_peer(address)
+        self._raise_if_other_mode(address)
+        try:
+            link = await self._client.connect(address)
+        except Unreachable as error:
+            if paths is not None and peer:
+                paths.report_failure(peer)
+            elif error.reason == "other key":
+                await self._check_other_modes(address)
+            raise
         self._links.add(link)
+        if paths is not None and self.credentials is not None:
+            paths.add_link(link, self.credentials.ring.name, address=address, is_forwarded=bool(peer))
         return link
+
+    async def _check_other_modes(self, address: str) -> None:
+        """Raise `Unreachable` if a member in another mode answers at an address, and use that member to forward."""
+        if self.paths is None or self.credentials is None:
+            return
+        with suppress(Unreachable):
+            if self._service is not None and self._service.on_found is not None:
+                await self.paths.connect_to_forwarder(address)
+        self._raise_if_other_mode(address)
+        if (credentials := self.credentials.for_other_mode()) is not None:  # earlier releases have no forwarder links
+            try:
+                await fetch_status(address, self._limits.connect_s, credentials, self.interface)
+            except Unreachable:
+                return
+            raise Unreachable(f"{address}: {_OTHER_MODE}", answered=True, reason="other mode")
+
+    def _raise_if_other_mode(self, address: str) -> None:
+        link = self.paths.forwarder_link(address) if self.paths is not None else None
+        greeting = link.greeting if link is not None else None
+        if greeting is not None and self.credentials is not None and greeting.network != self.credentials.ring.name:
+            use = ", so it only forwards connections to the other members" if greeting.forwards else ""
+            raise Unreachable(f"{address}: {_OTHER_MODE}{use}", answered=True, reason="other mode")
+
+    async def _open_stream(self, peer: str) -> socket.socket:
+        if self.paths is None:
+            raise OSError("indirect connections need encryption")
+        return await self.paths.open_stream(peer)
 
     async def fetch(self, address: str, token: str, peer: str, into: memoryview, owner: str = "") -> None:
         if self._service is None or self._client is None:
             raise FetchError("unreachable", "this peer has left the network")
-        await self._client.fetch(address, token, peer, into, owner)
+        try:
+            await self._client.fetch(address, token, peer, into, owner)
+        except FetchError as error:
+            if self.paths is not None and error.reason in ("unreachable", "wrong peer", "broken off", "too slow"):
+                self.paths.report_failure(indirect_peer(address))
+            raise
 
 
 def _close_listeners(bound: Mapping[str, socket.socket]) -> None:

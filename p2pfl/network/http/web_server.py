@@ -34,11 +34,14 @@ class WebRunner(web.AppRunner):
         self.server.request_factory = make_request_with_fallback
 
 
-def create_runner(app: web.Application, logger_name: str, limits: TransportLimits) -> web.AppRunner:
+def create_runner(
+    app: web.Application, logger_name: str, limits: TransportLimits, keep_s: float = 0.0
+) -> web.AppRunner:
     """Create an aiohttp runner for a web application that is exposed to untrusted clients.
 
     Args:
         logger_name: Name of the logger for server errors. Malformed requests are not logged.
+        keep_s: Time for which a connection stays open between requests, if longer than `limits.idle_s`.
     """
     logger = logging.getLogger(logger_name)
     logger.addFilter(should_log_record)
@@ -47,7 +50,7 @@ def create_runner(app: web.Application, logger_name: str, limits: TransportLimit
         access_log=None,
         logger=logger,
         shutdown_timeout=SHUTDOWN_TIMEOUT_S,
-        keepalive_timeout=limits.idle_s,
+        keepalive_timeout=max(limits.idle_s, keep_s),
         auto_decompress=False,  # otherwise a body would be decompressed before its headers are checked
         lingering_time=0,  # otherwise the server would keep reading a rejected body for ten seconds
     )

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 
 import aiohttp
@@ -16,7 +17,13 @@ CLOSE_TIMEOUT_S = 1.0  # time to wait for the remote end when closing
 
 
 class WebSocketLink:
-    """A `Link` (control connection between two peers) that runs over a WebSocket."""
+    """A `Link` (control connection between two peers) that runs over a WebSocket.
+
+    Attributes:
+        on_signal: Callback that receives text frames during `receive`. If None, a text frame closes the link.
+        on_close: Callback that is called once, as soon as the link is known to be closed.
+        closed: Set at the same time.
+    """
 
     def __init__(
         self,
@@ -30,15 +37,19 @@ class WebSocketLink:
         self.context = context  # TLS context of the network key that the connection uses
         self.remote = remote
         self.authenticated_peer = authenticated_peer
+        self.on_signal: Callable[[str], None] | None = None
+        self.on_close: Callable[[], None] | None = None
+        self.closed = asyncio.Event()
 
     @property
     def is_closed(self) -> bool:
         """Whether the connection is known to be closed."""
         return bool(self._close_reason)
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, data: bytes | str) -> None:
+        """Send a control message, or a signal if `data` is text. Raise `LinkClosed` if the connection is closed."""
         try:
-            await self._socket.send_bytes(data)
+            await (self._socket.send_str(data) if isinstance(data, str) else self._socket.send_bytes(data))
         except (ConnectionError, RuntimeError, aiohttp.ClientError) as error:
             raise LinkClosed(self._close_reason or str(error) or "reset") from error
 
@@ -46,20 +57,29 @@ class WebSocketLink:
         if self._close_reason:  # aiohttp raises a different error if `receive` is called repeatedly after closing
             raise LinkClosed(self._close_reason)
         try:
-            message = await self._socket.receive()
+            while (message := await self._socket.receive()).type is WSMsgType.TEXT and self.on_signal is not None:
+                self.on_signal(message.data)
         except ConnectionError as error:  # raised by aiohttp's automatic reply to a ping if the remote end has closed
-            self._close_reason = self._close_reason or "the connection was reset by the other end"
+            self._mark_closed("the connection was reset by the other end")
             raise LinkClosed(self._close_reason) from error
         if message.type is WSMsgType.BINARY:
             return bytes(message.data)
-        self._close_reason = self._close_reason or _describe_close(message)
+        self._mark_closed(_describe_close(message))
         if message.type is WSMsgType.TEXT:
             await self._close(WSCloseCode.UNSUPPORTED_DATA, "only binary WebSocket messages are supported")
         raise LinkClosed(self._close_reason)
 
     async def close(self, reason: str) -> None:
-        self._close_reason = self._close_reason or f"closed locally: {reason}"
+        self._mark_closed(f"closed locally: {reason}")
         await self._close(WSCloseCode.OK, reason)
+
+    def _mark_closed(self, reason: str) -> None:
+        if not self._close_reason:
+            self._close_reason = reason
+            self.closed.set()
+            on_close, self.on_close, self.on_signal = self.on_close, None, None
+            if on_close is not None:
+                on_close()
 
     async def _close(self, code: int, text: str) -> None:
         reason = text.encode()[:120].decode(errors="ignore").encode()  # truncate without splitting a character

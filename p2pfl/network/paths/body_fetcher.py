@@ -1,14 +1,17 @@
 """Downloads bodies (large payloads such as models) from a peer, trying each of its addresses in turn.
 
 The address of the last successful download is tried first. If the control connection to the peer has moved since then,
-for example after an address change, its new address is tried first instead.
+for example after an address change, its new address is tried first instead. A peer that cannot be dialed is reached by
+call back or through a forwarding member.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
 from p2pfl.errors import FetchError
-from p2pfl.network.dialing import dialable_addresses
+from p2pfl.network.addresses.host_port import indirect_address
+from p2pfl.network.paths.dialing import dialable_addresses
+from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
 from p2pfl.types import PeerId
 
@@ -31,7 +34,7 @@ class BodyFetcher:
     ) -> None:
         self._local_peer = local_peer
         self._transport = transport
-        self._control_address = control_address
+        self._link_address = control_address
         # Last working address of each peer, and the address of its control connection at that time.
         self._last_working: dict[PeerId, tuple[str, str | None]] = {}
 
@@ -47,6 +50,10 @@ class BodyFetcher:
         Raises:
             FetchError: The download failed.
         """
+        paths = paths_of(self._transport)
+        if paths is not None and paths.needs_indirect(owner):
+            await self._transport.fetch(indirect_address(owner), token, self._local_peer, into, owner)
+            return
         control_address = self._control_address(owner)
         try:
             addresses = self.ordered_addresses(owner, announced)
@@ -59,6 +66,10 @@ class BodyFetcher:
             raise
         self._last_working[owner] = address, control_address
 
+    def _control_address(self, peer: PeerId) -> str | None:
+        paths = paths_of(self._transport)
+        return (paths.dialable_address(peer) if paths is not None else "") or self._link_address(peer)
+
     def ordered_addresses(self, peer: PeerId, announced: Sequence[str]) -> list[str]:
         """Return the addresses of a peer in the order in which they should be tried.
 
@@ -66,7 +77,7 @@ class BodyFetcher:
         """
         control_address = self._control_address(peer)
         last_working, previous_control_address = self._last_working.get(peer, (None, None))
-        has_moved = control_address is not None and control_address != previous_control_address
+        has_moved = bool(control_address) and control_address != previous_control_address
         ordered = (
             (control_address, last_working, *announced) if has_moved else (last_working, control_address, *announced)
         )

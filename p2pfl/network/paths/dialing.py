@@ -9,14 +9,52 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pfl.errors import Unreachable, UsageError
-from p2pfl.network.addresses.host_port import join_address, split_address
+from p2pfl.network.addresses.host_port import indirect_address, join_address, parse_host, split_address
 from p2pfl.network.addresses.interfaces import expand_scopes
-from p2pfl.network.addresses.source_binding import current_routes
+from p2pfl.network.addresses.source_binding import current_routes, is_on_local_subnet
+from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Link, Transport
 from p2pfl.types import PeerId
 
 MAX_ADDRESSES = 8  # addresses tried per peer, so that a forged record with thousands cannot cause a flood
 _CLOSE_TIMEOUT_S = 0.5  # time allowed for surplus connections to close cleanly
+_HEAD_START_S = 0.6  # time for direct attempts to another subnet before a forwarded connection is tried as well
+
+
+async def connect_to_peer(transport: Transport, peer: PeerId, addresses: Sequence[str]) -> Link:
+    """Connect to a known peer directly if possible, and otherwise through a forwarding member.
+
+    A peer that may be on the LAN is only reached through a forwarder after all direct attempts have failed.
+
+    Raises:
+        Unreachable: Both ways failed. The error describes the direct attempts.
+    """
+    paths = paths_of(transport)
+    if paths is None:
+        return await connect_to_any(transport, addresses, expected_peer=peer)
+    last_kind = path.kind if (path := paths.path_to(peer)) is not None else None
+    may_be_near = last_kind != "forwarded" and any(is_on_local_subnet(parse_host(address)) for address in addresses)
+    direct = asyncio.create_task(connect_to_any(transport, addresses, expected_peer=peer))
+    attempts = [direct]
+    try:
+        await asyncio.wait(attempts, timeout=None if may_be_near else _HEAD_START_S)
+        error = direct.exception() if direct.done() else None
+        has_exited = isinstance(error, Unreachable) and error.refused and last_kind == "direct"
+        if (error or not direct.done()) and not has_exited and paths.has_forwarders and not paths.has_direct_link(peer):
+            attempts.append(asyncio.create_task(_connect_and_verify(transport, indirect_address(peer), peer)))
+        while attempts:
+            await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+            attempt = next(task for task in attempts if task.done())
+            if attempt is not direct and attempt.exception() is None and paths.has_direct_link(peer):
+                raise Unreachable("the peer has connected directly in the meantime")  # the forwarded link is closed
+            attempts.remove(attempt)
+            with suppress(Unreachable):
+                return attempt.result()
+    finally:
+        await _cancel_attempts(attempts)
+    if isinstance(error := direct.exception(), Unreachable) and last_kind == "forwarded":
+        error.refused = False  # the peer's private address belongs to another machine at this site
+    return direct.result()
 
 
 async def connect_to_any(
@@ -26,7 +64,7 @@ async def connect_to_any(
     expected_peer: PeerId = "",
     subnet_only: bool = False,
     stagger_s: float = 0.25,
-    timeout_s: float = 5.0,
+    timeout_s: float = 6.0,
 ) -> Link:
     """Try several addresses of a peer concurrently, and return the first connection that succeeds.
 

@@ -1,0 +1,388 @@
+"""Opens connections to peers that cannot be dialed, and answers the signals of other transports.
+
+    A can be dialed, B cannot               neither can be dialed, but both have a link to F
+    A → B   CallBack(ticket)                A → F   Forward(ticket, B)
+    B dials A with the ticket               F opens one connection to B and one to A, by dialing or by call back
+    A starts TLS on that connection         F copies bytes between them, and A starts TLS with B
+
+Signals travel on control links. A process of another network with the same members, such as a grid node, opens a
+forwarder link to a member's port instead, which carries only signals.
+"""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import TypeVar
+
+from p2pfl.errors import LinkClosed, Unreachable
+from p2pfl.network.addresses.sockets import proxy_in_use
+from p2pfl.network.addresses.source_binding import is_loopback_host
+from p2pfl.network.limits import SenderRateLimiter, TransportLimits
+from p2pfl.network.paths.forwarder import Forwarder
+from p2pfl.network.paths.reachability import Reachability, answer_probe, probe_dialer, summarize_reachability
+from p2pfl.network.paths.signal_link import LinkPath, SignalLink, SignalSocket
+from p2pfl.network.paths.signals import (
+    MAX_LISTED_ADDRESSES,
+    MAX_LISTED_PEERS,
+    CallBack,
+    Declined,
+    Forward,
+    Greeting,
+    Probed,
+    Registered,
+    decode_signal,
+)
+from p2pfl.network.paths.tickets import Tickets, new_ticket, open_with_ticket
+from p2pfl.network.transport import Rejected, Transport, ignore_rejection
+from p2pfl.seeds import derive_seed
+from p2pfl.trust.network_key import KeyRing
+from p2pfl.types import PeerId
+
+_MAX_FORWARDERS_TRIED = 8  # per connection; a larger value asks more members about a peer that is simply gone
+_MAX_FORWARDERS_LISTED = 4
+_MAX_FORWARDER_LINKS = 16
+_MAX_REMEMBERED_PEERS = 4096
+_MIN_RECONNECT_S, _MAX_RECONNECT_S = 0.5, 8.0  # bounds of the delay before a forwarder link is reopened
+_SIGNALS_PER_S, _SIGNAL_BURST = 50.0, 1000.0  # per peer; further signals are ignored
+
+_T = TypeVar("_T")
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalEndpoint:
+    """What a `PathFinder` offers to other transports, and where it delivers their connections.
+
+    Attributes:
+        network: The name of this process's network.
+        adopt: Callback that serves a socket as an incoming connection from the given host.
+        port: The listening port, or 0 if there is none.
+        announced: The addresses that the user has announced.
+        addresses: Function that returns all addresses of this process.
+        forwards: Whether to forward connections for other members.
+        guest_ticket: A ticket with which anyone may reach this process through its forwarders.
+        on_found: Callback that receives each peer, with its addresses, that a forwarder reports. If None, this
+            process is not listed at its forwarders either.
+    """
+
+    peer: PeerId
+    network: str
+    is_banned: Callable[[PeerId], bool]
+    adopt: Callable[[socket.socket, str], None]
+    interface: str | None = None
+    port: int = 0
+    announced: tuple[str, ...] = ()
+    addresses: Callable[[], tuple[str, ...]] = tuple
+    forwards: bool = False
+    guest_ticket: str | None = None
+    on_found: Callable[[PeerId, tuple[str, ...]], None] | None = None
+    on_rejected: Callable[[Rejected], None] = ignore_rejection
+
+
+class PathFinder:
+    """The part of an encrypted transport that calls back, forwards, and knows how each peer is reached.
+
+    Args:
+        open_link: Function that opens a forwarder link to an address, for a network name. See `use_forwarders`
+            for its last argument.
+    """
+
+    def __init__(
+        self,
+        endpoint: LocalEndpoint,
+        limits: TransportLimits,
+        open_link: Callable[[str, str, KeyRing | None], Awaitable[SignalSocket]],
+    ) -> None:
+        self._endpoint = endpoint
+        self._forwarding_ring: KeyRing | None = None
+        self._limits = limits
+        self._open_link = open_link
+        self.tickets = Tickets()
+        self.forwarder = Forwarder(limits, endpoint.forwards, endpoint.is_banned, endpoint.on_rejected)
+        self._links: dict[PeerId, list[SignalLink]] = {}  # oldest first
+        self._last_paths: dict[PeerId, LinkPath] = {}  # of peers whose control link has closed
+        self._forwarder_used: dict[PeerId, PeerId] = {}  # for the latest connection to each peer
+        self._failed_at: dict[PeerId, float] = {}  # time at which each forwarder last failed
+        self._kept_addresses: set[str] = set()  # addresses to which forwarder links are kept open
+        self._signal_rate = SenderRateLimiter(_SIGNALS_PER_S, _SIGNAL_BURST)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_closed = False
+
+    async def close(self) -> None:
+        """End all forwarded streams and forwarder links."""
+        self._is_closed = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # Queries
+
+    def path_to(self, peer: PeerId) -> LinkPath | None:
+        """Return how a peer is connected, or was last connected. None if it has never been."""
+        link = self._control_link(peer)
+        return link.path if link is not None else self._last_paths.get(peer)
+
+    def needs_indirect(self, peer: PeerId) -> bool:
+        """Return whether connections to a peer should use `open_stream`, because no dial is known to reach it."""
+        link = self._control_link(peer)
+        if link is None:
+            return peer in self._last_paths and self._last_paths[peer].kind == "forwarded"
+        is_local = not link.address and is_loopback_host(link.websocket.remote)
+        return link.is_forwarded or (link.has_signals and not link.dialable_address and not is_local)
+
+    def has_direct_link(self, peer: PeerId) -> bool:
+        link = self._control_link(peer)
+        return link is not None and not link.is_forwarded
+
+    def dialable_address(self, peer: PeerId) -> str:
+        """Return an address at which a connected peer has answered, or ""."""
+        link = self._control_link(peer)
+        return link.dialable_address if link is not None else ""
+
+    def forwarded_peers(self) -> dict[PeerId, tuple[str, ...]]:
+        """Return the peers that are connected only through a forwarder, with the addresses that they have reported."""
+        links = filter(None, map(self._control_link, self._links))
+        return {link.peer: link.greeting.addresses for link in links if link.is_forwarded and link.greeting is not None}
+
+    @property
+    def reachability(self) -> Reachability:
+        """What other members report about this peer's address, and whether they can dial it."""
+        return summarize_reachability(self._all_links())
+
+    @property
+    def has_forwarders(self) -> bool:
+        return any(link.offers_forwarding for link in self._all_links())
+
+    def forwarder_addresses(self) -> tuple[str, ...]:
+        """Return the addresses of a few forwarding members, in an order on which members agree, other sites first."""
+        links = [link for link in self._all_links() if link.offers_forwarding and link.dialable_address]
+        links.sort(key=lambda link: (link.is_on_lan, link.peer))
+        return tuple(dict.fromkeys(link.dialable_address for link in links))[:_MAX_FORWARDERS_LISTED]
+
+    def forwarder_link(self, address: str) -> SignalLink | None:
+        """Return the open forwarder link to an address, or None."""
+        return next((link for link in self._all_links() if not link.is_control and link.address == address), None)
+
+    def _all_links(self) -> list[SignalLink]:
+        return [link for links in self._links.values() for link in links]
+
+    def _control_link(self, peer: PeerId) -> SignalLink | None:
+        """Return the most direct control link to a peer, and among equals the newest."""
+        links = (link for link in reversed(self._links.get(peer, ())) if link.is_control)
+        return min(links, key=lambda link: (link.is_forwarded, not link.dialable_address), default=None)
+
+    # Opening connections
+
+    async def open_stream(self, peer: PeerId) -> socket.socket:
+        """Open a raw connection to a peer by call back or through a forwarder, or raise `OSError`."""
+        link, timeout_s = self._control_link(peer), self._limits.indirect_connect_s
+        if link is not None and link.opens_streams:
+            self._forwarder_used.pop(peer, None)
+            return await asyncio.wait_for(link.open_stream(), timeout_s)
+        reasons = []
+        for link in self._ranked_forwarders(peer)[:_MAX_FORWARDERS_TRIED]:
+            ticket = new_ticket()
+            try:
+                async with asyncio.timeout(timeout_s):
+                    sock = await link.request(Forward(ticket, peer), ticket)
+            except TimeoutError:
+                _remember(self._failed_at, link.peer, asyncio.get_running_loop().time())
+            except OSError as error:
+                reasons.append(f" ({error})")
+            else:
+                _remember(self._forwarder_used, peer, link.peer)
+                return sock
+        raise OSError(f"no member could forward the connection{''.join(dict.fromkeys(reasons))}")
+
+    def report_failure(self, peer: PeerId) -> None:
+        """Record that a forwarded connection to a peer has failed, so that the next one uses another forwarder."""
+        if (forwarder := self._forwarder_used.pop(peer, None)) is not None:
+            _remember(self._failed_at, forwarder, asyncio.get_running_loop().time())
+
+    def _ranked_forwarders(self, peer: PeerId) -> list[SignalLink]:
+        """Return the forwarders to ask for a peer, best first. A hash spreads the pairs of peers over equal ones."""
+
+        def rank(link: SignalLink) -> tuple[object, ...]:
+            is_proven = link.peer in (self._forwarder_used.get(peer), peer)  # the latter is the peer's own grid node
+            order = derive_seed(0, "forwarder", link.peer, *sorted((peer, self._endpoint.peer)))
+            return not link.dialable_address, self._failed_at.get(link.peer, 0.0), not is_proven, link.is_on_lan, order
+
+        return sorted((link for link in self._all_links() if link.offers_forwarding), key=rank)
+
+    # Forwarder links
+
+    def use_forwarders(self, addresses: Iterable[str], ring: KeyRing | None = None) -> None:
+        """Keep forwarder links open to the members at `addresses`, in addition to earlier ones.
+
+        Args:
+            ring: The members' keys for `FORWARD_PURPOSE`, if this process only has a key derived from their network's.
+        """
+        self._forwarding_ring = ring or self._forwarding_ring
+        for address in addresses:
+            if address not in self._kept_addresses and len(self._kept_addresses) < _MAX_FORWARDER_LINKS:
+                self._kept_addresses.add(address)
+                self._start(self._keep_forwarder_link(address))
+
+    async def connect_to_forwarder(self, address: str) -> SignalLink:
+        """Open a forwarder link that is reopened whenever it closes, and return it once the member has confirmed it.
+
+        Raises:
+            Unreachable: No member of this network that supports forwarder links answers at the address.
+        """
+        network = self._endpoint.network if self._endpoint.on_found is not None else ""
+        websocket = await self._open_link(address, network, self._forwarding_ring)
+        link = self.add_link(websocket, network, address=address, is_control=False)
+        self._start(serve_signals(websocket))
+        try:
+            await asyncio.wait_for(link.registered.wait(), self._limits.connect_s)
+        except TimeoutError:
+            await websocket.close("said nothing")
+            raise Unreachable(f"{address}: no answer", answered=True) from None
+        self.use_forwarders((address,))
+        return link
+
+    async def _keep_forwarder_link(self, address: str) -> None:
+        delay_s = _MIN_RECONNECT_S
+        while True:
+            try:
+                link = self.forwarder_link(address) or await self.connect_to_forwarder(address)
+                await link.websocket.closed.wait()
+                delay_s = _MIN_RECONNECT_S
+            except Unreachable:
+                delay_s = min(2 * delay_s, _MAX_RECONNECT_S)
+            await asyncio.sleep(delay_s)
+
+    # Links and their signals
+
+    def add_link(
+        self,
+        websocket: SignalSocket,
+        network: str,
+        *,
+        address: str = "",
+        is_control: bool = True,
+        is_forwarded: bool = False,
+    ) -> SignalLink:
+        """Track an authenticated link until it closes. For an incoming link with signals, call `greet` next."""
+        link = SignalLink(websocket, network, self.tickets, self._endpoint.interface, address, is_control, is_forwarded)
+        link.forwarder = self._forwarder_used.get(link.peer, "") if address and is_forwarded else ""
+        websocket.on_signal = partial(self._on_signal, link)
+        websocket.on_close = partial(self._on_close, link)
+        self._links.setdefault(link.peer, []).append(link)
+        return link
+
+    async def greet(self, link: SignalLink) -> None:
+        """Send this end's greeting on a link whose remote end supports signals."""
+        endpoint, link.has_signals = self._endpoint, True
+        probe_ticket = None
+        if link.address and endpoint.port and not (link.is_forwarded or is_loopback_host(link.websocket.remote)):
+            link.accept_ticket(probe_ticket := new_ticket(), answer_probe)
+        addresses = dict.fromkeys((*endpoint.announced, *self.reachability.addresses[:2], *endpoint.addresses()))
+        greeting = Greeting(
+            network=endpoint.network,
+            addresses=tuple(addresses)[:MAX_LISTED_ADDRESSES],
+            observed=link.address or link.websocket.remote,
+            forwards=endpoint.forwards,
+            announced=next(iter(endpoint.announced), ""),
+            port=0 if link.address and proxy_in_use(link.address) else endpoint.port,
+            probe_ticket=probe_ticket,
+            guest_ticket=endpoint.guest_ticket,
+            forwarder=link.forwarder,
+        )
+        with suppress(ConnectionError):  # the link's reader reports the loss
+            await link.send(greeting)
+
+    def _on_close(self, link: SignalLink) -> None:
+        link.release_tickets()
+        if link.is_control:
+            _remember(self._last_paths, link.peer, link.path)
+        self._links[link.peer].remove(link)
+        if not self._links[link.peer]:
+            del self._links[link.peer]
+
+    def _on_signal(self, link: SignalLink, text: str) -> None:
+        if not self._signal_rate.try_acquire(link.peer, asyncio.get_running_loop().time()):
+            return
+        match decode_signal(text):
+            case Greeting() as greeting if link.greeting is None:
+                link.greeting, link.has_signals = greeting, True
+                self._start(self.greet(link) if link.address else self._welcome(link, greeting))
+            case Probed(address) if link.address:
+                link.probed_address = address
+            case CallBack(ticket) if link.address and link.opens_streams:
+                self._start(self._call_back(link, ticket))
+            case Forward() as request if link.opens_streams:
+                links = reversed(self._links.get(request.peer, ()))
+                targets = (other for other in links if other.opens_streams and other.network == link.network != "")
+                self._start(self.forwarder.forward(link, request, next(targets, None)))
+            case Declined(ticket, reason):
+                self.tickets.cancel(ticket, reason)
+            case Registered(peers) if link.address and not link.is_control:
+                link.registered.set()
+                for peer, addresses in peers.items():
+                    if self._endpoint.on_found is not None and peer and self._control_link(peer) is None:
+                        self._endpoint.on_found(peer, addresses)
+
+    async def _welcome(self, link: SignalLink, greeting: Greeting) -> None:
+        """Answer the greeting of a peer that has dialed this one."""
+        link.forwarder = greeting.forwarder
+        if not link.is_control:
+            if greeting.guest_ticket and self.forwarder.is_enabled:
+                link.accept_ticket(greeting.guest_ticket, partial(self._forward_guest, link))
+            others = (
+                (other.peer, other.greeting.addresses)
+                for other in self._all_links()
+                if other.greeting is not None and other.peer != link.peer and other.network == link.network != ""
+            )
+            await link.send(Registered(dict(islice(others, MAX_LISTED_PEERS))))
+        if greeting.probe_ticket and not link.is_forwarded:
+            await probe_dialer(link, greeting, greeting.probe_ticket, self._limits.connect_s)
+
+    def _forward_guest(self, link: SignalLink, guest: socket.socket) -> None:
+        self._start(self.forwarder.forward_guest(guest, link))
+
+    async def _call_back(self, link: SignalLink, ticket: str) -> None:
+        async with asyncio.timeout(self._limits.indirect_connect_s):
+            sock = await open_with_ticket(link.address, ticket, link.interface)
+        if not self.tickets.redeem(ticket, sock):
+            self._endpoint.adopt(sock, link.websocket.remote)
+
+    def _start(self, work: Coroutine[object, object, None]) -> None:
+        """Run a coroutine until `close`. Connection errors end it silently, because the remote end times out."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        if self._is_closed:
+            task.cancel()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, OSError):
+            _log.error("error while arranging a connection", exc_info=error)
+
+
+async def serve_signals(websocket: SignalSocket) -> None:
+    """Read the signals on a forwarder link until it closes. Any other message closes the link."""
+    try:
+        with suppress(LinkClosed):
+            await websocket.receive()
+    finally:
+        await websocket.close("left")
+
+
+def paths_of(transport: Transport) -> PathFinder | None:
+    """Return the `PathFinder` of a transport, or None if the transport has only direct connections."""
+    paths = getattr(transport, "paths", None)
+    return paths if isinstance(paths, PathFinder) else None
+
+
+def _remember(table: dict[PeerId, _T], peer: PeerId, value: _T) -> None:
+    """Store a value for a peer, and forget the oldest entry of a full table."""
+    table[peer] = value
+    if len(table) > _MAX_REMEMBERED_PEERS:
+        del table[next(iter(table))]

@@ -1,0 +1,70 @@
+"""Finds out by trying whether the dialer of a link can itself be dialed."""
+
+import asyncio
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from p2pfl.network.addresses.host_port import join_address
+from p2pfl.network.addresses.sockets import proxy_in_use
+from p2pfl.network.paths.signal_link import SignalLink
+from p2pfl.network.paths.signals import Greeting, Probed
+from p2pfl.network.paths.tickets import open_with_ticket
+
+_PROBE_REPLY = b"p2pfl"
+
+
+@dataclass(frozen=True)
+class Reachability:
+    """What the connected members report about this peer. If any are at other sites, only those count.
+
+    Attributes:
+        observed_hosts: The source addresses that they see when this peer dials them.
+        addresses: The addresses at which they have reached this peer.
+        is_dialable: Whether one of them has reached this peer, or None if none has tried yet.
+        proxy: The proxy through which this peer dials them, or "".
+    """
+
+    observed_hosts: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+    is_dialable: bool | None = None
+    proxy: str = ""
+
+
+def summarize_reachability(links: Sequence[SignalLink]) -> Reachability:
+    """Combine the reports that arrived on the direct links to other members."""
+    direct = [link for link in links if not link.is_forwarded]
+    direct = [link for link in direct if not link.is_on_lan] or direct
+    observed = [(link, link.greeting.observed) for link in direct if link.greeting is not None]
+    hosts = [host for link, host in observed if link.address]
+    reached = [link.probed_address if link.address else address for link, address in observed]
+    results = [bool(link.probed_address) or not link.address for link in direct if link.probed_address is not None]
+    proxies = [proxy_in_use(link.address) for link in direct if link.address]
+    return Reachability(
+        tuple(dict.fromkeys(filter(None, hosts))),
+        tuple(dict.fromkeys(filter(None, reached))),
+        any(results) if results else None,
+        next((str(proxy) for proxy in proxies if proxy is not None), ""),
+    )
+
+
+async def probe_dialer(link: SignalLink, greeting: Greeting, ticket: str, timeout_s: float) -> None:
+    """Try to dial the peer that opened a link, record the result in the link, and report it to that peer.
+
+    The address is the one that the peer announces, or else its listening port at the source address of the link.
+    """
+    address = greeting.announced or (join_address(link.websocket.remote, greeting.port) if greeting.port else "")
+    reply = b""
+    with suppress(OSError, ValueError):  # OSError includes TimeoutError
+        async with asyncio.timeout(timeout_s):
+            with await open_with_ticket(address, ticket, link.interface, is_user_address=False) as sock:
+                reply = await asyncio.get_running_loop().sock_recv(sock, len(_PROBE_REPLY))
+    link.probed_address = address if reply == _PROBE_REPLY else ""
+    await link.send(Probed(link.probed_address))
+
+
+def answer_probe(sock: socket.socket) -> None:
+    """Confirm to a member that its attempt to dial this peer has succeeded."""
+    with sock, suppress(OSError):
+        sock.send(_PROBE_REPLY)

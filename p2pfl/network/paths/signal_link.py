@@ -1,0 +1,146 @@
+"""Tracks how a link between two transports was opened, and opens further connections along the same route."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal, Protocol
+
+from p2pfl.errors import LinkClosed
+from p2pfl.network.addresses.host_port import parse_host
+from p2pfl.network.addresses.sockets import open_socket
+from p2pfl.network.addresses.source_binding import is_lan_host
+from p2pfl.network.paths.signals import CallBack, Greeting, Signal, encode_signal
+from p2pfl.network.paths.tickets import Tickets, new_ticket, open_with_ticket
+from p2pfl.network.transport import Link
+from p2pfl.types import PeerId
+
+
+class SignalSocket(Link, Protocol):
+    """The interface of a link that also carries signals. See `WebSocketLink`."""
+
+    on_signal: Callable[[str], None] | None
+    on_close: Callable[[], None] | None
+    closed: asyncio.Event
+
+    async def send(self, data: bytes | str) -> None: ...
+
+
+@dataclass(frozen=True)
+class LinkPath:
+    """The way in which connections between this peer and another one are opened.
+
+    Attributes:
+        kind: "direct" if each can dial the other, "called back" if only one can, and "forwarded" if neither can.
+        forwarder: The member that forwards the control connection, or "".
+        is_outdated: Whether the other peer runs an earlier release, which can only be dialed directly.
+    """
+
+    kind: Literal["direct", "called back", "forwarded"]
+    forwarder: PeerId = ""
+    is_outdated: bool = False
+
+
+@dataclass(eq=False)
+class SignalLink:
+    """An encrypted WebSocket to another transport, and what the signals on it have revealed.
+
+    Attributes:
+        network: The network of the remote process. Only processes of the same network are connected to each other.
+        address: The address that this end dialed, or "" if the remote end dialed.
+        is_control: Whether the link carries control messages. Otherwise it is a forwarder link, with signals only.
+        forwarder: The member that forwards this link, if that is known.
+        has_signals: Whether the remote end is known to support signals.
+        greeting: The remote end's greeting, once it has arrived.
+        probed_address: The address at which the accepting end could dial the dialer. "" if it could not, and None if
+            it has not tried.
+        registered: Set when a forwarding member has confirmed this forwarder link.
+    """
+
+    websocket: SignalSocket
+    network: str
+    tickets: Tickets
+    interface: str | None
+    address: str = ""
+    is_control: bool = True
+    is_forwarded: bool = False
+    forwarder: PeerId = ""
+    has_signals: bool = False
+    greeting: Greeting | None = None
+    probed_address: str | None = None
+    registered: asyncio.Event = field(default_factory=asyncio.Event)
+    _pending_tickets: set[str] = field(default_factory=set)
+    _standing_tickets: list[str] = field(default_factory=list)
+
+    @property
+    def peer(self) -> PeerId:
+        return self.websocket.authenticated_peer
+
+    @property
+    def opens_streams(self) -> bool:
+        """Whether `open_stream` can be used."""
+        return self.has_signals and not self.is_forwarded
+
+    @property
+    def offers_forwarding(self) -> bool:
+        return self.opens_streams and self.greeting is not None and self.greeting.forwards
+
+    @property
+    def is_on_lan(self) -> bool:
+        """Whether the remote end has a private address."""
+        return is_lan_host(parse_host(self.address) or self.websocket.remote)
+
+    @property
+    def dialable_address(self) -> str:
+        """An address at which this end has reached the remote end, or ""."""
+        return "" if self.is_forwarded else self.address or self.probed_address or ""
+
+    @property
+    def path(self) -> LinkPath:
+        if self.is_forwarded:
+            return LinkPath("forwarded", self.forwarder)
+        return LinkPath("called back" if self.probed_address == "" else "direct", is_outdated=not self.has_signals)
+
+    async def send(self, signal: Signal) -> None:
+        """Send a signal, or raise `ConnectionError` if the link is closed."""
+        try:
+            await self.websocket.send(encode_signal(signal))
+        except LinkClosed as error:
+            raise ConnectionResetError(str(error)) from error
+
+    async def open_stream(self, ticket: str = "") -> socket.socket:
+        """Open a raw connection to the remote end, by dialing it or by asking it to call back.
+
+        The remote end treats the connection as an incoming one, unless it waits for `ticket`.
+
+        Raises:
+            OSError: The connection failed. The caller sets the timeout.
+        """
+        if not self.address:
+            ticket = ticket or new_ticket()
+            return await self.request(CallBack(ticket), ticket)
+        if ticket:
+            return await open_with_ticket(self.address, ticket, self.interface)
+        return await open_socket(self.address, self.interface)
+
+    async def request(self, signal: Signal, ticket: str) -> socket.socket:
+        """Send a signal and wait for the connection with `ticket`, or raise `ConnectionError` if none will come."""
+        with self.tickets.expect(ticket) as arrival:
+            self._pending_tickets.add(ticket)
+            try:
+                await self.send(signal)
+                return await arrival
+            finally:
+                self._pending_tickets.discard(ticket)
+
+    def accept_ticket(self, ticket: str, handle: Callable[[socket.socket], None]) -> None:
+        """Pass every connection with `ticket` to `handle` until the link closes, unless the ticket is in use."""
+        if self.tickets.standing.setdefault(ticket, handle) is handle:
+            self._standing_tickets.append(ticket)
+
+    def release_tickets(self) -> None:
+        """Invalidate all tickets of the link after it has closed."""
+        for ticket in self._pending_tickets:
+            self.tickets.cancel(ticket, "the control connection was closed")
+        for ticket in self._standing_tickets:
+            del self.tickets.standing[ticket]

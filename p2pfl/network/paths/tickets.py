@@ -1,0 +1,83 @@
+"""Matches new TCP connections with the requests that wait for them, by a random ticket in their first bytes.
+
+A ticket is agreed on over an authenticated link. It grants only a raw connection, inside which TLS authenticates both
+ends. An eavesdropper who uses a ticket first therefore gains no more than an open port offers.
+"""
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from p2pfl.network.addresses.sockets import open_socket
+
+TICKET_MARKER = 0xF1  # the first byte of a connection that starts with a ticket; neither TLS nor HTTP uses it
+TICKET_BYTES = 16
+
+
+def new_ticket() -> str:
+    return secrets.token_hex(TICKET_BYTES)
+
+
+async def open_with_ticket(
+    address: str, ticket: str, interface: str | None = None, *, is_user_address: bool = True
+) -> socket.socket:
+    """Connect to a member's port and present a ticket. See `open_socket` for the other arguments and the errors."""
+    sock = await open_socket(address, interface, is_user_address=is_user_address)
+    try:
+        await asyncio.get_running_loop().sock_sendall(sock, bytes([TICKET_MARKER]) + bytes.fromhex(ticket))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+class Tickets:
+    """The tickets that this transport accepts.
+
+    Attributes:
+        standing: Callbacks that take over every connection with a reusable ticket, by ticket.
+    """
+
+    def __init__(self) -> None:
+        self.standing: dict[str, Callable[[socket.socket], None]] = {}
+        self._expected: dict[str, asyncio.Future[socket.socket]] = {}
+
+    @contextmanager
+    def expect(self, ticket: str) -> Iterator[asyncio.Future[socket.socket]]:
+        """Accept a ticket once while the context is active, and yield the future of its connection.
+
+        The connection is closed if the context exits with an exception.
+
+        Raises:
+            ConnectionError: The ticket is already in use.
+        """
+        if ticket in self._expected or ticket in self.standing:
+            raise ConnectionError("the ticket is already in use")
+        arrival = self._expected[ticket] = asyncio.get_running_loop().create_future()
+        try:
+            yield arrival
+        except BaseException:
+            if arrival.done() and not arrival.cancelled() and arrival.exception() is None:
+                arrival.result().close()
+            raise
+        finally:
+            del self._expected[ticket]
+
+    def redeem(self, ticket: str, sock: socket.socket) -> bool:
+        """Hand a connection to the owner of its ticket, or return False if the ticket is unknown or used."""
+        arrival = self._expected.get(ticket)
+        if arrival is not None and not arrival.done():
+            arrival.set_result(sock)
+        elif ticket in self.standing:
+            self.standing[ticket](sock)
+        else:
+            return False
+        return True
+
+    def cancel(self, ticket: str, reason: str) -> None:
+        """End the wait for a ticket's connection with a `ConnectionRefusedError`."""
+        arrival = self._expected.get(ticket)
+        if arrival is not None and not arrival.done():
+            arrival.set_exception(ConnectionRefusedError(reason))
