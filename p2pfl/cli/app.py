@@ -30,7 +30,7 @@ from p2pfl.cli.options.service import exit_status
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.main_help import LEGACY_ALIASES, TopicGroup, help_settings
 from p2pfl.cli.output.shutdown import graceful_shutdown
-from p2pfl.cli.peer import doctor, network, page, peers, relay, start, statistics
+from p2pfl.cli.peer import doctor, forward, network, page, peers, relay, start, statistics
 from p2pfl.cli.privacy import audit, epsilon, ledger
 from p2pfl.errors import P2pflError, UnusedInput
 from p2pfl.printable import printable_lines
@@ -48,6 +48,7 @@ app = CommandApp(
 _COMMANDS = {
     "demo": demo,
     "start": start,
+    "forward": forward,
     "page": page,
     "peers": peers,
     "doctor": doctor,

@@ -1,7 +1,7 @@
 """Runs one job of a grid node in a child process forked by `child.process`.
 
 The first message on the pipe is the job, encoded as msgpack. Events and replies are sent back as JSON. The node may
-then send the commands `stop` and `peer HOST:PORT`. A closed pipe is treated as `stop`, so that a child never outlives
+then send the commands in `child.commands`. A closed pipe is treated as `stop`, so that a child never outlives
 its node for long.
 """
 

@@ -126,6 +126,8 @@ class Peer:
         seat: str | None = None,
         interface: str | None = None,
         port: int | None = None,
+        announce: tuple[str, ...] = (),
+        forward: bool = True,
         peers: tuple[str, ...] = (),
         wait_s: float | None = None,
         out: Path | str | None = None,
@@ -189,6 +191,8 @@ class Peer:
                 `name`.
             interface: The name or address of the network interface to use. Defaults to all interfaces.
             port: The port to listen on. Defaults to the first free port.
+            announce: The host[:port] addresses at which other sites reach this machine, such as a forwarded port.
+            forward: Whether to forward connections between members that cannot reach each other.
             peers: The host:port addresses of peers to contact first, for networks without multicast. One address is
                 enough.
             wait_s: The maximum time to wait for the first round to start, in seconds. None waits indefinitely.
@@ -277,6 +281,8 @@ class Peer:
             insecure=insecure,
             interface=interface,
             port=port,
+            announce=announce,
+            forwards=forward,
             peers=peers,
             wait_s=wait_s,
             transport=transport,
@@ -485,10 +491,23 @@ class Peer:
         """Request additional recipe settings, such as `rounds=10`, before running the peer."""
         self._requested_settings = RequestedSettings(self._requested_settings).with_overrides(**settings).settings
 
-    def add_peer(self, address: str) -> None:
-        """Try to connect to another peer at `address` (host:port). Has no effect unless this peer is running."""
+    def add_peer(self, address: str, *, is_from_user: bool = True) -> None:
+        """Try to connect to another peer at `address` (host:port). Has no effect unless this peer is running.
+
+        Args:
+            is_from_user: Whether to warn if no peer answers, as for the addresses in `peers`.
+        """
         if self._is_running and self._run is not None:
-            self._run.add_peer(address)
+            self._run.add_peer(address, is_from_user)
+
+    def use_forwarders(self, addresses: Sequence[str], key: KeyRing) -> None:
+        """Let a running peer of a derived network (see `KeyRing.beside`) use members of the original as forwarders.
+
+        Args:
+            key: The key that is derived from the original network's for the purpose "forward".
+        """
+        if self._is_running and self._run is not None:
+            self._run.use_forwarders(addresses, key)
 
     def capture_checkpoint(
         self, round: int, vector: Vector, state: State | None, algorithm: State | None

@@ -36,6 +36,8 @@ def command(
     peer: options.Peer = None,
     port: options.Port = None,
     interface: options.Interface = None,
+    announce: options.Announce = None,
+    no_forward: options.NoForward = False,
     metrics: options.Metrics = None,
     log_json: options.LogJson = None,
     verbose: options.Verbose = False,
@@ -84,6 +86,8 @@ def command(
             network=key_ring.name,
             interface=interface,
             port=port,
+            announce=tuple(announce or ()),
+            forward=not no_forward,
             peers=peers,
             sinks=(printer, visitors, *telemetry.sinks),
         )

@@ -9,6 +9,16 @@ from p2pfl.cli.options.recipe_flags import setting_option
 from p2pfl.cli.output.help import OUTPUT
 from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, SIMULATOR
 
+
+def _check_announced(addresses: list[str] | None) -> list[str] | None:
+    """Validate --announce before the command uses up an invitation code or installs a service."""
+    if addresses:
+        from p2pfl.network.addresses.seed_addresses import validate_announced_addresses
+
+        validate_announced_addresses(addresses)
+    return addresses
+
+
 Preset = Annotated[
     str | None,
     typer.Option(
@@ -108,6 +118,26 @@ Interface = Annotated[
         metavar="TEXT",
         help="Network interface to use, by name or address.",
         show_default="all",
+        hidden=True,
+        rich_help_panel=NETWORK,
+    ),
+]
+Announce = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="HOST[:PORT]",
+        help="Address at which other sites reach this machine, such as a DNS name or a port that a router or Docker "
+        "forwards. PORT defaults to the listening port. Can be repeated.",
+        callback=_check_announced,
+        hidden=True,
+        rich_help_panel=NETWORK,
+    ),
+]
+NoForward = Annotated[
+    bool,
+    typer.Option(
+        "--no-forward",
+        help="Do not forward connections between members that cannot reach each other.",
         hidden=True,
         rich_help_panel=NETWORK,
     ),

@@ -25,7 +25,9 @@ SERVICE_ENV_VAR = "P2PFL_SERVICE"  # environment variable that holds the service
 _INHERITED_ENV_VARS = (
     "PYTHONPATH",
     "CUDA_VISIBLE_DEVICES",
-)  # copied to the service, so that it finds its modules and GPU
+    "NO_PROXY",
+    "no_proxy",
+)  # copied to the service, so that it finds its modules and GPU, and dials the same hosts directly
 _SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")  # exists if the machine was booted with systemd, see sd_booted(3)
 _COMMAND_TIMEOUT_S = STOP_TIMEOUT_S + 30  # timeout per command; a restart waits until the old peer has saved its model
 
@@ -76,8 +78,10 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
     Raises:
         UsageError: There is no service manager, the manager rejects the service, or the service fails to start.
     """
+    from p2pfl.network.addresses.proxy import configured_proxy
     from p2pfl.storage.files.home import home
 
+    proxy = configured_proxy()
     manager = "launchd" if sys.platform == "darwin" and shutil.which("launchctl") else "systemd"
     manual_hint = f"configure this machine's service manager to run  {shell_join([*_p2pfl_command(), *arguments])}"
     if manager == "systemd" and not shutil.which("systemctl"):
@@ -93,15 +97,19 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
             "P2PFL_HOME": str(home().absolute()),
             SERVICE_ENV_VAR: manager,
             **{name: os.environ[name] for name in _INHERITED_ENV_VARS if os.environ.get(name)},
+            **({"HTTPS_PROXY": f"http://{proxy.address}"} if proxy is not None and proxy.address else {}),
         },
     )
     try:
-        return service.name, _install_launchd_job(service) if manager == "launchd" else _install_systemd_unit(service)
+        commands = _install_launchd_job(service) if manager == "launchd" else _install_systemd_unit(service)
     except _ServiceManagerError as error:
         manager_is_running = manager == "launchd" or _SYSTEMD_RUNTIME_DIR.is_dir()
         session_hint = _LAUNCHD_HINT if manager == "launchd" else _SYSTEMD_HINT
         hint = session_hint if manager_is_running and os.geteuid() != 0 else f"Instead, {manual_hint}"
         raise UsageError(f"{without_period(error)}. {hint}") from error
+    if proxy is not None and proxy.login:  # other users can read a service file
+        commands["proxy"] = "the password was not saved. Add it to HTTPS_PROXY in the service's environment."
+    return service.name, commands
 
 
 def is_service() -> bool:

@@ -15,6 +15,7 @@ TOPICS: Mapping[str, Mapping[str, str]] = {
         "demo": "Watch five peers train together on this machine.",
         "start": "Start a peer that trains and averages models with other peers.",
         "network": "Create a network, invite machines, rotate its key, ban a peer.",
+        "forward": "Connect members at other sites through this machine's port.",
         "page": "Show running peers and saved runs in the browser.",
         "peers": "List the peers on the local network.",
         "doctor": "Diagnose why peers cannot discover or reach each other.",
@@ -76,6 +77,7 @@ class TopicGroup(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the global options that precede the command name."""
+        ctx.meta["has_arguments"] = bool(args)
         with colored_usage_errors():
             return super().parse_args(ctx, args)
 
@@ -95,4 +97,4 @@ class TopicGroup(TyperGroup):
                 lines.append(f"  {typer.style(name, fg='cyan')}{' ' * (_INDENT - 2 - len(name))}{first}")
                 lines += [" " * _INDENT + text for text in continuation]
         lines += textwrap.wrap(_FOOTER, width)
-        print_help("\n".join(lines))
+        print_help("\n".join(lines), nl=not ctx.meta.get("has_arguments"))  # --help adds its own line break

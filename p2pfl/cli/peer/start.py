@@ -70,6 +70,8 @@ def command(
     peer: options.Peer = None,
     port: options.Port = None,
     interface: options.Interface = None,
+    announce: options.Announce = None,
+    no_forward: options.NoForward = False,
     wait: Annotated[
         float | None,
         typer.Option(
@@ -346,6 +348,8 @@ def command(
             seat=builder.seat,
             interface=interface,
             port=port,
+            announce=tuple(announce or ()),
+            forward=not no_forward,
             peers=tuple(peer or ()),
             wait_s=wait,
             out=folder,

@@ -66,6 +66,8 @@ def command(
     peer: options.Peer = None,
     port: options.Port = None,
     interface: options.Interface = None,
+    announce: options.Announce = None,
+    no_forward: options.NoForward = False,
     json: options.Json = False,
 ) -> None:
     """Compute sums, means, variances and histograms over all peers' rows without revealing any row.
@@ -91,6 +93,8 @@ def command(
         min_rows=min_rows,
         interface=interface,
         port=port,
+        announce=tuple(announce or ()),
+        forward=not no_forward,
         peers=tuple(peer or ()),
         wait_s=wait,
         sinks=(_EventPrinter(console, ring.name, min_peers, peer_command),),

@@ -1,11 +1,16 @@
-"""Lets a grid node control the peer in its child process with the commands `stop` and `peer HOST:PORT`."""
+"""Lets a grid node control the peer in its child process.
+
+The commands are `stop`, `peer HOST:PORT` and `forwarders KEY HOST:PORT…`.
+"""
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TypeAlias
 
 from p2pfl.live.peer import Peer
+from p2pfl.trust.network_key import KeyRing
 
 CommandHandler: TypeAlias = Callable[
     [list[str]], None
@@ -14,7 +19,7 @@ CommandListener: TypeAlias = Callable[[CommandHandler], None]  # starts reading 
 
 
 def make_command_handler(peer: Peer, on_stop: Callable[[], None] = lambda: None) -> CommandHandler:
-    """Return a thread-safe handler that applies `stop` and `peer` commands to a peer on the running event loop.
+    """Return a thread-safe handler that applies commands to a peer on the running event loop.
 
     The handler calls `on_stop` before it stops the peer.
     """
@@ -26,6 +31,8 @@ def make_command_handler(peer: Peer, on_stop: Callable[[], None] = lambda: None)
                 on_stop()
                 loop.call_soon_threadsafe(peer.stop)
             elif words[:1] == ["peer"]:
-                loop.call_soon_threadsafe(peer.add_peer, words[1])
+                loop.call_soon_threadsafe(partial(peer.add_peer, words[1], is_from_user=False))
+            elif words[:1] == ["forwarders"]:
+                loop.call_soon_threadsafe(peer.use_forwarders, words[2:], KeyRing.of_token(words[1]))
 
     return on_command

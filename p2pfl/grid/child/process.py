@@ -57,7 +57,7 @@ class JobProcess:
             raise NetworkError(f"the child process exited unexpectedly with status {code}")
 
     def send(self, *words: str) -> None:
-        """Send the command `stop` or `peer HOST:PORT` to the child process."""
+        """Send a command to the child process. See `commands`."""
         self._pipe.send(" ".join(words).encode())
 
 

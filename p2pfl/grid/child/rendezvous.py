@@ -8,10 +8,12 @@ from p2pfl.errors import P2pflError
 from p2pfl.grid.child.process import JobProcess
 from p2pfl.grid.messages.training import Meet
 from p2pfl.grid.node.node import GridNode
+from p2pfl.trust.network_key import FORWARD_PURPOSE
 from p2pfl.types import PeerId
 
 _TIMEOUT_S = 5.0
 _RETRY_INTERVAL_S = 60.0  # delay before asking nodes without an address again; new nodes are asked immediately
+_FORWARDER_POLL_S = 1.0  # forwarder links open and close without an event
 _FINISHED_MARKER = "over"  # sent instead of an address if this node has finished the task
 
 
@@ -38,13 +40,23 @@ class Rendezvous:
 
     @asynccontextmanager
     async def register_child(self, id: str, child: JobProcess) -> AsyncIterator[None]:
-        """Forward the addresses of other nodes' processes for a task to `child` while the context is open."""
+        """Send `child` the addresses of forwarders and of the task's other processes while the context is open."""
         self._children[id] = child
+        updates = asyncio.create_task(self._send_forwarders(child))
         try:
             yield
         finally:
+            updates.cancel()
             del self._children[id]
             self._addresses.pop(id, None)
+
+    async def _send_forwarders(self, child: JobProcess) -> None:
+        """Send a child the node's forwarders and the key for them, and again after each change, until canceled."""
+        sent: tuple[str, ...] = ()
+        while (ring := self._node.ring) is not None:
+            if sent != (current := (ring.beside(FORWARD_PURPOSE).token, *self._node.forwarder_addresses)):
+                child.send("forwarders", *(sent := current))
+            await asyncio.sleep(_FORWARDER_POLL_S)
 
     def announce(self, id: str, addresses: tuple[str, ...], participants: Container[PeerId] | None = None) -> None:
         """Start exchanging a child process's listening addresses with the other nodes, in the background.

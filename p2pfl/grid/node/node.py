@@ -10,11 +10,11 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from p2pfl.errors import NetworkError, ProtocolError, UsageError
+from p2pfl.errors import NetworkError, ProtocolError, Unreachable, UsageError
 from p2pfl.events import CallAnswered, CatalogChanged, Listening, PeerJoined, RunEvent, Sink, Told, Warned
 from p2pfl.grid.catalog.cards import DatasetCard, ModelCard
 from p2pfl.grid.catalog.catalog_table import CatalogTable
@@ -30,6 +30,8 @@ from p2pfl.live.access.credentials import NetworkAccess, as_key_ring, require_ke
 from p2pfl.live.access.discovery import DiscoveryFactory, DiscoveryService
 from p2pfl.live.monitors.admission_monitor import watch_admissions
 from p2pfl.live.monitors.lockout_monitor import LOCKOUT_DELAY_S, LockoutDetector
+from p2pfl.network.paths.dialing import dialable_addresses
+from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Rejected, Transport, TransportHandlers
 from p2pfl.protocol.membership.table import DEPARTED_STATES
 from p2pfl.protocol.messages import KeyChange, MemberRecord
@@ -44,6 +46,7 @@ from p2pfl.types import PeerId
 R = TypeVar("R", bound=Request[Any])
 A = TypeVar("A")
 
+FORWARDER_SEAT = "forwarder"  # marks a node whose announced addresses lead to a member that only forwards
 _FORWARDING_DELAY_S = 6.0  # additional time allowed for a first connection that needs a forwarder
 
 
@@ -69,18 +72,21 @@ class GridNode:
         next_if_taken: bool = False,
         interface: str | None = None,
         port: int | None = None,
+        announce: tuple[str, ...] = (),
+        forward: bool = True,
         peers: tuple[str, ...] = (),
         sinks: tuple[Sink, ...] = (),
         seed: int | None = None,
         transport: Transport | None = None,
         discovery: DiscoveryFactory | None = None,
         purpose: str = GRID_PURPOSE,
+        seat: str = "",
     ) -> None:
         """Configure the node. It does not start until the `async with` block is entered.
 
         Args:
             name: The name shown to other members. The node's identity is stored on this machine under this name.
-            network, key, interface, port, peers, transport, discovery: Connection settings, as in `Peer`.
+            network, key, interface, port, announce, forward, peers, transport, discovery: See `Peer`.
             identity: The identity to use. Defaults to the one stored under `name`, which only one process can use at a
                 time.
             observer: If True, the node publishes nothing, so other nodes send it no requests.
@@ -91,6 +97,7 @@ class GridNode:
             seed: Seed for choosing the nodes to exchange catalogs with. Random by default.
             purpose: The purpose of the network to join (see `KeyRing.beside`), or an empty string for the network of
                 training peers.
+            seat: The seat in the node's member record. Defaults to its peer ID.
 
         Raises:
             UsageError: An argument is invalid.
@@ -103,6 +110,8 @@ class GridNode:
             identity=identity,
             interface=interface,
             port=port,
+            announce=announce,
+            forwards=forward,
             peers=peers,
             transport=transport,
             discovery=discovery,
@@ -110,7 +119,7 @@ class GridNode:
         self.network = self._config.network
         self._observer = observer
         self._next_if_taken = next_if_taken
-        self._purpose = purpose
+        self._purpose, self._seat = purpose, seat
         self._sinks = sinks
         self._seed = secrets.randbits(63) if seed is None else seed
         self._handlers: dict[str, tuple[type[Request[Any]], Handler]] = {}
@@ -135,6 +144,19 @@ class GridNode:
     def addresses(self) -> tuple[str, ...]:
         """The `host:port` addresses at which other nodes can reach this node."""
         return self._transport.addresses
+
+    @property
+    def local_address(self) -> str:
+        """The address at which other processes on this machine reach this node."""
+        address = self._config.announced_addresses(self._transport)[0]
+        return address.replace("0.0.0.0", "127.0.0.1") if self.interface is None else address
+
+    @property
+    def forwarder_addresses(self) -> tuple[str, ...]:
+        """The addresses of members that can forward for this node's child processes, including this node itself."""
+        if (paths := paths_of(self._transport)) is None:
+            return ()
+        return (*((self.local_address,) if self._config.forwards else ()), *paths.forwarder_addresses())
 
     @property
     def interface(self) -> str | None:
@@ -304,7 +326,7 @@ class GridNode:
         # No connection is accepted until the next `await` that yields to the event loop.
         local_member = MemberRecord(
             peer=access.peer,
-            seat=access.peer,
+            seat=self._seat or access.peer,
             name=self.name,
             addresses=self._transport.addresses[:16],
             incarnation=access.incarnation,
@@ -370,7 +392,7 @@ class GridNode:
             "addresses": self.addresses,
             "network": self.network,
             "version": installed_version(),
-            "state": "looks" if self._observer else "serves",
+            "state": "forwards" if self._seat == FORWARDER_SEAT else "looks" if self._observer else "serves",
             "encrypted": self._access.encrypted,
         }
         return json.dumps(status).encode()
@@ -385,9 +407,21 @@ class GridNode:
             self._presence.mark_verified(event.other)
             if self._purpose:
                 self._tasks.start(self._catalogs.exchange(event.other))
+                if event.seat == FORWARDER_SEAT:
+                    self._tasks.start(self._use_forwarder(event.other))
         if self._lockout.observe(event) and self._tasks.is_open:
             asyncio.get_running_loop().call_later(LOCKOUT_DELAY_S, self._warn_about_lockout)
         self._events.report(event)
+
+    async def _use_forwarder(self, peer: PeerId) -> None:
+        """Keep a forwarder link to a member that only forwards, at the first of its addresses that answers."""
+        paths, members = paths_of(self._transport), self._connections.roster.members
+        addresses = [address for member in members if member.peer == peer for address in member.addresses]
+        if paths is not None and not any(map(paths.forwarder_link, addresses)):
+            for address in dialable_addresses(addresses, self._transport):
+                with suppress(Unreachable):
+                    await paths.connect_to_forwarder(address)
+                    return
 
     def _on_request_handled(self, peer: PeerId, request: str, seconds: float, refusal_reason: str) -> None:
         """Emit an event for a handled request, except for successful catalog exchanges, which occur constantly."""

@@ -119,6 +119,7 @@ async def answer_query(
         identity=identity,
         seat=identity.peer,
         interface=order.interface,
+        forward=False,  # the node forwards, if its owner allows that
         wait_s=_JOIN_TIMEOUT_S,
     )
     result = await run_sum_peer(peer)

@@ -7,7 +7,7 @@ from typing import Self
 from p2pfl.errors import UsageError
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.access.discovery import DiscoveryFactory, lan_transport, mdns_factory
-from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
+from p2pfl.network.addresses.seed_addresses import validate_announced_addresses, validate_seed_addresses
 from p2pfl.network.addresses.source_binding import resolve_added_address, resolve_for_interface
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.http.transport import HttpTransport
@@ -45,6 +45,7 @@ class ConnectionConfig:
             UsageError: If an address is invalid or unreachable, or the key conflicts with the other options.
         """
         validate_seed_addresses(self.peers)
+        validate_announced_addresses(self.announce)
         if self.ring is not None:
             if self.insecure or network not in (None, self.ring.name):
                 requested = "an unencrypted network" if self.insecure else f"network {network!r}"

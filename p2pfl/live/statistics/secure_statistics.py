@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.errors import BudgetError, NetworkError, RecipeError, UsageError
-from p2pfl.events import Sink
+from p2pfl.events import Listening, RunEvent, Sink
 from p2pfl.live.access.credentials import as_key_ring, require_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory
 from p2pfl.live.peer import Peer
@@ -41,7 +41,7 @@ from p2pfl.storage.budget import queried_groups
 from p2pfl.storage.budget.ledger import name_of
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.network_keys import default_network
-from p2pfl.trust.network_key import KeyRing, NetworkKey
+from p2pfl.trust.network_key import FORWARD_PURPOSE, KeyRing, NetworkKey
 from p2pfl.types import PeerId
 
 __all__ = ["Binned", "Columns", "Statistics", "secure_statistics", "secure_statistics_async"]
@@ -67,6 +67,8 @@ async def secure_statistics_async(
     min_rows: int = MIN_ROWS,
     interface: str | None = None,
     port: int | None = None,
+    announce: tuple[str, ...] = (),
+    forward: bool = True,
     peers: tuple[str, ...] = (),
     wait_s: float | None = None,
     sinks: tuple[Sink, ...] = (),
@@ -92,6 +94,8 @@ async def secure_statistics_async(
             would nearly reveal them.
         interface: The network interface to use. See `Peer`.
         port: The port to listen on. See `Peer`.
+        announce: The addresses at which other sites reach this machine. See `Peer`.
+        forward: Whether to forward connections for other members. See `Peer`.
         peers: The host:port addresses of peers to contact first. See `Peer`.
         wait_s: The maximum time to wait for other peers, in seconds. None waits indefinitely.
         sinks: Callbacks that receive the events of the run.
@@ -144,6 +148,10 @@ async def secure_statistics_async(
             gate.release("totals", others, columns=", ".join(question.columns), samples=rows, summed=len(tracker.group))
 
     async def run_sum(tracker: ParticipantTracker, remaining_s: float | None) -> Result:
+        def use_forwarders(event: RunEvent) -> None:
+            if isinstance(event, Listening) and ring is not None and transport is None:
+                peer.use_forwarders((), ring.beside(FORWARD_PURPOSE))
+
         with lock_identity(auxiliary_network, peer_name) as identity:
             peer: Peer = make_sum_peer(
                 peer_name,
@@ -153,12 +161,14 @@ async def secure_statistics_async(
                 lambda: record(tracker, peer.id),
                 query_name=str(question),
                 min_peers=min_peers,
-                sinks=sinks,
+                sinks=(use_forwarders, *sinks),
                 network=auxiliary_network,
                 key=auxiliary_ring,
                 identity=identity,
                 interface=interface,
                 port=port,
+                announce=announce,
+                forward=forward,
                 peers=peers,
                 wait_s=remaining_s,
                 transport=transport,

@@ -1,8 +1,8 @@
-"""Validates the peer addresses passed with --peer, and explains why a connection to one of them failed."""
+"""Validates the addresses passed with --peer and --announce, and explains why a connection to a peer failed."""
 
 import ipaddress
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from p2pfl.errors import Unreachable, UsageError
@@ -13,6 +13,7 @@ from p2pfl.printable import without_period
 
 # Delay before warning, since both peers may have been started together. DNS failures are reported immediately.
 _WARNING_DELAY_S = 3.0
+MAX_ANNOUNCED, _MAX_ANNOUNCED_CHARS = 4, 120  # other peers dial only the first few addresses of a member
 _HOST_NAME_PATTERN = re.compile(r"(?!-)[\w-]{1,63}(\.(?!-)[\w-]{1,63})*\.?")  # allows underscores and non-ASCII letters
 _NUMERIC_HOST_PATTERN = re.compile(r"[0-9.]+")
 
@@ -25,6 +26,23 @@ def validate_seed_addresses(addresses: Iterable[str]) -> None:
         except ValueError as error:
             raise UsageError(
                 f"--peer: {without_period(error)}. Use the form HOST:PORT, for example 192.168.1.20:7470."
+            ) from error
+
+
+def validate_announced_addresses(addresses: Sequence[str]) -> None:
+    """Raise `UsageError` unless each value of --announce is a host or `host:port` that another machine could dial."""
+    if len(addresses) > MAX_ANNOUNCED:
+        raise UsageError(f"--announce was passed {len(addresses)} times. Pass at most {MAX_ANNOUNCED} addresses.")
+    for address in addresses:
+        try:
+            has_port = address.count(":") == 1 or "]:" in address
+            host = split_address(address)[0] if has_port else address.strip("[]")
+            _validate_host(host)
+            if not host.strip("0.:") or len(address) > _MAX_ANNOUNCED_CHARS:
+                raise ValueError(f"other machines cannot dial {address!r}")
+        except ValueError as error:
+            raise UsageError(
+                f"--announce: {without_period(error)}. Use the form HOST or HOST:PORT, for example hub.example.org:443."
             ) from error
 
 
