@@ -82,7 +82,7 @@ class NodeConnections:
     def start(self, roster: Roster, tasks: NamedTaskGroup) -> None:
         self.roster = roster
         self._tasks = tasks
-        tasks.start(self.links.seek_direct_paths())
+        tasks.start(self.links.maintain_paths())
 
     async def leave(self) -> None:
         """Send a goodbye message to all peers and stop accepting connections and calls."""

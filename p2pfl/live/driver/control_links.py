@@ -21,7 +21,7 @@ from p2pfl.network.paths.dialing import connect_to_any, connect_to_peer
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Link, Transport
 from p2pfl.protocol.messages import Hello, Message, decode, encode
-from p2pfl.protocol.participant import DialFailed, Event, LinkId, LinkLost, LinkOpened, MessageReceived
+from p2pfl.protocol.participant import DialFailed, Event, LinkId, LinkLost, LinkOpened, MessageReceived, PeerDiscovered
 from p2pfl.types import PeerId
 
 _HELLO_TIMEOUT_S = 5.0  # time allowed for the hello message before the connection is closed
@@ -29,9 +29,10 @@ _HELLO_WAIT_STEPS = 5  # the hello timeout is split into this many waits, so tha
 _MAX_UNREACHABLE = 1024  # maximum number of addresses and peers remembered as reported unreachable
 _MAX_RATE_LIMITERS = 1024  # maximum number of peers whose rate limiter is retained
 _FLUSH_TIMEOUT_S = 0.5  # time allowed for the last messages when a connection closes
-# Period of attempts to replace a forwarded link. The protocol prefers the newer of two links only after 15 seconds.
-_DIRECT_RETRY_S = 16.0
-_MAX_DIRECT_RETRY_PERIODS = 40  # the pause doubles up to this many periods
+_PATH_CHECK_INTERVAL_S = 2.0
+# Checks between attempts to replace a forwarded link; the number doubles. The protocol prefers the newer of two links
+# only after 15 seconds.
+_MIN_DIRECT_RETRY, _MAX_DIRECT_RETRY = 8, 256
 
 _log = logging.getLogger(__name__)
 
@@ -157,20 +158,24 @@ class ControlLinks:
         else:
             await link.close("left")
 
-    async def seek_direct_paths(self) -> None:
-        """Keep dialing the peers whose links are forwarded, with growing pauses, until canceled.
+    async def maintain_paths(self) -> None:
+        """Replace forwarded links by direct ones, and redial lost members that cannot dial this peer, until canceled.
 
-        A direct link replaces the forwarded one, like any newer link.
+        A direct link replaces the forwarded one, like any newer link. A lost member is redialed even if it has said
+        goodbye, because it could not reconnect by itself after a restart.
         """
         paths = paths_of(self._transport)
-        periods: dict[PeerId, int] = {}  # number of periods for which each peer has been forwarded
+        checks: dict[PeerId, int] = {}  # number of checks for which each peer has been forwarded
         async with asyncio.TaskGroup() as group:
             while paths is not None:
-                await asyncio.sleep(_DIRECT_RETRY_S)
+                await asyncio.sleep(_PATH_CHECK_INTERVAL_S)
+                for address in paths.lost_entry_addresses():
+                    self._origins.mark_announced((address,))
+                    self._handle(PeerDiscovered("", (address,)))
                 forwarded = paths.forwarded_peers()
-                periods = {peer: periods.get(peer, -1) + 1 for peer in forwarded}
-                for peer, count in periods.items():
-                    if count.bit_count() == 1 or count % _MAX_DIRECT_RETRY_PERIODS == _MAX_DIRECT_RETRY_PERIODS - 1:
+                checks = {peer: checks.get(peer, -1) + 1 for peer in forwarded}
+                for peer, count in checks.items():
+                    if count >= _MIN_DIRECT_RETRY and (count.bit_count() == 1 or count % _MAX_DIRECT_RETRY == 0):
                         group.create_task(self._dial_directly(peer, forwarded[peer]))
 
     async def _dial_directly(self, peer: PeerId, addresses: Sequence[str]) -> None:

@@ -213,7 +213,7 @@ class PeerDriver:
         try:
             async with self._tasks:
                 self._tasks.start(_await(on_start(self)))
-                self._tasks.start(self._links.seek_direct_paths())
+                self._tasks.start(self._links.maintain_paths())
                 done = await done_future
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_FLUSH_TIMEOUT_S):

@@ -143,12 +143,6 @@ def is_local_address(host: str) -> bool:
     return False
 
 
-def is_loopback_host(host: str) -> bool:
-    with suppress(ValueError):
-        return _parse_ip(host).is_loopback
-    return host == "localhost"
-
-
 def is_on_local_subnet(host: str) -> bool:
     """Return whether `host` is an IP address that this machine reaches without a router."""
     with suppress(OSError, ValueError):

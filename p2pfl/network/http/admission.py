@@ -182,8 +182,10 @@ class ConnectionAcceptor:
         sites = [site_key(other_host) for other_host in (*connected_hosts, *self._pending.values())]
         site = site_key(host)
         is_within_limits = sites.count(site) < self._limits.max_connections_per_host
+        # Strangers may use at most half of the descriptors, so that members can still connect and be dialed.
+        max_pending = min(self._limits.max_connections - len(connected), self._max_descriptor // 2)
         is_within_limits = is_within_limits and (
-            len(connected) + len(self._pending) < self._limits.max_connections or self._evict_pending_connection(site)
+            len(self._pending) < max_pending or self._evict_pending_connection(site)
         )
         return "" if is_within_limits else "too many connections"
 

@@ -10,6 +10,7 @@ Linux, the socket's low-water mark is therefore raised so that the kernel delive
 
 import asyncio
 import socket
+import ssl
 import sys
 from contextlib import suppress
 
@@ -35,6 +36,7 @@ class _BodyReceiver(asyncio.BufferedProtocol):
         self._into = into
         self._position = 0
         self._done = done
+        self.is_altered = False  # whether TLS has rejected a record
         self._is_batching = False
         self._set_batching(True)
 
@@ -77,6 +79,7 @@ class _BodyReceiver(asyncio.BufferedProtocol):
         self._mark_incomplete()
 
     def connection_lost(self, error: Exception | None) -> None:
+        self.is_altered = isinstance(error, ssl.SSLError) and "BAD_RECORD_MAC" in str(error)
         self._mark_incomplete()
         self._original_protocol.connection_lost(error)
 
@@ -127,9 +130,8 @@ async def receive_body(response: aiohttp.ClientResponse, into: memoryview, stall
             await asyncio.wait([done], timeout=min(_POLL_INTERVAL_S, stall_s / 4))
         # Raise the error here. Setting it on `done` would keep the traceback, and therefore the buffer, alive.
         if not done.result():
-            raise FetchError(
-                "broken off", f"the connection closed after {len(prefix) + receiver.position} of {len(into)} bytes"
-            )
+            problem = "TLS detected altered data" if receiver.is_altered else "the connection closed"
+            raise FetchError("broken off", f"{problem} after {len(prefix) + receiver.position} of {len(into)} bytes")
     except BaseException:
         transport.set_protocol(original_protocol)
         abort(transport)

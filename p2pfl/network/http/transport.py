@@ -179,7 +179,7 @@ class HttpTransport:
         return LocalEndpoint(
             peer=credentials.peer,
             network=credentials.ring.name,
-            is_banned=credentials.is_banned,
+            is_banned=lambda peer: peer in credentials.ring.banned,
             adopt=adopt,
             interface=self.interface,
             port=self._port,

@@ -21,7 +21,6 @@ from typing import TypeVar
 
 from p2pfl.errors import LinkClosed, Unreachable
 from p2pfl.network.addresses.sockets import proxy_in_use
-from p2pfl.network.addresses.source_binding import is_loopback_host
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
 from p2pfl.network.paths.forwarder import Forwarder
 from p2pfl.network.paths.reachability import Reachability, answer_probe, probe_dialer, summarize_reachability
@@ -106,6 +105,7 @@ class PathFinder:
         self.forwarder = Forwarder(limits, endpoint.forwards, endpoint.is_banned, endpoint.on_rejected)
         self._links: dict[PeerId, list[SignalLink]] = {}  # oldest first
         self._last_paths: dict[PeerId, LinkPath] = {}  # of peers whose control link has closed
+        self._entry_addresses: dict[PeerId, str] = {}  # see `lost_entry_addresses`
         self._forwarder_used: dict[PeerId, PeerId] = {}  # for the latest connection to each peer
         self._failed_at: dict[PeerId, float] = {}  # time at which each forwarder last failed
         self._kept_addresses: set[str] = set()  # addresses to which forwarder links are kept open
@@ -132,8 +132,7 @@ class PathFinder:
         link = self._control_link(peer)
         if link is None:
             return peer in self._last_paths and self._last_paths[peer].kind == "forwarded"
-        is_local = not link.address and is_loopback_host(link.websocket.remote)
-        return link.is_forwarded or (link.has_signals and not link.dialable_address and not is_local)
+        return link.is_forwarded or (link.has_signals and not link.dialable_address)
 
     def has_direct_link(self, peer: PeerId) -> bool:
         link = self._control_link(peer)
@@ -148,6 +147,10 @@ class PathFinder:
         """Return the peers that are connected only through a forwarder, with the addresses that they have reported."""
         links = filter(None, map(self._control_link, self._links))
         return {link.peer: link.greeting.addresses for link in links if link.is_forwarded and link.greeting is not None}
+
+    def lost_entry_addresses(self) -> list[str]:
+        """Return where this peer had dialed members that are now disconnected and may be unable to dial it."""
+        return [address for peer, address in self._entry_addresses.items() if self._control_link(peer) is None]
 
     @property
     def reachability(self) -> Reachability:
@@ -212,7 +215,9 @@ class PathFinder:
             order = derive_seed(0, "forwarder", link.peer, *sorted((peer, self._endpoint.peer)))
             return not link.dialable_address, self._failed_at.get(link.peer, 0.0), not is_proven, link.is_on_lan, order
 
-        return sorted((link for link in self._all_links() if link.offers_forwarding), key=rank)
+        banned = self._forwarding_ring.banned if self._forwarding_ring is not None else ()
+        links = (link for link in self._all_links() if link.offers_forwarding and link.peer not in banned)
+        return sorted((link for link in links if not self._endpoint.is_banned(link.peer)), key=rank)
 
     # Forwarder links
 
@@ -273,6 +278,8 @@ class PathFinder:
         link.forwarder = self._forwarder_used.get(link.peer, "") if address and is_forwarded else ""
         websocket.on_signal = partial(self._on_signal, link)
         websocket.on_close = partial(self._on_close, link)
+        if is_control and address:  # a restarted member may have a new identity
+            self._entry_addresses = {peer: old for peer, old in self._entry_addresses.items() if old != address}
         self._links.setdefault(link.peer, []).append(link)
         return link
 
@@ -280,7 +287,7 @@ class PathFinder:
         """Send this end's greeting on a link whose remote end supports signals."""
         endpoint, link.has_signals = self._endpoint, True
         probe_ticket = None
-        if link.address and endpoint.port and not (link.is_forwarded or is_loopback_host(link.websocket.remote)):
+        if link.address and endpoint.port and not link.is_forwarded:
             link.accept_ticket(probe_ticket := new_ticket(), answer_probe)
         addresses = dict.fromkeys((*endpoint.announced, *self.reachability.addresses[:2], *endpoint.addresses()))
         greeting = Greeting(
@@ -301,6 +308,10 @@ class PathFinder:
         link.release_tickets()
         if link.is_control:
             _remember(self._last_paths, link.peer, link.path)
+            if link.is_forwarded:
+                self.report_failure(link.peer)
+            elif link.address and (link.probed_address == "" or (link.probed_address and not link.is_on_lan)):
+                _remember(self._entry_addresses, link.peer, link.address)
         self._links[link.peer].remove(link)
         if not self._links[link.peer]:
             del self._links[link.peer]

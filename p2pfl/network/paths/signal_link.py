@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal, Protocol
 
 from p2pfl.errors import LinkClosed
@@ -85,7 +86,7 @@ class SignalLink:
     def offers_forwarding(self) -> bool:
         return self.opens_streams and self.greeting is not None and self.greeting.forwards
 
-    @property
+    @cached_property
     def is_on_lan(self) -> bool:
         """Whether the remote end has a private address."""
         return is_lan_host(parse_host(self.address) or self.websocket.remote)

@@ -15,6 +15,7 @@ from p2pfl.grid.node.requests import MAX_INLINE_BYTES, Frame, Request, response_
 from p2pfl.grid.publication import model_download
 from p2pfl.live.driver.control_links import ControlLinkLimits
 from p2pfl.network.limits import TransportLimits
+from p2pfl.network.paths.signals import Signal
 from p2pfl.protocol import messages
 from p2pfl.protocol.starting.introducer import Introduction
 from tests.support.reference.formatting import page
@@ -38,6 +39,7 @@ def render() -> str:
     text = Template(_TEMPLATE.read_text(encoding="utf-8")).substitute(
         versions=f"version {lowest}" if lowest == highest else f"versions {lowest} to {highest}",
         limits=_limit_rows(),
+        signals=_signal_table(),
         max_inline=_format_size(MAX_INLINE_BYTES),
         control_index="\n".join(f"| {_tag(message)} | {link(message)} |" for message in control),
         control_messages=_sections({message: f"Tag: {_tag(message)}" for message in control}, on_page),
@@ -47,6 +49,15 @@ def render() -> str:
         grid_records=_sections(dict.fromkeys(_by_name(grid_records), ""), on_page),
     )
     return page("Wire protocol", text.rstrip())
+
+
+def _signal_table() -> str:
+    rows = (
+        f"| `{signal.__name__}` | {', '.join(f'`{name}`' for name in signal.__struct_fields__)} | "
+        f"{(signal.__doc__ or '').splitlines()[0]} |"
+        for signal in get_args(Signal)
+    )
+    return "\n".join(("| Signal | Keys | Meaning |", "|---|---|---|", *rows))
 
 
 def _is_request(value: object) -> bool:
@@ -88,11 +99,16 @@ def _limit_rows() -> str:
         ),
         "Unsent control messages for one connection": _format_size(control.max_queued_bytes),
         "HTTP requests from one peer": f"{transport.max_requests_per_s:,.0f} per second",
-        "Open connections": f"{transport.max_connections:,}, and {transport.max_connections_per_host} per host",
+        "Open connections": f"{transport.max_connections:,}, and {transport.max_connections_per_peer} per peer",
+        "Connections that are not authenticated": f"{transport.max_connections_per_host} per host",
+        "Forwarded connections": (
+            f"{transport.max_forwarded_streams}, and {transport.max_forwarded_streams_per_peer} per requester"
+        ),
         "Concurrent TLS handshakes": f"{transport.max_handshakes}, and {transport.max_handshakes_per_host} per host",
         "Concurrent uploads": f"{transport.max_uploads}, and {transport.max_uploads_per_peer} per peer",
         "Time to establish a connection": f"{transport.connect_s:g} s",
         "Time without a request on an HTTP connection": f"{transport.idle_s:g} s",
+        "The same after an authenticated download": f"{transport.keep_s:,.0f} s",
         "Time without data during a transfer": f"{transport.stall_s:g} s",
         "Minimum average speed of a transfer": f"{_format_size(int(transport.min_bytes_per_s))} per second",
     }

@@ -1,0 +1,160 @@
+"""Tests how HTTPS_PROXY and NO_PROXY are read, and connections through a proxy on loopback."""
+
+import asyncio
+import base64
+import ssl
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from p2pfl.errors import Unreachable
+from p2pfl.network.addresses import sockets
+from p2pfl.network.addresses.host_port import split_address
+from p2pfl.network.addresses.proxy import Proxy, configured_proxy
+from p2pfl.network.paths.signal_link import LinkPath
+from p2pfl.trust.network_key import KeyRing, NetworkKey
+from tests.support.members import members, until
+from tests.support.transports import credentials, random_bytes, run
+
+FAR_ADDRESS = "far.invalid:443"  # only the proxy knows this name
+
+
+@pytest.fixture(autouse=True)
+def clean_environment(monkeypatch):
+    for name in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(sockets, "_works_through_proxy", {})
+    monkeypatch.setattr(sockets, "_ip_by_name", {"far.invalid": "", "lab.example": "127.0.0.1"})
+
+    async def connect_on_loopback(address, interface, connect=sockets._connect_directly):
+        if not address.startswith("127."):
+            raise OSError("no route")
+        return await connect(address, interface)
+
+    monkeypatch.setattr(sockets, "_connect_directly", connect_on_loopback)
+
+
+@asynccontextmanager
+async def proxy(monkeypatch, target, response=b"HTTP/1.1 200 OK\r\n\r\n"):
+    """Run a proxy that joins every client to `target`, and yield the requests that it receives."""
+    requests, handlers = [], []
+
+    async def copy(reader, writer):
+        with suppress(OSError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+        writer.close()
+
+    async def handle(reader, writer):
+        handlers.append(asyncio.current_task())
+        requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
+        writer.write(response)
+        far_reader, far_writer = await asyncio.open_connection(*split_address(target))
+        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
+
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
+        monkeypatch.setenv("HTTPS_PROXY", f"http://ward:s3cr%40t@127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        yield requests
+    await asyncio.gather(*handlers)
+
+
+@pytest.mark.parametrize(
+    ("url", "address", "login"),
+    [
+        ("http://proxy.example:3128/", "proxy.example:3128", ""),
+        (' "HTTP://proxy.example" ', "proxy.example:80", ""),
+        ("10.0.0.1:8080", "10.0.0.1:8080", ""),
+        ("http://ann:p%40ss@[fd00::1]:3128", "[fd00::1]:3128", "ann:p@ss"),
+        ("http://WARD\\ann:p@s/s#1@proxy:3128", "proxy:3128", "WARD\\ann:p@s/s#1"),
+        ("socks5://ann:secret@proxy:1080", "", ""),
+        ("http://proxy:99999", "", ""),
+    ],
+)
+def test_proxy_url_is_read_as_people_write_it(monkeypatch, url, address, login):
+    monkeypatch.setenv("HTTPS_PROXY", url)
+    assert configured_proxy() == Proxy(address, login)
+    assert "ann" not in f"{configured_proxy()} {configured_proxy()!r}"
+
+
+@pytest.mark.parametrize(
+    ("no_proxy", "address", "uses_proxy"),
+    [
+        ("", "203.0.113.5:443", True),
+        ("", FAR_ADDRESS, True),
+        ("", "127.0.0.1:7470", False),
+        ("", "lab.example:7470", False),
+        ("", "192.168.77.5:7470", False),
+        ("*", FAR_ADDRESS, False),
+        ("a.example, .INVALID", FAR_ADDRESS, False),
+        ("valid", FAR_ADDRESS, True),
+        ("far.invalid:443", FAR_ADDRESS, False),
+        ("far.invalid:80", FAR_ADDRESS, True),
+        ("203.0.113.0/24", "203.0.113.5:443", False),
+    ],
+)
+def test_lan_and_no_proxy_are_dialed_directly(monkeypatch, no_proxy, address, uses_proxy):
+    monkeypatch.setenv("https_proxy", "http://proxy.example:3128")
+    monkeypatch.setenv("NO_PROXY", no_proxy)
+    assert (asyncio.run(sockets.proxy_for(address)) is not None) == uses_proxy
+
+
+def test_peer_behind_a_proxy_connects_and_calls_back_through_it(monkeypatch):
+    async def scenario():
+        async with members() as start:
+            hub, ward, data = await start(), await start(), random_bytes(100_000)
+            async with proxy(monkeypatch, hub.address) as requests:
+                ward.readers.append(asyncio.create_task(ward.accept(await ward.transport.connect(FAR_ADDRESS))))
+                await until(lambda: ward.paths.path_to(hub.id) == LinkPath("called back"))
+                assert await hub.download(ward, data) == data
+                assert ward.paths.reachability.proxy == configured_proxy().address
+                await ward.stop()
+                await hub.stop()
+            assert len(requests) == 2
+            assert requests[0].startswith(f"CONNECT {FAR_ADDRESS} HTTP/1.1\r\n")
+            assert base64.b64encode(b"ward:s3cr@t").decode() in requests[0]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("response", "cause"),
+    [
+        (b"HTTP/1.1 407 No\r\n\r\n", "password"),
+        (b"HTTP/1.0 403 No\r\n\r\n", "refused"),
+        (b"HTTP/1.1 503 No\r\n\r\n", "cannot reach"),
+        (b"SSH-2.0\r\n\r\n", "not an HTTP proxy"),
+        (b"HTTP/1.1 200 OK\r\n\r\n", "intercepts TLS"),
+    ],
+    ids=["407", "403", "503", "other program", "interception"],
+)
+def test_proxy_is_named_as_the_cause_without_its_password(monkeypatch, response, cause):
+    async def scenario():
+        async with members() as start:
+            foreign = credentials(9, KeyRing(NetworkKey("inspection", b"x" * 32)))
+            (context,) = foreign._server_contexts.values()
+            context.verify_mode = ssl.CERT_NONE
+            foreign.server_context.sni_callback = lambda tls, *_: setattr(tls, "context", context)
+            inspector, ward = await start(tls=foreign), await start()
+            async with proxy(monkeypatch, inspector.address, response):
+                with pytest.raises(Unreachable, match=cause) as failure:
+                    await ward.transport.connect(FAR_ADDRESS)
+            assert failure.value.reason == "proxy"
+            assert "s3cr" not in str(failure.value)
+
+    run(scenario())
+
+
+def test_address_that_the_proxy_refuses_is_dialed_directly(monkeypatch):
+    monkeypatch.setattr(sockets, "is_on_local_subnet", lambda host: False)
+    monkeypatch.setattr(sockets, "is_lan_host", lambda host: False)
+
+    async def scenario():
+        async with members() as start:
+            hub, ward = await start(), await start()
+            async with proxy(monkeypatch, hub.address, b"HTTP/1.1 403 No\r\n\r\n") as requests:
+                for _ in range(2):
+                    (await sockets.open_socket(hub.address)).close()
+                assert (await ward.transport.connect(hub.address)).authenticated_peer == hub.id
+            assert len(requests) == 1
+
+    run(scenario())
