@@ -279,3 +279,20 @@ def test_indirect_address_of_an_unknown_peer_is_unreachable():
                 await north.transport.connect(indirect_address("a" * 52))
 
     run(scenario())
+
+
+def test_tickets_are_accepted_on_event_loops_that_cannot_watch_sockets(monkeypatch):
+    """The default event loop of Windows has no `add_reader`."""
+
+    async def unsupported(sock):
+        return False
+
+    monkeypatch.setattr("p2pfl.network.http.admission._wait_readable", unsupported)
+
+    async def scenario():
+        async with members() as start:
+            hub, hidden = await start(), await start(is_hidden=True)
+            await hidden.link_to(hub)
+            assert await hub.download(hidden, DATA) == DATA
+
+    run(scenario())

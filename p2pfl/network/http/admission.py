@@ -1,7 +1,7 @@
 """Admits or rejects incoming connections, and reports the reason for each rejection.
 
 The checks run in this order: free file descriptors, connection limits (total and per host), whether the first byte
-starts a TLS handshake or a ticket, a free handshake slot, the handshake itself, whether the peer is banned, and the
+starts a TLS handshake, a ticket or a free handshake slot, the handshake itself, whether the peer is banned, and the
 connection limit per peer. No resources are allocated for a check until the previous checks have passed.
 
 With encryption, a rejected connection receives at most a TLS alert, and only an authenticated peer learns that it is
@@ -25,7 +25,7 @@ from p2pfl.network.http.connection_loss import abort
 from p2pfl.network.http.handshake_slots import HandshakeSlots
 from p2pfl.network.http.tls import TlsCredentials, authenticated_peer_id
 from p2pfl.network.limits import TransportLimits, site_key
-from p2pfl.network.paths.tickets import TICKET_BYTES, TICKET_MARKER, Tickets
+from p2pfl.network.paths.tickets import Tickets, find_ticket
 from p2pfl.network.transport import Rejected
 from p2pfl.types import PeerId
 
@@ -181,13 +181,13 @@ class ConnectionAcceptor:
         connected_hosts = [other.host for other in connected if self._tickets is None or other.was_rejected]
         sites = [site_key(other_host) for other_host in (*connected_hosts, *self._pending.values())]
         site = site_key(host)
-        is_within_limits = sites.count(site) < self._limits.max_connections_per_host
-        # Strangers may use at most half of the descriptors, so that members can still connect and be dialed.
-        max_pending = min(self._limits.max_connections - len(connected), self._max_descriptor // 2)
-        is_within_limits = is_within_limits and (
-            len(self._pending) < max_pending or self._evict_pending_connection(site)
-        )
-        return "" if is_within_limits else "too many connections"
+        if sites.count(site) >= self._limits.max_connections_per_host:
+            return "too many connections"
+        if len(connected) + len(self._pending) >= self._limits.max_connections:
+            return "" if self._evict_pending_connection(site) else "too many connections"
+        if len(self._pending) >= self._max_descriptor // 2:  # strangers must leave descriptors for the members
+            return "" if self._evict_pending_connection(site) else "no descriptors"
+        return ""
 
     def _open_connections(self) -> list[IncomingConnection]:
         return [connection for connection in self.connections.values() if not connection.transport.is_closing()]
@@ -250,17 +250,17 @@ class ConnectionAcceptor:
         try:
             async with asyncio.timeout_at(deadline):
                 first_byte = await _peek(sock, 1)
-                if first_byte and first_byte[0] == TICKET_MARKER and self._tickets is not None:
-                    ticket = sock.recv(len(await _peek(sock, 1 + TICKET_BYTES)))[1:].hex()
+                if first_byte[0] != _TLS_HANDSHAKE_BYTE:
+                    self._reject(sock, host, "no TLS", _TLS_REQUIRED_ALERT)
+                    return
+                # Wait for the complete ClientHello, up to one record, before taking a slot.
+                header = await _peek(sock, _RECORD_HEADER_BYTES)
+                hello = await _peek(sock, _RECORD_HEADER_BYTES + min(int.from_bytes(header[3:5]), _MAX_RECORD_BYTES))
+                if self._tickets is not None and (ticket := find_ticket(hello)):
+                    sock.recv(len(hello))
                     if not self._tickets.redeem(ticket, sock):
                         self._reject(sock, host, "unknown ticket")
                     return
-                if first_byte and first_byte[0] != _TLS_HANDSHAKE_BYTE:
-                    self._reject(sock, host, "no TLS", _TLS_REQUIRED_ALERT)
-                    return
-                if first_byte:  # wait for the complete ClientHello, up to one record, before taking a slot
-                    header = await _peek(sock, _RECORD_HEADER_BYTES)
-                    await _peek(sock, _RECORD_HEADER_BYTES + min(int.from_bytes(header[3:5]), _MAX_RECORD_BYTES))
                 slot = await self._handshakes.acquire(site_key(host), lambda: self._cancel_handshake(task, host))
             await loop.connect_accepted_socket(
                 lambda: handover,
@@ -438,17 +438,15 @@ class _AlertingSslObject:
 
 
 async def _peek(sock: socket.socket, count: int) -> bytes:
-    """Wait for the first `count` bytes on a socket, and return them without consuming them.
-
-    The result is empty if the event loop does not support waiting for a readable socket.
-    """
-    if not await _wait_readable(sock):
-        return b""  # the handshake then performs these checks, at a higher cost
-    while len(peeked := sock.recv(count, socket.MSG_PEEK)) < count:
-        if not peeked:
-            raise ConnectionResetError(errno.ECONNRESET, "the client closed the connection without sending any data")
+    """Wait for the first `count` bytes on a socket, and return them without consuming them."""
+    await _wait_readable(sock)
+    while True:
+        with suppress(BlockingIOError):  # only if the event loop cannot wait for a readable socket
+            if len(peeked := sock.recv(count, socket.MSG_PEEK)) >= count:
+                return peeked
+            if not peeked:
+                raise ConnectionResetError(errno.ECONNRESET, "the client closed the connection without sending data")
         await asyncio.sleep(_PEEK_INTERVAL_S)  # unread bytes keep the socket readable, so polling is required
-    return peeked
 
 
 async def _wait_readable(sock: socket.socket) -> bool:

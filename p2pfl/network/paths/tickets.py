@@ -2,22 +2,40 @@
 
 A ticket is agreed on over an authenticated link. It grants only a raw connection, inside which TLS authenticates both
 ends. An eavesdropper who uses a ticket first therefore gains no more than an open port offers.
+
+The ticket is the server name in a TLS ClientHello that is never answered, because many proxies and firewalls close a
+connection that does not start like TLS.
 """
 
 import asyncio
+import re
 import secrets
 import socket
+import ssl
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from p2pfl.network.addresses.sockets import open_socket
 
-TICKET_MARKER = 0xF1  # the first byte of a connection that starts with a ticket; neither TLS nor HTTP uses it
-TICKET_BYTES = 16
+_TICKET_BYTES = 16
+_TICKET_NAME = re.compile(rb"([0-9a-f]{32})\.ticket\.invalid")
 
 
 def new_ticket() -> str:
-    return secrets.token_hex(TICKET_BYTES)
+    return secrets.token_hex(_TICKET_BYTES)
+
+
+def find_ticket(client_hello: bytes) -> str:
+    """Return the ticket in the first TLS record of a connection, or "" if it starts an ordinary handshake."""
+    match = _TICKET_NAME.search(client_hello)
+    return match[1].decode() if match else ""
+
+
+def _client_hello(ticket: str) -> bytes:
+    context, outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=f"{ticket}.ticket.invalid").do_handshake()
+    return outgoing.read()
 
 
 async def open_with_ticket(
@@ -26,7 +44,7 @@ async def open_with_ticket(
     """Connect to a member's port and present a ticket. See `open_socket` for the other arguments and the errors."""
     sock = await open_socket(address, interface, is_user_address=is_user_address)
     try:
-        await asyncio.get_running_loop().sock_sendall(sock, bytes([TICKET_MARKER]) + bytes.fromhex(ticket))
+        await asyncio.get_running_loop().sock_sendall(sock, _client_hello(ticket))
     except BaseException:
         sock.close()
         raise
