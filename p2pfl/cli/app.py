@@ -23,14 +23,14 @@ from p2pfl.cli.experiments import (
     topology,
     topology_compare,
 )
-from p2pfl.cli.grid import ask, dataset, log, model, policy, propose, requests, runs, search, serve
+from p2pfl.cli.grid import ask, dataset, forward, log, model, policy, propose, requests, runs, search, serve
 from p2pfl.cli.models import describe, evaluate, export, predict
 from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.service import exit_status
 from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.main_help import LEGACY_ALIASES, TopicGroup, help_settings
 from p2pfl.cli.output.shutdown import graceful_shutdown
-from p2pfl.cli.peer import doctor, forward, network, page, peers, relay, start, statistics
+from p2pfl.cli.peer import doctor, network, page, peers, relay, start, statistics
 from p2pfl.cli.privacy import audit, epsilon, ledger
 from p2pfl.errors import P2pflError, UnusedInput
 from p2pfl.printable import printable_lines

@@ -53,7 +53,6 @@ from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import other_member_addresses
 from p2pfl.live.state.releases import open_release_gate
 from p2pfl.live.state.run_record import RunRecorder
-from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
 from p2pfl.printable import without_period
@@ -248,7 +247,7 @@ class LivePeerRun:
     def use_forwarders(self, addresses: Sequence[str], key: KeyRing) -> None:
         """Keep forwarder links open to the members at `addresses`. See `Peer.use_forwarders`."""
         if (paths := paths_of(self.transport)) is not None:
-            paths.use_forwarders(addresses, TlsCredentials(self._access.identity, key))
+            paths.use_forwarders(addresses, key)
 
     # Startup
 
