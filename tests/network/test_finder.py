@@ -238,8 +238,9 @@ def test_strangers_get_no_forwarder_link_and_the_forwarding_key_opens_no_other_r
             limited = await start(tls=credentials(8).forwarding)
             with pytest.raises(Unreachable, match="404"):
                 await limited.transport.connect(hub.address)
-            with await open_with_ticket(hub.address, new_ticket()):
-                await until(lambda: hub.rejections[-1].reason == "unknown ticket")
+            with pytest.raises(OSError, match="not accepted"):
+                await open_with_ticket(hub.address, new_ticket())
+            assert hub.rejections[-1].reason == "unknown ticket"
 
     run(scenario())
 

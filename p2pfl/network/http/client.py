@@ -102,12 +102,13 @@ class _VerifyingConnector(aiohttp.TCPConnector):
                 server_hostname=req.server_hostname,
                 ssl_handshake_timeout=timeout.sock_connect,
             )
-        except ssl.SSLError as error:
+        except (ssl.SSLError, ConnectionResetError) as error:
             if (proxy := proxy_in_use(address)) is None or is_unknown_key_error(error):
                 raise
             raise ProxyError(
-                f"the proxy {proxy} intercepts TLS, or this address is not a p2pfl member: another program answered "
-                "the handshake. Ask your administrator to exempt this address from TLS inspection."
+                f"the proxy {proxy} intercepts TLS, or no p2pfl member accepts connections at this address: the "
+                "handshake was cut off or answered by another program. Ask your administrator to exempt this address "
+                "from TLS inspection."
             ) from error
         return protocol
 

@@ -23,7 +23,7 @@ from p2pfl.errors import LinkClosed, Unreachable
 from p2pfl.network.addresses.sockets import proxy_in_use
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
 from p2pfl.network.paths.forwarder import Forwarder
-from p2pfl.network.paths.reachability import Reachability, answer_probe, probe_dialer, summarize_reachability
+from p2pfl.network.paths.reachability import Reachability, probe_dialer, summarize_reachability
 from p2pfl.network.paths.signal_link import LinkPath, SignalLink, SignalSocket
 from p2pfl.network.paths.signals import (
     MAX_LISTED_ADDRESSES,
@@ -288,7 +288,7 @@ class PathFinder:
         endpoint, link.has_signals = self._endpoint, True
         probe_ticket = None
         if link.address and endpoint.port and not link.is_forwarded:
-            link.accept_ticket(probe_ticket := new_ticket(), answer_probe)
+            link.accept_ticket(probe_ticket := new_ticket(), socket.socket.close)
         addresses = dict.fromkeys((*endpoint.announced, *self.reachability.addresses[:2], *endpoint.addresses()))
         greeting = Greeting(
             network=endpoint.network,
@@ -360,7 +360,7 @@ class PathFinder:
     async def _call_back(self, link: SignalLink, ticket: str) -> None:
         async with asyncio.timeout(self._limits.indirect_connect_s):
             sock = await open_with_ticket(link.address, ticket, link.interface)
-        if not self.tickets.redeem(ticket, sock):
+        if not self.tickets.redeem(ticket, sock, is_incoming=False):
             self._endpoint.adopt(sock, link.websocket.remote)
 
     def _start(self, work: Coroutine[object, object, None]) -> None:

@@ -1,7 +1,6 @@
 """Finds out by trying whether the dialer of a link can itself be dialed."""
 
 import asyncio
-import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,8 +10,6 @@ from p2pfl.network.addresses.sockets import proxy_in_use
 from p2pfl.network.paths.signal_link import SignalLink
 from p2pfl.network.paths.signals import Greeting, Probed
 from p2pfl.network.paths.tickets import open_with_ticket
-
-_PROBE_REPLY = b"p2pfl"
 
 
 @dataclass(frozen=True)
@@ -55,16 +52,10 @@ async def probe_dialer(link: SignalLink, greeting: Greeting, ticket: str, timeou
     The address is the one that the peer announces, or else its listening port at the source address of the link.
     """
     address = greeting.announced or (join_address(link.websocket.remote, greeting.port) if greeting.port else "")
-    reply = b""
+    reached = ""
     with suppress(OSError, ValueError):  # OSError includes TimeoutError
         async with asyncio.timeout(timeout_s):
-            with await open_with_ticket(address, ticket, link.interface, is_user_address=False) as sock:
-                reply = await asyncio.get_running_loop().sock_recv(sock, len(_PROBE_REPLY))
-    link.probed_address = address if reply == _PROBE_REPLY else ""
-    await link.send(Probed(link.probed_address))
-
-
-def answer_probe(sock: socket.socket) -> None:
-    """Confirm to a member that its attempt to dial this peer has succeeded."""
-    with sock, suppress(OSError):
-        sock.send(_PROBE_REPLY)
+            with await open_with_ticket(address, ticket, link.interface, is_user_address=False):
+                reached = address
+    link.probed_address = reached
+    await link.send(Probed(reached))

@@ -3,8 +3,9 @@
 A ticket is agreed on over an authenticated link. It grants only a raw connection, inside which TLS authenticates both
 ends. An eavesdropper who uses a ticket first therefore gains no more than an open port offers.
 
-The ticket is the server name in a TLS ClientHello that is never answered, because many proxies and firewalls close a
-connection that does not start like TLS.
+The ticket is the server name in a TLS ClientHello, because many proxies and firewalls close a connection that does not
+start like TLS. The dialer then waits for a confirmation, because a proxy may drop bytes that arrive while it reads a
+ClientHello.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from contextlib import contextmanager, suppress
 
 from p2pfl.network.addresses.sockets import open_socket
 
+_CONFIRMATION = b"\x14\x03\x03\x00\x01\x01"  # a ChangeCipherSpec record, with which no TLS server starts
 _TICKET_BYTES = 16
 _TICKET_NAME = re.compile(rb"([0-9a-f]{32})\.ticket\.invalid")
 
@@ -41,10 +43,19 @@ def _client_hello(ticket: str) -> bytes:
 async def open_with_ticket(
     address: str, ticket: str, interface: str | None = None, *, is_user_address: bool = True
 ) -> socket.socket:
-    """Connect to a member's port and present a ticket. See `open_socket` for the other arguments and the errors."""
+    """Connect to a member's port and present a ticket. See `open_socket` for the other arguments.
+
+    Raises:
+        OSError: The connection failed, or the ticket was not accepted.
+    """
     sock = await open_socket(address, interface, is_user_address=is_user_address)
     try:
-        await asyncio.get_running_loop().sock_sendall(sock, _client_hello(ticket))
+        loop, reply = asyncio.get_running_loop(), b""
+        await loop.sock_sendall(sock, _client_hello(ticket))
+        while reply != _CONFIRMATION:
+            reply += (received := await loop.sock_recv(sock, len(_CONFIRMATION) - len(reply)))
+            if not received or not _CONFIRMATION.startswith(reply):
+                raise ConnectionResetError("the ticket was not accepted")
     except BaseException:
         sock.close()
         raise
@@ -83,15 +94,15 @@ class Tickets:
         finally:
             del self._expected[ticket]
 
-    def redeem(self, ticket: str, sock: socket.socket) -> bool:
+    def redeem(self, ticket: str, sock: socket.socket, *, is_incoming: bool = True) -> bool:
         """Hand a connection to the owner of its ticket, or return False if the ticket is unknown or used."""
         arrival = self._expected.get(ticket)
-        if arrival is not None and not arrival.done():
-            arrival.set_result(sock)
-        elif ticket in self.standing:
-            self.standing[ticket](sock)
-        else:
+        hand_over = arrival.set_result if arrival is not None and not arrival.done() else self.standing.get(ticket)
+        if hand_over is None:
             return False
+        if is_incoming:
+            sock.send(_CONFIRMATION)
+        hand_over(sock)
         return True
 
     def cancel(self, ticket: str, reason: str) -> None:
