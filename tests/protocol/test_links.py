@@ -100,13 +100,3 @@ def test_poll_without_due_dials_does_not_scan_targets() -> None:
     assert later is None
     links._targets = None  # type: ignore[assignment]  # any access raises an error
     assert links.start_due_dials(0.1) == []
-
-
-def test_peer_that_left_is_dialed_again_only_if_the_user_specified_it() -> None:
-    links = LinkTable(ME, "home")
-    links.add_target(BOB, ("10.0.0.2:7470",), 0.0, is_user_specified=True)
-    links.add_target(CAROL, ("10.0.0.3:7470",), 0.0, is_member=True)
-    for peer in (BOB, CAROL):
-        links.mark_left(peer, 0.0)
-    assert links.start_due_dials(1.0) == []
-    assert [dial.key for dial in links.start_due_dials(3.0)] == [BOB]

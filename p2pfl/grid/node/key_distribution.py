@@ -54,7 +54,7 @@ async def change_and_distribute_key(
             for node in nodes:
                 await stack.enter_async_context(node)
             await asyncio.gather(*map(_wait_for_members, nodes))
-            online_peers = [{member.peer for member in node.peers} for node in nodes]
+            online_peers = [{member.peer for member in node.peers_and_forwarders} for node in nodes]
             result = await asyncio.to_thread(change)
             was_sent = await asyncio.gather(*(_wait_for_new_key(node, result) for node in nodes))
     notified = {peer for peers, done in zip(online_peers, was_sent, strict=True) if done for peer in peers}
@@ -63,7 +63,7 @@ async def change_and_distribute_key(
 
 async def _wait_for_members(node: GridNode) -> None:
     """Wait briefly for a node to connect to the members that are online."""
-    if await node.wait_until(lambda: bool(node.peers), _DISCOVERY_TIMEOUT_S):
+    if await node.wait_until(lambda: bool(node.peers_and_forwarders), _DISCOVERY_TIMEOUT_S):
         await asyncio.sleep(_DISCOVERY_GRACE_S)
 
 

@@ -169,6 +169,11 @@ class GridNode:
         return tuple(member for member in self._connections.roster.connected_members if member.state != "observer")
 
     @property
+    def peers_and_forwarders(self) -> tuple[MemberRecord, ...]:
+        """The connected `peers`, and the connected members that only forward."""
+        return (*self.peers, *(m for m in self._connections.roster.connected_members if m.seat == FORWARDER_SEAT))
+
+    @property
     def refusals(self) -> Counter[str]:
         """The number of rejected incoming messages and connections, by reason code."""
         return self._events.refusals

@@ -24,7 +24,7 @@ class ObserverRoster(Roster):
         effects = super()._handle(event, now)
         if peer is None or self.is_connected(peer):
             return effects
-        self._membership.links.mark_left(peer, now)
+        self._membership.links.remove_target(peer)
         return [*effects, *self._declare_dead(peer)]
 
     def _handle_message(self, link: LinkId, message: Message, now: float) -> list[Effect]:
@@ -58,4 +58,6 @@ class ObserverRoster(Roster):
         member = table.get(peer)
         table.remove(peer)
         self._unreachable_since.pop(peer, None)
-        return [Emit(PeerGone(peer=table.me.peer, other=peer, name=member.name, reason=reason))] if member else []
+        if member is None or table.me.state == "left":
+            return []
+        return [Emit(PeerGone(peer=table.me.peer, other=peer, name=member.name, reason=reason))]

@@ -156,7 +156,7 @@ class Roster:
                 return self._merge_records(members, link, now)
             case Goodbye(me):
                 effects = self._merge_records((me,), link, now)
-                self._membership.links.mark_left(me.peer, now)
+                self._membership.links.remove_target(me.peer)
                 return [*effects, Close(link, "goodbye")]
         return []
 

@@ -148,7 +148,10 @@ class ControlLinks:
                 self._report_refusal(
                     "dial", error.reason, other=expected_peer, remote=", ".join(addresses), detail=str(error)
                 )
-            if key in self._origins.provided_this_run:
+            paths = paths_of(self._transport)
+            if (forwarder := paths.forwarder_link(key) if paths is not None else None) is not None:
+                self._origins.mark_reached(forwarder.peer, addresses)
+            if key in self._origins.provided_this_run and not (forwarder and self._connections):
                 self._unanswered.record_failure(key, error, start_time, asyncio.get_running_loop().time())
             self._handle(DialFailed(key, error.refused, str(error)))
             return

@@ -144,8 +144,6 @@ class Disseminator:
             old = previous[member.peer]
             if member.state in DEPARTED_STATES:
                 effects += self._handle_departure(member, old)
-                if member.state == "left":
-                    self._links.mark_left(member.peer, now)
             elif member.addresses:
                 self._links.add_target(member.peer, member.addresses, now, is_member=True)
                 if old is not None and old.state in DEPARTED_STATES:
@@ -193,6 +191,7 @@ class Disseminator:
             effects += [Close(link, "silent") for link in self._links.links_to_peers((member.peer,))]
         else:
             self._presumed_dead.pop(member.peer, None)
+            self._links.remove_target(member.peer)
         return (
             effects
             if old is None or old.state in DEPARTED_STATES

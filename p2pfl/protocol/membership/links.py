@@ -153,14 +153,6 @@ class LinkTable:
         if key in self._targets:
             self._targets[key].is_dead = True
 
-    def mark_left(self, key: str, now: float) -> None:
-        """Stop dialing a peer that has left, unless the user specified it and may restart it outside this site."""
-        target = self._targets.get(key)
-        if target is not None and target.is_user_specified:
-            target.next_dial_at = now + MAX_MEMBER_BACKOFF_S
-        else:
-            self.remove_target(key)
-
     def remove_target(self, key: str) -> None:
         """Remove a peer from the dial targets."""
         target = self._targets.pop(key, None)

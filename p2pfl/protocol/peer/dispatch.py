@@ -213,7 +213,7 @@ def _handle_goodbye(components: PeerComponents, link: LinkId, record: MemberReco
     stored = components.table.get(record.peer)
     if stored is not None and stored.state == "left":
         components.progress.mark_done(record.peer)
-        components.links.mark_left(record.peer, now)
+        components.links.remove_target(record.peer)
     return [*effects, Close(link, "goodbye")]
 
 
