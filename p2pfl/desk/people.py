@@ -55,8 +55,8 @@ class PeopleTab:
             - "networks": A list of {name, people, more}, where "more" is the number of members that are not listed.
               Each member is {id, name, here, present, doing, let_in, out}: "here" marks a local peer, "present" an
               online peer and "out" a banned peer. "doing" is the peer's state, and "let_in" describes who invited it.
-            - "invitation": None, or {network, code, minutes, state, steps, addresses, outcome}. "minutes" is the
-              remaining time, "steps" are the instructions for joining, and "outcome" describes the result.
+            - "invitation": None, or {network, code, line, note, minutes, state, steps, addresses, outcome}. "minutes"
+              is the remaining time, and "steps" are the instructions for joining. See `Invitation` for the others.
             - "shutting_out": Sentences that explain the consequences of a ban.
             - "trouble": The error message if the networks cannot be read or searched, or "".
         """
@@ -168,6 +168,8 @@ class PeopleTab:
         return {
             "network": invitation.network,
             "code": invitation.code,
+            "line": invitation.line,
+            "note": printable(invitation.note),
             "minutes": max(0, ceil((invitation.expires_at - time.time()) / 60)),
             "state": invitation.state,
             "steps": invitation.instructions,

@@ -2,8 +2,12 @@
 
 The number only distinguishes open invitations and is visible to all hosts on the LAN. The words are one of a million
 possible pairs.
+
+A code for another site has a long number, and is sent as one line with an address: `CODE@HOST:PORT`. Only a machine
+that knows the long number reaches the invitation, so a port scanner cannot use up the attempt.
 """
 
+import hashlib
 import re
 import secrets
 from collections.abc import Collection
@@ -11,6 +15,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 
 from p2pfl.errors import UsageError
+from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
 
 # The words are easy to say, hear and type. No word is a prefix of another or differs from another by only one letter.
 # Both machines must use the same list.
@@ -89,8 +94,10 @@ _ONE_DIGIT_NUMBERS, _TWO_DIGIT_NUMBERS = (
     range(10, 100),
 )  # invitation numbers; single digits are used first
 _SEPARATOR = r"[^a-z0-9/\\]"  # separator between the parts; slashes are excluded because they indicate a path
-_CODE_PATTERN = re.compile(rf"(\d\d?){_SEPARATOR}*([a-z]+)(?:{_SEPARATOR}+([a-z]+))?{_SEPARATOR}*")
+_CODE_PATTERN = re.compile(rf"(\d+){_SEPARATOR}*([a-z]+)(?:{_SEPARATOR}+([a-z]+))?{_SEPARATOR}*")
 _MIN_WORD_LENGTH = min(map(len, WORDS))
+_TICKET_DIGITS = 12  # at 10,000 connections a second, a scanner finds the number within an hour once in 28,000 times
+_PUNCTUATION = " \"'`“”„‘’«»<>().,;!*"  # characters that surround a line in an email or a chat message
 
 
 @dataclass(frozen=True)
@@ -99,9 +106,16 @@ class InvitationCode:
 
     number: int
     words: tuple[str, str]
+    ticket_digits: str = ""  # random digits that follow the number in a code for another site
+    address: str = ""  # the host:port address that was entered with the code
 
     def __str__(self) -> str:
-        return f"{self.number}-{self.words[0]}-{self.words[1]}"
+        return f"{self.number}{self.ticket_digits}-{self.words[0]}-{self.words[1]}"
+
+    @property
+    def ticket(self) -> str:
+        """The ticket that leads to the invitation. It is sent unencrypted, so it must not depend on the words."""
+        return hashlib.sha256(f"p2pfl invitation {self.number}{self.ticket_digits}".encode()).hexdigest()[:32]
 
 
 def generate_code(used_numbers: Collection[int] = ()) -> InvitationCode:
@@ -112,23 +126,28 @@ def generate_code(used_numbers: Collection[int] = ()) -> InvitationCode:
     return InvitationCode(secrets.choice(free or _TWO_DIGIT_NUMBERS), (secrets.choice(WORDS), secrets.choice(WORDS)))
 
 
+def generate_long_code(number: int) -> InvitationCode:
+    """Generate the code with which another site reaches the invitation that has this number."""
+    return InvitationCode(number, generate_code().words, f"{secrets.randbelow(10**_TICKET_DIGITS):0{_TICKET_DIGITS}}")
+
+
 def looks_like_code(text: str) -> bool:
     """Return whether a string looks like an invitation code rather than a file name."""
-    match = _CODE_PATTERN.fullmatch(text.strip().lower())
-    return match is not None and (match[3] is not None or len(match[2]) >= 2 * _MIN_WORD_LENGTH)
+    match, address = _match_line(text)
+    return match is not None and (bool(match[3] or address) or len(match[2]) >= 2 * _MIN_WORD_LENGTH)
 
 
 def parse_code(text: str) -> InvitationCode:
-    """Parse an invitation code entered by a user, ignoring case and separators.
+    """Parse a code or a line `CODE@HOST:PORT` entered by a user, ignoring case, separators and quotes.
 
     Raises:
         UsageError: If the code is malformed. For an unknown word, the message suggests the closest valid words.
     """
-    match = _CODE_PATTERN.fullmatch(text.strip().lower())
-    if match is None:
+    match, address = _match_line(text)
+    if match is None or len(match[1]) not in (1, 2, _TICKET_DIGITS + 1, _TICKET_DIGITS + 2):
         raise UsageError(
             "the invitation code must consist of a number and two words, such as 7-maple-violin. Enter it as shown "
-            "on the inviting machine."
+            "on the inviting machine, with all digits of the number."
         )
     words = (match[2], match[3]) if match[3] else _split_words(match[2])
     if words is None:
@@ -141,7 +160,21 @@ def parse_code(text: str) -> InvitationCode:
         raise UsageError(
             f"{' '.join(map(_unknown_word_message, unknown))} This did not count as an attempt. Enter the code again."
         )
-    return InvitationCode(int(match[1]), words)
+    try:
+        validate_seed_addresses((address,) if "@" in text else ())
+    except UsageError:
+        raise UsageError(
+            f"the invitation ends with {address!r}, which is not HOST:PORT. Copy the whole line."
+        ) from None
+    number = match[1][:-_TICKET_DIGITS] or match[1]
+    return InvitationCode(int(number), words, match[1].removeprefix(number), address)
+
+
+def _match_line(text: str) -> tuple[re.Match[str] | None, str]:
+    """Match the code in a pasted line, which may start with the command to run, and return it with the address."""
+    line = re.sub(r"^(p2pfl .*?join[ =]|mailto:)", "", " ".join(text.lower().split()).strip(_PUNCTUATION))
+    code, _, address = line.strip(_PUNCTUATION).partition("@")
+    return _CODE_PATTERN.fullmatch(code), address.replace(" ", "")
 
 
 def _split_words(text: str) -> tuple[str, str] | None:

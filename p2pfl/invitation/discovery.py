@@ -2,21 +2,27 @@
 
 import asyncio
 import re
-import socket
-from contextlib import suppress
+import ssl
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 
 from p2pfl.errors import NetworkError, ProtocolError, UsageError
 from p2pfl.invitation.channel import INVITATION_PORTS, InvitationCertificate, InvitationChannel
+from p2pfl.invitation.codes import InvitationCode
 from p2pfl.network.addresses.host_port import join_address, split_address
+from p2pfl.network.addresses.proxy import ProxyError, configured_proxy
 from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
-from p2pfl.network.addresses.source_binding import bound_socket_factory, resolve_for_interface
+from p2pfl.network.addresses.sockets import open_socket, proxy_in_use
+from p2pfl.network.addresses.source_binding import resolve_for_interface
 from p2pfl.network.discovery.candidates import PeerCandidate, ignore
 from p2pfl.network.discovery.mdns import MdnsDiscovery
 from p2pfl.network.discovery.service_records import INVITATION_SERVICE_TYPE
+from p2pfl.network.http.connect_errors import is_unknown_key_error
+from p2pfl.network.paths.tickets import open_with_ticket
 
 _MAX_ADDRESSES = 8  # maximum number of addresses tried per invitation
 _CONNECT_TIMEOUT_S = 3.0  # connection timeout per address
+_REMOTE_TIMEOUT_S = 8.0  # the same through a proxy or a member, who first has to reach the inviter
 _EXTRA_WAIT_S = 0.5  # time to wait for further responses after the first one
 _DISCOVERY_TIMEOUT_S = 5.0  # time allowed to discover a specific invitation
 
@@ -52,9 +58,9 @@ def find_invitations(
 
 
 async def connect_to_invitation(
-    number: int, interface: str | None, peer: str | None = None
-) -> tuple[InvitationChannel, str]:
-    """Connect to the invitation with this number, and return the connection and its address.
+    code: InvitationCode, interface: str | None, peer: str | None = None
+) -> tuple[InvitationChannel, str, str]:
+    """Connect to the invitation of a code, and return the connection, its address, and the user's address for it or "".
 
     Connecting does not count as an attempt to use the code. See `find_invitations` for `interface` and `peer`.
 
@@ -62,17 +68,36 @@ async def connect_to_invitation(
         UsageError: If multiple invitations have this number.
         NetworkError: If the invitation is not found or is unreachable.
     """
-    addresses = await _discover_addresses(number, interface) if peer is None else _candidate_addresses(peer, interface)
-    certificate = InvitationCertificate()
-    for address in addresses[:_MAX_ADDRESSES]:
-        channel, remote_number = await _try_connect(address, interface, certificate)
-        if channel is not None and remote_number == number:
-            return channel, address
-        if channel is not None:
-            await channel.close()
+    given = dict.fromkeys(resolve_for_interface(interface, (code.address,)), code.address) if code.address else {}
+    if peer is not None:
+        given |= dict.fromkeys(_candidate_addresses(peer, interface), peer)
+    given = given or dict.fromkeys(await _discover_addresses(code.number, interface), "")
+    errors: list[Exception] = []
+    for address in list(given)[:_MAX_ADDRESSES]:
+        try:
+            channel, remote_number = await _connect(address, interface, code.ticket if code.ticket_digits else "")
+        except (OSError, EOFError, ProtocolError) as error:  # OSError includes TimeoutError
+            errors.append(error)
+            continue
+        if remote_number == code.number:
+            return channel, address, given[address]
+        await channel.close()
+    if errors and isinstance(errors[0], ProxyError):
+        advice = f"The connection failed because of the proxy: {errors[0]}"
+    elif not code.ticket_digits:
+        advice = (
+            "Check the address shown on the inviting machine, and that no firewall blocks it. A short code works only "
+            "on the local network. From another site, use the line CODE@HOST:PORT that p2pfl network invite prints."
+        )
+    elif errors and isinstance(errors[0], ConnectionResetError | ConnectionAbortedError | EOFError):
+        advice = "The connection was closed, so the invitation has ended or its number is mistyped. Ask for a new one."
+        if proxy := proxy_in_use(next(iter(given))):
+            advice += f" If that fails too, the proxy {proxy} blocks the connection."
+    else:
+        advice = "Check that the invitation is still open, and that the port is open in the firewall there."
     raise NetworkError(
-        f"no invitation with number {number} responded at {' or '.join(addresses)}. The code has not been used. Check "
-        "the address shown on the inviting machine, and make sure that no firewall blocks the connection."
+        f"no invitation with number {code.number}{code.ticket_digits} responded at {' or '.join(given)}. The code has "
+        f"not been used. {advice}"
     )
 
 
@@ -123,10 +148,10 @@ async def _discover_invitations(number: int | None, interface: str | None, wait_
 
 
 async def _probe_host(peer: str, interface: str | None) -> list[OpenInvitation]:
-    invitations, certificate = [], InvitationCertificate()
+    invitations = []
     for address in _candidate_addresses(peer, interface):
-        channel, number = await _try_connect(address, interface, certificate)
-        if channel is not None:
+        with suppress(OSError, EOFError, ProtocolError):
+            channel, number = await _connect(address, interface)
             invitations.append(OpenInvitation(number, (address,)))
             await channel.close()
     return invitations
@@ -140,42 +165,24 @@ def _candidate_addresses(peer: str, interface: str | None) -> tuple[str, ...]:
     return resolve_for_interface(interface, tuple(join_address(host, candidate_port) for candidate_port in ports))
 
 
-async def _try_connect(
-    address: str, interface: str | None, certificate: InvitationCertificate
-) -> tuple[InvitationChannel | None, int]:
-    """Connect to an invitation and return the connection and the invitation number, or (None, 0) on failure."""
+async def _connect(address: str, interface: str | None, ticket: str = "") -> tuple[InvitationChannel, int]:
+    """Connect to an invitation and return the connection and the invitation number. See `receive` for the errors."""
+    certificate = InvitationCertificate()
     ((name, context),) = certificate.credentials().client_contexts()
-    channel = None
-    with suppress(OSError, EOFError, ProtocolError):  # OSError includes TimeoutError
-        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-            connection = await _open_socket(address, interface)
-            reader, writer = await asyncio.open_connection(sock=connection, ssl=context, server_hostname=name)
-            channel = InvitationChannel(reader, writer, certificate)
-            return channel, await channel.receive_number()
-    if channel is not None:
-        await channel.close()
-    return None, 0
-
-
-async def _open_socket(address: str, interface: str | None) -> socket.socket:
-    """Open a TCP connection to `address`, or raise `OSError` on failure."""
-    host, port = split_address(address)
-    loop = asyncio.get_running_loop()
-    make_socket = bound_socket_factory(interface) or (lambda address_info: socket.socket(*address_info[:3]))
-    error: OSError = ConnectionRefusedError()
-    for family, kind, protocol, name, socket_address in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
-        # `getaddrinfo` drops the interface suffix of a link-local address, which is needed to bind the socket.
-        scoped = (host, *socket_address[1:]) if "%" in host else socket_address
-        connection = make_socket((family, kind, protocol, name, scoped))
+    is_remote = ticket or configured_proxy() is not None
+    async with asyncio.timeout(_REMOTE_TIMEOUT_S if is_remote else _CONNECT_TIMEOUT_S), AsyncExitStack() as on_failure:
         try:
-            connection.setblocking(False)
-            await loop.sock_connect(connection, socket_address)
-        except OSError as connect_error:
-            connection.close()
-            error = connect_error
-        except BaseException:
-            connection.close()
-            raise
-        else:
-            return connection
-    raise error
+            if ticket:
+                connection = await open_with_ticket(address, ticket, interface)
+            else:
+                connection = await open_socket(address, interface, is_user_address=True)
+            reader, writer = await asyncio.open_connection(sock=connection, ssl=context, server_hostname=name)
+        except ssl.SSLError as error:
+            if (proxy := proxy_in_use(address)) is None or is_unknown_key_error(error):
+                raise
+            raise proxy.interception_error() from error
+        channel = InvitationChannel(reader, writer, certificate)
+        on_failure.push_async_callback(channel.close)
+        number = await channel.receive_number()
+        on_failure.pop_all()
+        return channel, number

@@ -22,18 +22,20 @@ class NetworkKeyMessage(msgspec.Struct, frozen=True):
         token: The network key, in the format of a member's `key` file.
         refused: The string "banned" if the joining peer is banned from the network, or empty otherwise.
         admission: The inviter's signed statement that it admitted the peer, which the peer can forward to others.
+        is_member_port: Whether the peer connected to a member's port, which stays in use after the invitation.
     """
 
     token: str = ""
     refused: str = ""
     admission: AdmissionRecord | None = None
+    is_member_port: bool = False
 
     def __repr__(self) -> str:
         return f"Handover(refused={self.refused!r})"  # omit the secret token
 
 
 async def send_network_key(
-    channel: InvitationChannel, first_message: bytes, code: str, network: str
+    channel: InvitationChannel, first_message: bytes, code: str, network: str, is_member_port: bool
 ) -> AuthenticatedPeer:
     """Verify that a joining peer knows the invitation code, send it the network key, and return its identity.
 
@@ -71,9 +73,8 @@ async def send_network_key(
         )
     # Record the admission before sending the key, so that no peer can join without the other members being notified.
     admission = record_admission(network, newcomer.peer, newcomer.name, inviter=identity, inviter_name=name)
-    await channel.send(
-        exchange.encrypt_secret(msgspec.msgpack.encode(NetworkKeyMessage(ring.token, admission=admission)))
-    )
+    handover = NetworkKeyMessage(ring.token, admission=admission, is_member_port=is_member_port)
+    await channel.send(exchange.encrypt_secret(msgspec.msgpack.encode(handover)))
     return newcomer
 
 

@@ -2,6 +2,9 @@
 
 The announcement on the LAN reveals only the invitation's number and port. An invitation allows a single attempt to
 enter the code. It ends after that attempt, whether or not it succeeds, or when it expires.
+
+If other sites can dial a member, the invitation also has a long code with its own attempt. Only a connection with that
+code's ticket reaches this attempt, and a failure with the short code does not end it.
 """
 
 import asyncio
@@ -11,24 +14,32 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Literal, TypeAlias
 
 from p2pfl.errors import NetworkError, P2pflError, ProtocolError, UsageError
 from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, INVITATION_PORTS, InvitationCertificate, InvitationChannel
-from p2pfl.invitation.codes import InvitationCode, generate_code
+from p2pfl.invitation.codes import InvitationCode, generate_code, generate_long_code
+from p2pfl.invitation.entry_points import choose_address, is_public, local_members, remote_members
 from p2pfl.invitation.handover import send_network_key
-from p2pfl.network.addresses.host_port import join_address
+from p2pfl.network.addresses.host_port import join_address, parse_host, split_address
 from p2pfl.network.addresses.interfaces import advertised_addresses, list_interfaces, listening_hosts
+from p2pfl.network.addresses.seed_addresses import validate_announced_addresses, validate_seed_addresses
+from p2pfl.network.addresses.source_binding import is_lan_host, is_on_local_subnet
 from p2pfl.network.discovery.candidates import Announcement, ignore
 from p2pfl.network.discovery.mdns import MdnsDiscovery
 from p2pfl.network.discovery.service_records import INVITATION_SERVICE_TYPE
 from p2pfl.network.http.admission import ConnectionAcceptor
-from p2pfl.network.http.listeners import bind_listeners, local_port
+from p2pfl.network.http.guests import accept_guests
+from p2pfl.network.http.listeners import DEFAULT_PORT, bind_listeners, local_port
+from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.limits import TransportLimits
+from p2pfl.network.paths.tickets import Tickets
 from p2pfl.network.transport import ignore_rejection
 from p2pfl.printable import shell_quote
 from p2pfl.storage.keys.network_keys import default_network, load_key_ring, networks
+from p2pfl.trust.identity import SECRET_BYTES, Identity
+from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
 
 InvitationState: TypeAlias = Literal["open", "used", "spent", "over"]
@@ -50,7 +61,9 @@ class Invitation:
 
     Attributes:
         network: The name of the network to join.
-        code: The code to enter on the joining machine, such as `7-maple-violin`.
+        code: The code to enter on a machine on the same LAN, such as `7-maple-violin`.
+        line: The line `CODE@HOST:PORT` to send to another site, or empty if no address for other sites is known.
+        note: Advice on inviting another site, or a warning that only `line` is still valid.
         number: The first part of the code, which is visible to all hosts on the LAN.
         expires_at: The expiration time as a Unix timestamp.
         addresses: The host:port addresses at which the invitation can be reached without multicast.
@@ -60,20 +73,28 @@ class Invitation:
         newcomer_id: The ID of the peer that joined.
     """
 
-    def __init__(self, network: str, interface: str | None, minutes: float) -> None:
+    def __init__(
+        self, ring: KeyRing, interface: str | None, minutes: float, peer: str, port: int | None, announce: str
+    ) -> None:
         """Open the invitation, which takes about one second. Use `invite` instead of calling this directly."""
-        self.network = network
-        self.code = ""
+        self.network = ring.name
+        self.code = self.line = self.note = ""
         self.number = 0
         self.expires_at = 0.0
         self.addresses: tuple[str, ...] = ()
         self.state: InvitationState = "open"
         self.newcomer_name = ""
         self.newcomer_id: PeerId = ""
-        self._interface = interface
+        self._ring, self._interface, self._peer, self._announce = ring, interface, peer, announce
+        self._local_members = local_members(ring.name)
+        if port is None and announce and not peer and not self._local_members:
+            port = DEFAULT_PORT
+        # The port of a peer that starts later, on which the invitation listens in the meantime.
+        self._member_port = None if any(split_address(member)[1] == port for member in self._local_members) else port
         self._lifetime_s = minutes * 60
         self._certificate = InvitationCertificate()
-        self._attempt_started = False  # whether the single attempt to enter the code has started
+        self._attempt: asyncio.Task[None] | None = None  # the latest attempt to enter a code
+        self._is_line_tried = False
         self._connection_tasks: set[asyncio.Task[None]] = set()
         self._error_message = ""
         opened: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = Future()
@@ -115,7 +136,7 @@ class Invitation:
             case "spent":
                 return (
                     "A machine entered a wrong code or disconnected. No machine joined, and the code is no longer "
-                    "valid. If this was not the machine you invited, someone on your local network may be trying to "
+                    "valid. If this was not the machine you invited, someone may be trying to "
                     "gain access. Create a new invitation."
                 )
             case "over":
@@ -139,99 +160,163 @@ class Invitation:
     async def _serve(self, opened: "Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]") -> None:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         hosts = listening_hosts(self._interface)
-        listeners = _bind_listeners(hosts)
+        listeners = _bind_listeners(hosts) if self._member_port is None else bind_listeners(hosts, self._member_port)
         try:
             port = local_port(next(iter(listeners.values())))
-            admission = ConnectionAcceptor(
-                _LIMITS, self._certificate.credentials(), lambda: self._create_protocol(ended), ignore_rejection
-            )
-            async with MdnsDiscovery(
-                None, ignore, ignore, interface=self._interface, service_type=INVITATION_SERVICE_TYPE
-            ) as discovery:
+            own_hosts = advertised_addresses(list_interfaces(self._interface))
+            self.addresses = tuple(join_address(host, port) for host in own_hosts)
+            async with (
+                MdnsDiscovery(
+                    None, ignore, ignore, interface=self._interface, service_type=INVITATION_SERVICE_TYPE
+                ) as discovery,
+                AsyncExitStack() as stack,
+            ):
                 await asyncio.sleep(_NUMBER_SCAN_S)
                 code = generate_code(
                     {int(candidate.network) for candidate in discovery.candidates() if candidate.network.isdecimal()}
                 )
-                self._set_details(code, port)
-                async with admission.open(listeners.values()):
-                    announced_addresses = tuple(join_address(host.partition("%")[0], port) for host in hosts)
-                    await discovery.announce(Announcement(secrets.token_hex(8), str(code.number), announced_addresses))
-                    opened.set_result((loop, ended))
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(self._lifetime_s):
-                            await ended.wait()
-                    if self._attempt_started:  # let an attempt that started just before the deadline finish
+                self.code, self.number = str(code), code.number
+                long_code, tickets = generate_long_code(code.number), Tickets()
+                guests = self._create_acceptor(long_code, ended)
+                await stack.enter_async_context(guests.open(()))
+                if address := await self._open_to_other_sites(stack, long_code.ticket, guests):
+                    self.line = f"{long_code}@{address}"
+                tickets.standing[long_code.ticket] = lambda sock: guests.adopt(sock, "")
+                await stack.enter_async_context(self._create_acceptor(code, ended, tickets).open(listeners.values()))
+                announced_addresses = tuple(join_address(host.partition("%")[0], port) for host in hosts)
+                await discovery.announce(Announcement(secrets.token_hex(8), str(code.number), announced_addresses))
+                self.expires_at = time.time() + self._lifetime_s
+                opened.set_result((loop, ended))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._lifetime_s):
                         await ended.wait()
+                if self._attempt and not ended.is_set():  # let an attempt that started before the deadline finish
+                    await asyncio.wait([self._attempt])
         finally:
             for listener in listeners.values():
                 listener.close()
             if self.state == "open":
                 self.state = "over"
 
-    def _set_details(self, code: InvitationCode, port: int) -> None:
-        self.code, self.number = str(code), code.number
-        self.expires_at = time.time() + self._lifetime_s
-        self.addresses = tuple(
-            join_address(host, port) for host in advertised_addresses(list_interfaces(self._interface))
+    async def _open_to_other_sites(self, stack: AsyncExitStack, ticket: str, guests: ConnectionAcceptor) -> str:
+        """Ask members to forward the connections with `ticket`, and return the address for other sites, or ""."""
+        members = [self._peer] if self._peer else list(self._local_members)
+        if not (self._peer or self._announce or self._member_port):
+            members += remote_members(self.network)
+        failures: list[str] = []
+        credentials = TlsCredentials(Identity(secrets.token_bytes(SECRET_BYTES)), self._ring)
+        reached = await stack.enter_async_context(
+            accept_guests(ticket, members, credentials, guests, self._interface, failures.append)
         )
+        problem = f"No member forwards the invitation ({'; '.join(failures)}). " if failures and not reached else ""
+        own = self.addresses[0]
+        if not reached and (self._peer or (self._announce and not self._member_port)):
+            raise NetworkError(f"{problem}Start a member with an open port first, or pass its address with --peer.")
+        if self._announce:
+            port = self._member_port or min(split_address(address)[1] for address in reached)
+            return self._announce if parse_host(self._announce) else join_address(self._announce.strip("[]"), port)
+        if address := own if self._member_port else choose_address(reached) or self._peer:
+            return address
+        if is_public(own) and not failures:
+            self.note = (
+                f"No peer is running here, so this line needs {own} to be open. To use the peer's port, "
+                f"start the peer first, or invite with --port {DEFAULT_PORT}."
+            )
+            return own
+        self.note = (
+            f"{problem}To invite another site, run p2pfl network invite with --peer HOST:PORT of a member that other "
+            "sites can dial, or with --announce HOST:PORT if they can dial this machine."
+        )
+        return ""
 
-    def _create_protocol(self, ended: asyncio.Event) -> asyncio.Protocol:
-        """Return the asyncio protocol that handles one incoming connection to the invitation."""
+    def _create_acceptor(
+        self, code: InvitationCode, ended: asyncio.Event, tickets: Tickets | None = None
+    ) -> ConnectionAcceptor:
+        """Return an acceptor whose connections may try `code`."""
 
         def on_connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            task = asyncio.create_task(
-                self._handle_connection(InvitationChannel(reader, writer, self._certificate), ended)
-            )
+            host, port = (writer.get_extra_info("peername") or ("",))[0], writer.get_extra_info("sockname")[1]
+            if not (code.ticket_digits or is_lan_host(host) or is_on_local_subnet(host)):
+                writer.transport.abort()  # anyone can guess the number of a short code
+                return
+            is_member_port = self._member_port is not None or port != split_address(self.addresses[0])[1]
+            channel = InvitationChannel(reader, writer, self._certificate)
+            task = asyncio.create_task(self._handle_connection(channel, code, is_member_port, ended))
             self._connection_tasks.add(task)
             task.add_done_callback(self._connection_tasks.discard)
 
-        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), on_connect)
+        def create_protocol() -> asyncio.Protocol:
+            return asyncio.StreamReaderProtocol(asyncio.StreamReader(), on_connect)
 
-    async def _handle_connection(self, channel: InvitationChannel, ended: asyncio.Event) -> None:
-        """Handle a connection from a joining peer, allowing only the first such peer to try the invitation code."""
+        return ConnectionAcceptor(_LIMITS, self._certificate.credentials(), create_protocol, ignore_rejection, tickets)
+
+    async def _handle_connection(
+        self, channel: InvitationChannel, code: InvitationCode, is_member_port: bool, ended: asyncio.Event
+    ) -> None:
+        """Handle a connection from a joining peer, allowing only the first such peer to try `code`."""
         with suppress(OSError, EOFError, ProtocolError):  # OSError includes TimeoutError
             async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
                 try:
                     await channel.send_number(self.number)
-                    first_message = await channel.receive()
-                    if self._attempt_started or time.time() > self.expires_at:  # the machine may have been suspended
+                    opening = await channel.receive()
+                    is_tried = self._is_line_tried or (self._attempt and not code.ticket_digits) or self.state != "open"
+                    if is_tried or time.time() > self.expires_at:  # the machine may have been suspended
                         return
-                    self._attempt_started = True  # set before replying, so that disconnecting still uses up the attempt
+                    if self._attempt is not None:
+                        self._attempt.cancel()  # a stalled attempt with the short code must not block the line
+                    # Set before replying, so that disconnecting still uses up the attempt.
+                    self._attempt, self._is_line_tried = asyncio.current_task(), bool(code.ticket_digits)
                     try:
-                        newcomer = await send_network_key(channel, first_message, self.code, self.network)
+                        newcomer = await send_network_key(channel, opening, str(code), self.network, is_member_port)
                         self.newcomer_name, self.newcomer_id, self.state = newcomer.name, newcomer.peer, "used"
                         await channel.wait_for_eof()
                     except P2pflError as error:
                         self._error_message = "" if isinstance(error, ProtocolError) else str(error)
                     finally:
-                        if self.state == "open":
-                            self.state = "spent"
-                        ended.set()
+                        if code.ticket_digits or not self.line or self.state == "used" or self._error_message:
+                            self.state = "spent" if self.state == "open" else self.state
+                            ended.set()
+                        elif not self._is_line_tried:
+                            self.note = "A nearby machine entered a wrong short code. Only the line is still valid."
                 finally:
                     await channel.close()
 
 
-def invite(network: str | None = None, *, interface: str | None = None, minutes: float = 10) -> Invitation:
+def invite(
+    network: str | None = None,
+    *,
+    interface: str | None = None,
+    minutes: float = 10,
+    peer: str = "",
+    port: int | None = None,
+    announce: str = "",
+) -> Invitation:
     """Open a single-use invitation that lets one machine join a network.
 
     Args:
         network: The name of the network. Defaults to the only network whose key is on this machine.
         interface: The name or address of the network interface to use, or None for all interfaces.
         minutes: The lifetime of the invitation, at most 60 minutes.
+        peer: The host:port address of a member that other sites can dial. Defaults to a running or known member.
+        port: This machine's open port, on which the invitation listens unless a member already does.
+        announce: The host or host:port at which other sites reach this machine, or the member at `peer`.
 
     Raises:
         UsageError: If the network is ambiguous, its key is not on this machine, or the interface does not exist.
-        NetworkError: If no port is available.
+        NetworkError: If no port is available, or the requested member does not answer.
     """
     chosen = network or default_network()
-    if chosen is None or load_key_ring(chosen) is None:
+    ring = load_key_ring(chosen) if chosen else None
+    if ring is None:
         raise UsageError(_missing_network_message(chosen, [ring.name for ring in networks()]))
     if not 0 < minutes <= MAX_LIFETIME_MINUTES:
         raise UsageError(
             f"the lifetime of an invitation must be greater than 0 and at most {MAX_LIFETIME_MINUTES:g} minutes, got "
             f"{minutes:g}"
         )
-    return Invitation(chosen, interface, minutes)
+    validate_seed_addresses([peer] if peer else [])
+    validate_announced_addresses([announce] if announce else [])
+    return Invitation(ring, interface, minutes, peer, port, announce)
 
 
 def _bind_listeners(hosts: Sequence[str]) -> dict[str, socket.socket]:

@@ -17,10 +17,13 @@ from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, InvitationChannel
 from p2pfl.invitation.codes import InvitationCode, parse_code
 from p2pfl.invitation.discovery import OpenInvitation, connect_to_invitation, find_invitations
 from p2pfl.invitation.handover import NetworkKeyMessage
+from p2pfl.network.addresses.host_port import join_address, split_address
+from p2pfl.network.http.listeners import DEFAULT_PORT
 from p2pfl.printable import shell_quote
 from p2pfl.protocol.membership.admissions import verify_admission
 from p2pfl.storage.keys.admissions import store_admissions
 from p2pfl.storage.keys.identities import load_or_create_identity
+from p2pfl.storage.keys.known_peers import store_join_address
 from p2pfl.storage.keys.network_keys import join_network, load_key_ring
 from p2pfl.storage.keys.tried_codes import mark_code_used, network_for_code, record_joined_network
 from p2pfl.trust.code_exchange import AuthenticatedPeer, Invitee
@@ -42,11 +45,13 @@ class JoinResult:
         ring: The network's keys, which are stored on this machine.
         inviter: The peer that admitted this machine, or None if the machine had already joined.
         address: The host:port address of the invitation.
+        member_address: The address of a member that was stored for later commands, if the user provided an address.
     """
 
     ring: KeyRing
     inviter: AuthenticatedPeer | None = None
     address: str = ""
+    member_address: str = ""
 
 
 def join_by_code(
@@ -64,10 +69,10 @@ def join(
     If this machine has already joined with the same code, nothing is changed.
 
     Args:
-        code: The invitation code as entered by the user.
+        code: The invitation code or the line `CODE@HOST:PORT`, as entered by the user.
         name: The name of the peer that will run on this machine. Defaults to the host name.
         interface: The name or address of the network interface to use, or None for all interfaces.
-        peer: The host:port address of the invitation or of a peer on the inviting machine, if multicast is blocked.
+        peer: The host:port address of the inviting machine, or of the member whose port the invitation uses.
         replace: Whether to replace the key of an existing network with the same name.
 
     Raises:
@@ -90,10 +95,10 @@ def join(
 async def _connect_and_join(
     code: InvitationCode, name: str, interface: str | None, peer: str | None, replace: bool
 ) -> JoinResult:
-    channel, address = await connect_to_invitation(code.number, interface, peer)
+    channel, address, given = await connect_to_invitation(code, interface, peer)
     try:
         async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
-            return await _redeem_code(channel, address, code, name, replace)
+            return await _redeem_code(channel, address, given, code, name, replace)
     except TimeoutError as error:
         message = f"the inviting machine stopped responding, and the code is no longer valid. {_NEW_CODE_HINT}"
         raise NetworkError(message) from error
@@ -102,7 +107,7 @@ async def _connect_and_join(
 
 
 async def _redeem_code(
-    channel: InvitationChannel, address: str, code: InvitationCode, name: str, replace: bool
+    channel: InvitationChannel, address: str, given: str, code: InvitationCode, name: str, replace: bool
 ) -> JoinResult:
     """Prove knowledge of the invitation code to the inviter, then receive and store the network key."""
     if not mark_code_used(str(code)):  # mark the code as used before sending anything derived from it
@@ -137,7 +142,11 @@ async def _redeem_code(
         with suppress(ProtocolError):  # skip an admission with an invalid signature, which no peer would accept
             verify_admission(handover.admission, ring.name)
             store_admissions(ring.name, (handover.admission,))
-    return JoinResult(ring, inviter, address)
+    if given and not handover.is_member_port and split_address(given)[1] == split_address(address)[1]:
+        given = join_address(split_address(given)[0], DEFAULT_PORT)  # the invitation's own port is about to close
+    if given:
+        store_join_address(ring.name, given)
+    return JoinResult(ring, inviter, address, given)
 
 
 def _check_name_available(name: str, replace: bool) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.cli.options.join_code import member_addresses, merge_code_arguments
+from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.keys import read_token
 from p2pfl.errors import UsageError
 from p2pfl.live.access import key_changes
@@ -72,6 +72,8 @@ def omits_secret(text: str, key: NetworkKey) -> bool:
         ("start --join 7 Maple violin", "start --join 7-Maple-violin"),
         ("start --join 7-maple-violin --name ann bob carl", "start --join 7-maple-violin --name ann bob carl"),
         ("network join key", "network join key"),
+        ("network join 7 maple violin@hub:443 --json", "network join 7-maple-violin@hub:443 --json"),
+        ("serve --join 7-maple-violin @ hub:443. --no-page", "serve --join 7-maple-violin@hub:443. --no-page"),
     ],
 )
 def test_invitation_code_may_contain_spaces(command, expected):
@@ -415,17 +417,3 @@ def test_expired_invitation_exits_with_status_1(run: Run) -> None:
 def test_join_without_terminal_requires_valid_code(run: Run) -> None:
     assert "p2pfl network join 7-maple-violin" in run_rejected(run, "network", "join")
     assert mentions(run_rejected(run, "start", "--join", "7-mapel-violin"), "'mapel'", "maple")
-
-
-@pytest.mark.parametrize(
-    ("seeds", "invitation", "members"),
-    [
-        (("10.0.0.1:7471",), "10.0.0.1:7471", ("10.0.0.1:7470",)),  # the invitation's port has closed
-        (("10.0.0.1:7480", "10.0.0.2:7470"), "10.0.0.1:7471", ("10.0.0.1:7480", "10.0.0.2:7470")),
-        ((), "[fe80::1%eth0]:7471", ()),
-    ],
-)
-def test_member_addresses_replace_invitation_port_with_peer_port(
-    seeds: tuple[str, ...], invitation: str, members: tuple[str, ...]
-) -> None:
-    assert member_addresses(seeds, invitation) == members

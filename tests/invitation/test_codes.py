@@ -1,12 +1,13 @@
 """Tests for invitation codes: the word list, and lenient parsing of user input."""
 
 import re
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
 from p2pfl.errors import UsageError
-from p2pfl.invitation.codes import WORDS, InvitationCode, generate_code, looks_like_code, parse_code
+from p2pfl.invitation.codes import WORDS, InvitationCode, generate_code, generate_long_code, looks_like_code, parse_code
 from p2pfl.invitation.handover import NetworkKeyMessage
 from tests.support.messages import mentions, naming
 
@@ -42,6 +43,33 @@ def test_parsing_ignores_case_and_separators(typed: str, change: type[str]) -> N
         text = change(typed.format(first, second))
         assert parse_code(text) == InvitationCode(7, (first, second))
         assert looks_like_code(text)
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "12000000000034-maple-violin@hub.example.org:443",
+        ' "12000000000034 Maple Violin @ HUB.example.org:443".\n',
+        "“12000000000034-maple-violin@hub.example.org:443.”",
+        "<mailto:12000000000034-maple-violin@hub.example.org:443>",
+        "`p2pfl network join '12000000000034-maple-violin@hub.example.org:443'`",
+    ],
+)
+def test_line_is_parsed_as_people_paste_it(typed: str) -> None:
+    assert looks_like_code(typed)
+    assert parse_code(typed) == InvitationCode(12, ("maple", "violin"), "000000000034", "hub.example.org:443")
+
+
+@pytest.mark.parametrize("address", ["", "hub", "hub:", "hub:99999", "10.0.0:7470", "::1:7470"])
+def test_line_with_incomplete_address_is_rejected(address: str) -> None:
+    with pytest.raises(UsageError, match="HOST:PORT"):
+        parse_code(f"7000000000034-maple-violin@{address}")
+
+
+def test_ticket_depends_on_long_number_and_not_on_words() -> None:
+    code = generate_long_code(7)
+    assert parse_code(f"{code}@[2001:db8::1]:7470") == replace(code, address="[2001:db8::1]:7470")
+    assert replace(code, words=("a", "b")).ticket == code.ticket != generate_long_code(7).ticket
 
 
 def test_unknown_word_error_suggests_similar_words() -> None:

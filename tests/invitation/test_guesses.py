@@ -3,9 +3,10 @@
 import asyncio
 import os
 import re
+import socket
 import threading
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 import pytest
@@ -21,6 +22,7 @@ from p2pfl.network.discovery.mdns import MdnsDiscovery
 from p2pfl.network.discovery.service_records import INVITATION_SERVICE_TYPE
 from p2pfl.storage.keys.admissions import load_admissions
 from p2pfl.storage.keys.identities import local_peer_ids, lock_identity
+from p2pfl.storage.keys.known_peers import load_join_addresses
 from p2pfl.storage.keys.network_keys import create_network, load_key_ring, networks, store_ring
 from p2pfl.trust.code_exchange import AuthenticatedPeer, Invitee, Inviter
 from p2pfl.trust.identity import Identity
@@ -186,6 +188,52 @@ def test_expired_invitation_does_not_respond() -> None:
         assert asyncio.run(guess(invitation, invitation.code)) == []
         with pytest.raises(NetworkError, match=naming("code", "not been used")):
             join_by_code(invitation.code, peer=invitation.addresses[0])
+
+
+@pytest.fixture
+def with_line() -> Iterator[Invitation]:
+    """An invitation that listens on the port of a peer that has not started yet."""
+    create_network("home")
+    with socket.create_server((LOOPBACK, 0)) as probe:
+        port = probe.getsockname()[1]
+    with closing(invite(interface=LOOPBACK, port=port)) as invitation:
+        yield invitation
+
+
+@pytest.mark.exhaustive
+def test_line_outlives_wrong_short_code_and_wrong_number(with_line: Invitation) -> None:
+    assert asyncio.run(guess(with_line, wrong_code(with_line.code))) == ["answer"]
+    assert asyncio.run(guess(with_line, with_line.code)) == []
+    assert mentions(with_line.note, "wrong short code")
+    with pytest.raises(NetworkError, match=naming("not been used", "mistyped")):
+        join(str(with_line.number % 9 + 1) + with_line.line[1:], replace=True)
+    assert join(with_line.line, replace=True).member_address == with_line.addresses[0]
+    assert load_join_addresses("home") == with_line.addresses[:1]
+
+
+@pytest.mark.exhaustive
+def test_wrong_words_in_line_end_invitation(with_line: Invitation) -> None:
+    code, _, address = with_line.line.partition("@")
+    with pytest.raises(UsageError, match="not the correct code"):
+        join(wrong_code(code), peer=address)
+    assert with_line.wait(END_TIMEOUT_S)
+    assert (with_line.state, load_join_addresses("home")) == ("spent", ())
+
+
+@pytest.mark.exhaustive
+def test_line_wins_when_both_codes_are_tried_at_once(with_line: Invitation) -> None:
+    with ThreadPoolExecutor() as pool:
+        by_code = pool.submit(join, with_line.code, peer=with_line.addresses[0], name="eve", replace=True)
+        join(with_line.line, name="bob", replace=True)
+    assert isinstance(by_code.exception(), UsageError)
+    assert with_line.newcomer_name == "bob"
+
+
+@pytest.mark.exhaustive
+def test_invitation_port_is_not_remembered_as_member_port(invitation: Invitation) -> None:
+    assert invitation.line == ""
+    join(invitation.code, peer=invitation.addresses[0], replace=True)
+    assert load_join_addresses("home") == (f"{LOOPBACK}:7470",)
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """End-to-end tests in which a second host on a LAN joins a network with an invitation code."""
 
+import json
 import os
 import pty
 import re
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.internet import internet, internet_blocker
 from tests.support.live import TIMEOUT_S, Live, LiveProcess
 from tests.support.namespaces import Host, lan, namespace_blocker
 
@@ -136,3 +138,39 @@ def test_joining_works_with_only_link_local_ipv6(first: Live, second: Live) -> N
         assert joined.wait_for_exit() == 0, joined.output_tail()
         assert invite.wait_for_exit() == 0, invite.output_tail()
         assert invite.logged("bob", f"'{first.network}'", "has joined")
+
+
+@pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
+def test_site_behind_proxy_joins_by_line_and_invites_next_site(first: Live, second: Live, tmp_path: Path) -> None:
+    def wait_for_line(machine: Live, invite: LiveProcess) -> str:
+        wait_for_code(machine, invite)
+        return next(line.strip() for line in invite.out if "@" in line)
+
+    with internet() as net, Live(tmp_path / "third", first) as third:
+        shutil.rmtree(third.home)
+        hub, west, north = net.public_host(open_port=443), net.proxied_site(), net.site()
+        alice = first.start("alice", "--port", "443", *TRAINING_FLAGS, host=hub)
+        first.wait_until("alice is listening", lambda: alice.output_contains("is listening in network"))
+        line = wait_for_line(first, first.command("invite", "network", "invite", host=hub))
+        joined = second.command("bob", "network", "join", f'"{line}".', host=west.host)
+        assert joined.wait_for_exit() == 0, joined.output_tail()
+        line = wait_for_line(second, second.command("invite", "network", "invite", host=west.host))
+        assert line.endswith(f"@{hub.address}:443")
+        joined = third.command("carol", "network", "join", line, host=north.host)
+        assert joined.wait_for_exit() == 0, joined.output_tail()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
+def test_short_code_from_another_site_does_not_reach_attempt(first: Live, second: Live) -> None:
+    with internet() as net:
+        hub, site = net.public_host(open_port=7471), net.site()
+        invite = first.command("invite", "network", "invite", "--json", host=hub)
+        first.wait_until("the invitation is open", lambda: bool(invite.err))
+        shown = json.loads("\n".join(invite.out))
+        refused = second.command(
+            "bob", "network", "join", shown["code"], "--peer", shown["addresses"][0], host=site.host
+        )
+        assert refused.wait_for_exit() == 2
+        assert refused.logged("has not been used", "CODE@HOST:PORT")
+        assert second.command("bob", "network", "join", shown["line"], host=site.host).wait_for_exit() == 0

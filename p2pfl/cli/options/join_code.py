@@ -1,5 +1,6 @@
 """Joins a network with an invitation code that is passed as an option or entered at a prompt."""
 
+import re
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -15,24 +16,25 @@ if TYPE_CHECKING:
     from p2pfl.invitation.joining import JoinResult
     from p2pfl.trust.network_key import KeyRing
 
-NO_INVITATION_MESSAGE = """no open invitation was found on the local network. Create one on a member's machine:
+NO_INVITATION_MESSAGE = """No open invitation was found on the local network. Create one on a member's machine:
   p2pfl network invite
-Then run this command again. Alternatively, copy the `key` file from that machine and run: p2pfl network join FILE"""
+Then enter what it shows. Alternatively, copy the `key` file from that machine and run: p2pfl network join FILE"""
 NO_TERMINAL_MESSAGE = """cannot prompt for an invitation code, because the input is not a terminal.
 Run  p2pfl network invite  on a member's machine, then pass the code that it shows, for example:
   p2pfl network join 7-maple-violin"""
 
+# A number, two words and an optional address, in arguments that are separated by NUL characters.
+_SPLIT_CODE = re.compile(r"\d+[-\0][a-z]+[-\0][a-z]+(\0?@\0?[^\0]+|\.)?(?=\0|$)", re.IGNORECASE)
 _SEARCH_STATUS = "looking for an invitation on the local network …"
 _INVITATION_FOUND_MESSAGE = "Found an open invitation to a network. Enter the code shown on the inviting machine."
 
 
 def merge_code_arguments(arguments: Sequence[str]) -> list[str]:
-    """Return the arguments with a space-separated invitation code (`--join 7 maple violin`) joined by hyphens."""
+    """Return the arguments with a space-separated invitation code (`--join 7 maple violin`) as one argument."""
     merged = list(arguments)
     for index, argument in enumerate(merged):
-        number, *words = merged[index + 1 : index + 4] if len(merged) > index + 3 else ("",)
-        if argument in ("join", "--join") and number.isdecimal() and all(map(str.isalpha, words)):
-            merged[index + 1 : index + 4] = ["-".join((number, *words))]
+        if argument in ("join", "--join") and (match := _SPLIT_CODE.match("\0".join(merged[index + 1 :]))):
+            merged[index + 1 : index + 2 + match[0].count("\0")] = [re.sub("\0?@\0?", "@", match[0]).replace("\0", "-")]
             break
     return merged
 
@@ -73,7 +75,8 @@ def load_or_join_network(
             f"the invitation code was for network {ring.name!r}, not {network!r}. This machine has now joined "
             f"{ring.name!r}. To use that network, pass it to --network."
         )
-    return ring, member_addresses(peers, joined.address) if joined.address else tuple(peers)
+    others = (address for address in peers if address != joined.address)  # the invitation's own port has closed
+    return ring, tuple(dict.fromkeys(filter(None, (joined.member_address, *others))))
 
 
 def join_with_code(
@@ -114,7 +117,7 @@ def prompt_for_code(console: Console, interface: str | None, peers: Sequence[str
     if not invitations:
         return None
     console.print(Text(_INVITATION_FOUND_MESSAGE))
-    return _read_code_from_prompt([invitation.number for invitation in invitations])
+    return read_code_from_prompt([invitation.number for invitation in invitations])
 
 
 def has_terminal() -> bool:
@@ -122,7 +125,8 @@ def has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _read_code_from_prompt(numbers: Sequence[int]) -> str:
+def read_code_from_prompt(numbers: Sequence[int] = ()) -> str:
+    """Prompt until the input is a line with an address, or a code that starts with one of `numbers`, if any."""
     from p2pfl.invitation.codes import parse_code
 
     while True:
@@ -132,26 +136,17 @@ def _read_code_from_prompt(numbers: Sequence[int]) -> str:
         except UsageError as error:
             typer.echo(str(error), err=True)
             continue
-        if code.number not in numbers:
+        if numbers and code.number not in numbers and not code.address:
             valid_numbers = " or ".join(str(number) for number in numbers)
             typer.echo(
                 f"The code must start with {valid_numbers}. This did not count as an attempt. Enter the code again.",
                 err=True,
             )
             continue
-        return str(code)
+        return entered
 
 
 def _has_no_key(network: str | None) -> bool:
     from p2pfl.storage.keys.network_keys import load_key_ring, networks
 
     return not networks() if network is None else load_key_ring(network) is None
-
-
-def member_addresses(peers: Sequence[str], invitation: str) -> tuple[str, ...]:
-    """Return the peer addresses with the invitation's address replaced by the default peer port on its host."""
-    from p2pfl.network.addresses.host_port import join_address, split_address
-    from p2pfl.network.http.listeners import DEFAULT_PORT
-
-    default = join_address(split_address(invitation)[0], DEFAULT_PORT)
-    return tuple(default if address == invitation else address for address in peers)

@@ -66,7 +66,7 @@ def exposed_key_warning(source: str) -> str:
 
 
 def resolve_key_ring(network: str | None, join: str | None) -> "KeyRing":
-    """Return the key ring of the network selected by --network or --join, or of the only local network.
+    """Return the key ring of the network selected by --network or a key in --join, or of the only local network.
 
     Raises:
         UsageError: There is no key, or the network is ambiguous.
@@ -74,10 +74,6 @@ def resolve_key_ring(network: str | None, join: str | None) -> "KeyRing":
     from p2pfl.storage.keys.network_keys import default_network, join_network, load_key_ring, networks
     from p2pfl.trust.network_key import NetworkKey
 
-    if join is not None and is_invitation_code(join):
-        from p2pfl.invitation.joining import join_by_code
-
-        return join_by_code(join)
     if join is not None:
         token = read_token(join)
         name = NetworkKey.of_token(token).name

@@ -16,6 +16,7 @@ from p2pfl.cli.options.join_code import (
     has_terminal,
     join_with_code,
     prompt_for_code,
+    read_code_from_prompt,
 )
 from p2pfl.cli.options.keys import exposed_key_warning, is_invitation_code, read_token, require_key_ring
 from p2pfl.cli.output import printing
@@ -64,7 +65,7 @@ def create(name: Name, json: options.Json = False) -> None:
         print_line(console, line)
 
 
-@app.command(epilog="Examples:\n\np2pfl network invite\n\np2pfl network invite home --minutes 30")
+@app.command(epilog="Examples:\n\np2pfl network invite\n\np2pfl network invite home --minutes 30 --peer hub:7470")
 def invite(
     name: Annotated[
         str | None,
@@ -73,27 +74,36 @@ def invite(
     minutes: Annotated[
         float, typer.Option(metavar="N", help="Number of minutes for which the code is valid (at most 60).")
     ] = 10.0,
+    peer: Annotated[str, typer.Option(metavar="HOST:PORT", help="A member that other sites can dial.")] = "",
+    port: Annotated[int | None, typer.Option(min=1, max=65535, metavar="N", help="This machine's open port.")] = None,
+    announce: Annotated[str, typer.Option(metavar="HOST[:PORT]", help="This machine's address for other sites.")] = "",
     interface: options.Interface = None,
     json: options.Json = False,
 ) -> None:
     """Invite another machine to a network by showing a short code that is valid for one attempt.
 
-    Run `p2pfl start` on the other machine and enter the code there. This command waits until that machine has joined.
-    Press Ctrl-C to cancel the invitation. Exits with status 1 if no machine joins.
+    Run `p2pfl start` on the other machine and enter the code there. For another site, send the line CODE@HOST:PORT,
+    which is shown if a member has an open port. This command waits until that machine has joined. Press Ctrl-C to
+    cancel the invitation. Exits with status 1 if no machine joins.
     """
     from p2pfl.invitation.inviting import invite as open_invitation
 
     console = printing.console(json)
     with console.status("creating an invitation …"):
-        invitation = open_invitation(name, interface=interface, minutes=minutes)
+        invitation = open_invitation(
+            name, interface=interface, minutes=minutes, peer=peer, port=port, announce=announce
+        )
     try:
         if json:
             fields = {"network": invitation.network, "code": invitation.code, "until": invitation.expires_at}
-            print_json({**fields, "addresses": invitation.addresses})
+            print_json({**fields, "addresses": invitation.addresses, "line": invitation.line or None})
         else:
             _print_invitation(console, invitation)
+        note = "" if json else invitation.note
         with console.status("") as status:
             while not invitation.wait(1.0):
+                if invitation.note != note:
+                    print_line(console, note := invitation.note)
                 remaining_s = max(0, round(invitation.expires_at - time.time()))
                 status.update(
                     f"waiting for the other machine to join ({remaining_s // 60}:{remaining_s % 60:02} remaining) …"
@@ -108,7 +118,13 @@ def invite(
 
 
 def _print_invitation(console: Console, invitation: "Invitation") -> None:
-    print_line(console, f"One machine can join network {invitation.network!r} with this code:\n")
+    if invitation.line:
+        print_line(console, f"One machine at any site can join network {invitation.network!r} with this line:\n")
+        print_line(console, f"    {invitation.line}\n", style="bold")
+        print_line(console, f"Send it, and run this there:  p2pfl network join {shell_quote(invitation.line)}\n")
+        print_line(console, "A machine on the same local network can use this short code instead:\n")
+    else:
+        print_line(console, f"One machine can join network {invitation.network!r} with this code:\n")
     console.print(Text(f"    {invitation.code}\n", style="bold"))
     for step_number, step in enumerate(invitation.instructions, start=1):
         print_line(console, f"{step_number}. {step}")
@@ -118,13 +134,16 @@ def _print_invitation(console: Console, invitation: "Invitation") -> None:
     )
     print_line(
         console,
-        "If the other machine cannot find the invitation, add this to its command:  --peer "
+        "If a machine on this network cannot find the invitation, add this to its command:  --peer "
         f"{shell_quote(invitation.addresses[0])}",
     )
+    if invitation.note:
+        print_line(console, invitation.note)
 
 
 @app.command(
-    epilog="Examples:\n\np2pfl network join\n\np2pfl network join 7-maple-violin\n\np2pfl network join key\n\n"
+    epilog="Examples:\n\np2pfl network join\n\np2pfl network join 7-maple-violin\n\n"
+    "p2pfl network join 7301958264417-tiger-canoe@hub.example.org:7470\n\np2pfl network join key\n\n"
     "p2pfl network join --replace key",
 )
 def join(
@@ -132,8 +151,8 @@ def join(
         str | None,
         typer.Argument(
             metavar="[CODE]",
-            help="The code that `p2pfl network invite` shows on a member's machine, or the path to a copy of that "
-            "machine's `key` file. Pass - to enter the key at a prompt.",
+            help="The code or line that `p2pfl network invite` shows on a member's machine, or the path to a copy of "
+            "that machine's `key` file. Pass - to enter the key at a prompt.",
             show_default="prompt for the code",
         ),
     ] = None,
@@ -146,7 +165,7 @@ def join(
     name: options.Name = None,
     peer: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Address of the inviting machine, needed if multicast is blocked."),
+        typer.Option(metavar="HOST:PORT", help="Address of the inviting machine, or of a member with an open port."),
     ] = None,
     interface: options.Interface = None,
     json: options.Json = False,
@@ -159,7 +178,8 @@ def join(
         raise UsageError(NO_TERMINAL_MESSAGE)
     file = file or prompt_for_code(console, interface, peers)
     if file is None:
-        raise UsageError(NO_INVITATION_MESSAGE)
+        typer.echo(NO_INVITATION_MESSAGE, err=True)
+        file = read_code_from_prompt()
     if is_invitation_code(file):
         ring = join_with_code(console, file, name=name, interface=interface, peers=peers, replace=replace).ring
     else:

@@ -10,7 +10,8 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options import common as options
-from p2pfl.cli.options.keys import exposed_key_warning, resolve_key_ring
+from p2pfl.cli.options.join_code import load_or_join_network
+from p2pfl.cli.options.keys import exposed_key_warning
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
@@ -76,12 +77,13 @@ def command(
     """
     console = printing.console(json)
     columns = _read_columns(data, column, missing, read_options(settings))
-    ring = resolve_key_ring(network, join)
+    ring, peers = load_or_join_network(console, network, join, name=name, interface=interface, peers=peer or ())
     if warning := exposed_key_warning(join) if join else "":
         printing.print_line(console, warning, style="yellow")
     column_bins = parse_bins(bins or (), column)
     with console.status("loading PyTorch …"):
         from p2pfl.live.statistics.secure_statistics import secure_statistics
+        from p2pfl.storage.keys.known_peers import load_join_addresses
 
     peer_command = _command_for_other_peers(column, bins or (), min_peers)
     results = secure_statistics(
@@ -95,7 +97,7 @@ def command(
         port=port,
         announce=tuple(announce or ()),
         forward=not no_forward,
-        peers=tuple(peer or ()),
+        peers=peers or load_join_addresses(ring.name),
         wait_s=wait,
         sinks=(_EventPrinter(console, ring.name, min_peers, peer_command),),
         dataset=str(data),

@@ -26,6 +26,7 @@ from p2pfl.storage.keys.admissions import load_admissions
 from p2pfl.storage.keys.identities import LockedIdentity, lock_identity
 from p2pfl.storage.keys.known_peers import (
     KnownPeer,
+    load_join_addresses,
     load_known_peers,
     load_ledger_states,
     store_known_peers,
@@ -237,6 +238,11 @@ class NetworkAccess:
         name = self.peer if self._active_ring is None else self._active_ring.key.alias(self.peer)
         return Announcement(name, self.tags[0], addresses, PROTOCOL_VERSIONS[1])
 
+    def record_addresses(self, addresses: tuple[str, ...]) -> None:
+        """Record where this peer listens and which addresses it was given, so that invitations can use their ports."""
+        if self._locked_identity is not None and self.ring is not None:
+            self._locked_identity.record_key_ring(self.ring, (*addresses[:1], *sorted(self.origins.user_provided)))
+
     def aliases(self, peer: PeerId) -> tuple[str, ...]:
         """Return the aliases that identify a peer on the LAN, one per accepted key."""
         return (peer,) if self._active_ring is None else tuple(key.alias(peer) for key in self._active_ring.keys)
@@ -250,10 +256,10 @@ class NetworkAccess:
         """Return the addresses of members from earlier runs on this machine, and register them in `origins`."""
         known_peers = load_known_peers(self.active_network) if self._ring_watch is not None else ()
         others = [peer for peer in known_peers if peer.peer != self.peer]
-        addresses = tuple(dict.fromkeys(a for peer in others for a in (*peer.given, *peer.addresses)))[
-            :_MAX_KNOWN_ADDRESSES
-        ]
-        self.origins.user_provided.update(a for peer in others for a in peer.given)
+        joined_at = load_join_addresses(self.network) if self._ring_watch is not None else ()
+        stored = (a for peer in others for a in (*peer.given, *peer.addresses))
+        addresses = tuple(dict.fromkeys((*joined_at, *stored)))[:_MAX_KNOWN_ADDRESSES]
+        self.origins.user_provided.update(joined_at, *(peer.given for peer in others))
         self.origins.unconfirmed.update(addresses)
         return addresses
 

@@ -61,6 +61,7 @@ class DiscoveryService:
             try:
                 while True:
                     access.changed.clear()
+                    access.record_addresses(self._get_addresses())
                     discovery.set_network_filter(access.tags)
                     await discovery.announce(access.announcement(self._get_addresses()))
                     await access.changed.wait()

@@ -55,6 +55,14 @@ class Proxy:
                     return True
         return False
 
+    def interception_error(self) -> ProxyError:
+        """Return the error for a TLS handshake through the proxy that a program other than p2pfl has answered."""
+        return ProxyError(
+            f"the proxy {self} intercepts TLS, or no p2pfl member accepts connections at this address: the handshake "
+            "was cut off or answered by another program. Ask your administrator to exempt this address from TLS "
+            "inspection."
+        )
+
     async def open_tunnel(self, sock: socket.socket, address: str) -> None:
         """Ask the proxy to join `sock`, which is connected to it, to `address`. Raise `ProxyError` if it refuses."""
         host, port = split_address(address)

@@ -21,7 +21,7 @@ from aiohttp.client_proto import ResponseHandler
 from p2pfl.errors import FetchError, Unreachable
 from p2pfl.network.addresses.dns import TrackingResolver
 from p2pfl.network.addresses.host_port import indirect_peer, join_address, split_address
-from p2pfl.network.addresses.proxy import ProxyError, configured_proxy
+from p2pfl.network.addresses.proxy import configured_proxy
 from p2pfl.network.addresses.sockets import PROXY_EXTRA_S, open_socket, proxy_for, proxy_in_use
 from p2pfl.network.addresses.source_binding import bound_socket_factory
 from p2pfl.network.http.connect_errors import (
@@ -105,11 +105,7 @@ class _VerifyingConnector(aiohttp.TCPConnector):
         except (ssl.SSLError, ConnectionResetError) as error:
             if (proxy := proxy_in_use(address)) is None or is_unknown_key_error(error):
                 raise
-            raise ProxyError(
-                f"the proxy {proxy} intercepts TLS, or no p2pfl member accepts connections at this address: the "
-                "handshake was cut off or answered by another program. Ask your administrator to exempt this address "
-                "from TLS inspection."
-            ) from error
+            raise proxy.interception_error() from error
         return protocol
 
     async def connect(

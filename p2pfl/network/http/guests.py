@@ -1,8 +1,8 @@
 """Lets a stranger who knows a ticket reach a listener of this process through the port of a member."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 
 from p2pfl.errors import Unreachable
 from p2pfl.network.http.admission import ConnectionAcceptor
@@ -18,7 +18,8 @@ async def accept_guests(
     addresses: Sequence[str],
     credentials: TlsCredentials,
     acceptor: ConnectionAcceptor,
-    interface: str | None = None,
+    interface: str | None,
+    on_failure: Callable[[str], None],
 ) -> AsyncIterator[dict[str, tuple[str, ...]]]:
     """Pass the connections that present `ticket` at the given members to `acceptor` while the context is active.
 
@@ -28,6 +29,7 @@ async def accept_guests(
     Args:
         ticket: 32 hexadecimal digits that strangers cannot guess.
         credentials: The credentials of a member of the network.
+        on_failure: Callback that receives the reason for each address at which no member has agreed.
     """
     limits, reached = TransportLimits(), {}
     endpoint = LocalEndpoint(
@@ -42,10 +44,13 @@ async def accept_guests(
         paths = PathFinder(endpoint, limits, client.open_forwarder_link)
 
         async def register(address: str) -> None:
-            with suppress(Unreachable):
+            try:
                 greeting = (await paths.connect_to_forwarder(address)).greeting
-                if greeting is not None and greeting.forwards:
-                    reached[address] = greeting.addresses
+                if greeting is None or not greeting.forwards:
+                    raise Unreachable(f"{address}: the member does not forward connections")
+                reached[address] = greeting.addresses
+            except Unreachable as error:
+                on_failure(str(error))
 
         try:
             await asyncio.gather(*map(register, addresses))

@@ -55,7 +55,7 @@ async def open_with_ticket(
         while reply != _CONFIRMATION:
             reply += (received := await loop.sock_recv(sock, len(_CONFIRMATION) - len(reply)))
             if not received or not _CONFIRMATION.startswith(reply):
-                raise ConnectionResetError("the ticket was not accepted")
+                raise (ssl.SSLError if received else ConnectionResetError)("the ticket was not accepted")
     except BaseException:
         sock.close()
         raise

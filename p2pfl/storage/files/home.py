@@ -5,6 +5,7 @@
     networks/NAME/identities/PEER.json    a peer's private key and start count
     networks/NAME/identities/PEER.former.json    a duplicated identity that was replaced, kept to resume its runs
     networks/NAME/peers.json              the IDs, names and addresses of the members of recent runs
+    networks/NAME/addresses.json          the addresses through which this machine joined the network
     networks/NAME/ledgers.json            the latest known state of each member's privacy ledger
     networks/NAME/admissions.json         signed records of which member admitted which peer
     training/                             keyed hashes of the rows that runs trained on (see `training_records`)

@@ -3,6 +3,7 @@
 import os
 import re
 import secrets
+from collections.abc import Iterable
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
@@ -21,6 +22,7 @@ from p2pfl.types import PeerId
 
 _STARTS_SHIFT = 16  # incarnation = starts << 16, which leaves 65,536 incarnations per run for refutations
 _MAX_PEERS_PER_NAME = 1000
+_MAX_NOTED_ADDRESSES, _MAX_NOTED_ADDRESS_BYTES = 8, 100  # a lock file's note is limited to 1,024 bytes
 _REPLACED_SUFFIX = ".former"  # file name suffix of identities that were replaced
 
 
@@ -34,6 +36,7 @@ class _LockNote(msgspec.Struct, frozen=True):
     pid: int
     tag: str = ""
     banned: int = 0
+    addresses: tuple[str, ...] = ()
 
 
 class RunningLocalPeer(msgspec.Struct, frozen=True):
@@ -43,6 +46,7 @@ class RunningLocalPeer(msgspec.Struct, frozen=True):
     pid: int
     tag: str  # tag of the peer's network key, or empty if not yet known
     banned: int  # number of peers on its ban list
+    addresses: tuple[str, ...] = ()  # an address at which the peer listens, followed by those that its user provided
 
 
 class LockedIdentity:
@@ -54,9 +58,10 @@ class LockedIdentity:
         self.incarnation = stored.starts << _STARTS_SHIFT
         self._lock = lock
 
-    def record_key_ring(self, ring: KeyRing) -> None:
-        """Record in the lock file which network key the peer uses, for `p2pfl network rotate` and `list`."""
-        note = _LockNote(os.getpid(), ring.key.tag, len(ring.banned))
+    def record_key_ring(self, ring: KeyRing, addresses: Iterable[str] = ()) -> None:
+        """Record the peer's network key and addresses in the lock file, for the `p2pfl network` commands."""
+        short = tuple(address for address in addresses if len(address.encode()) <= _MAX_NOTED_ADDRESS_BYTES)
+        note = _LockNote(os.getpid(), ring.key.tag, len(ring.banned), short[:_MAX_NOTED_ADDRESSES])
         try:
             self._lock.write_note(msgspec.json.encode(note))
         except OSError:
@@ -158,7 +163,7 @@ def running_peers(network: str) -> list[RunningLocalPeer]:
                 lock_note = msgspec.json.decode(note, type=_LockNote)
             except msgspec.MsgspecError:
                 lock_note = _LockNote(0)  # the peer is still starting
-            peers.append(RunningLocalPeer(name, lock_note.pid, lock_note.tag, lock_note.banned))
+            peers.append(RunningLocalPeer(name, lock_note.pid, lock_note.tag, lock_note.banned, lock_note.addresses))
     return peers
 
 

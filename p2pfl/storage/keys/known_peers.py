@@ -60,6 +60,20 @@ def known_peer_names(network: str | None = None) -> dict[PeerId, str]:
     return {entry.peer: entry.name for network_name in all_networks for entry in load_known_peers(network_name)}
 
 
+def store_join_address(network: str, address: str) -> None:
+    """Store the address through which this machine joined a network, for all later commands. Raises UsageError."""
+    addresses = tuple(dict.fromkeys((address, *load_join_addresses(network))))
+    _join_addresses_file(network).write(addresses[:_MAX_USER_ADDRESSES])
+
+
+def load_join_addresses(network: str) -> tuple[str, ...]:
+    """Load the addresses through which this machine joined a network, or none if the file is missing or damaged."""
+    try:
+        return _join_addresses_file(network).read() or ()
+    except UsageError:
+        return ()
+
+
 def store_ledger_states(network: str, states: Mapping[PeerId, SignedLedgerHead]) -> None:
     """Store the signed states of other peers' privacy ledgers, so that later runs can detect a modified ledger.
 
@@ -84,6 +98,10 @@ def load_ledger_states(network: str) -> dict[PeerId, SignedLedgerHead]:
 def _peers_file(network: str) -> JsonFile[tuple[KnownPeer, ...]]:
     path = network_folder(network) / "peers.json"
     return JsonFile(path, tuple[KnownPeer, ...], error_path=path)
+
+
+def _join_addresses_file(network: str) -> JsonFile[tuple[str, ...]]:
+    return JsonFile(network_folder(network) / "addresses.json", tuple[str, ...])
 
 
 def _ledgers_file(network: str) -> JsonFile[dict[PeerId, SignedLedgerHead]]:

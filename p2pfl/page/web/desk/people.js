@@ -167,7 +167,8 @@ function memberStatus({ present, doing, out }) {
  * @param state "open", "used", "spent" (after a failed attempt) or "over" (expired).
  * @param focus Whether the user has just requested this invitation.
  */
-function Invitation({ network, code, minutes, state, steps, addresses, outcome, focus, busy, invite, close }) {
+function Invitation({ network, code, line, note, minutes, state, steps, addresses, outcome, ...controls }) {
+  const { focus, busy, invite, close } = controls;
   const heading = useRef(null);
   useEffect(() => {
     // The clicked button was removed, so focus the heading unless the user is typing elsewhere.
@@ -180,17 +181,22 @@ function Invitation({ network, code, minutes, state, steps, addresses, outcome, 
     return html`
       <div class="invitation">
         <h4 tabindex="-1" ref=${heading}>Invitation to <bdi>${network}</bdi></h4>
+        ${line &&
+        html`<p>For a machine at another site, send this line. It is entered there in place of a code.</p>
+          <p class="line">${line}</p>
+          <p>A machine on the same local network can use this short code instead:</p>`}
         <p class="code">${code}</p>
         <p>This code is valid for one person and one attempt. It expires in ${count(minutes, "minute")}.</p>
         <ol>
           ${steps.map((step) => html`<li>${step}</li>`)}
         </ol>
         <p class="soft">
-          Share the code only with the person you are inviting, who will have the same rights as you. The other machine
-          must be on the same local network, such as the same Wi-Fi. If it does not find the invitation, also enter this
-          address there:${" "}
+          Share the code only with the person you are inviting, who will have the same rights as you. This code works only
+          on the same local network, such as the same Wi-Fi. If the other machine does not find the invitation, also
+          enter this address there:${" "}
           <bdi>${addresses.join(" or ")}</bdi>
         </p>
+        ${note && html`<p class="soft">${note}</p>`}
         <div class="actions"><button disabled=${busy} onClick=${close}>Withdraw this code</button></div>
       </div>
     `;
@@ -281,7 +287,7 @@ function Join({ act, onEntered, canRejoin }) {
           spellcheck=${false}
           required
         />
-        <span class="help">Ask a member of the network to click “Invite somebody” and give you the code.</span>
+        <span class="help">Ask a member of the network to click “Invite somebody” and send you the code or line.</span>
       </label>
       <details>
         <summary>If no invitation is found</summary>
@@ -331,7 +337,7 @@ function useInvitations(act) {
 
 function invitationStatus(open) {
   if (open === null) return "Searching for invitations on the local network …";
-  if (open.length === 0) return "No open invitation was found yet. New invitations are detected automatically.";
+  if (open.length === 0) return "No open invitation was found nearby yet. A line from another site works anyway.";
   if (open.length === 1) return `An invitation is open. Its code begins with ${open[0]}.`;
   return `${count(open.length, "invitation")} are open. Their codes begin with ${open.join(", ")}.`;
 }
