@@ -4,23 +4,32 @@ python -m tests.benchmarks.sites {nat,bad-network,transfer,failover,scanners} --
 """
 
 import argparse
+import asyncio
 import hashlib
 import json
 import os
+import re
+import signal
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from p2pfl.errors import LinkClosed
+from p2pfl.network.addresses.host_port import indirect_address
+from p2pfl.network.http.transport import HttpTransport
+from p2pfl.network.transport import Link, TransportHandlers, body_from_blocks
 from tests.support.internet import Internet, internet, internet_blocker
 from tests.support.live import Event, Live, LiveProcess
 from tests.support.namespaces import Host, lan
 from tests.support.scanner import start_scanner
+from tests.support.transports import credentials
 
 NAMES = ("hub", "north", "south", "east", "west")
 PORT = 443  # the only port to which the proxy connects
@@ -38,7 +47,11 @@ class Outcome:
     arrived: int  # number of models that were averaged by their receivers
     expected: int
     model: str  # digest of the final weights; on the grid, where owners sample batches secretly, the accuracy
-    declared_dead: int
+    incidents: Counter[str]  # how often a member was declared dead, or a model was lost for each reason
+
+    def __str__(self) -> str:
+        deaths, losses = self.incidents["dead"], {key: count for key, count in self.incidents.items() if key != "dead"}
+        return f"{self.arrived} of {self.expected} models arrived{f' {losses}' if losses else ''}, {deaths} declared dead, {self.model}"
 
 
 def slow_model() -> Any:
@@ -76,8 +89,9 @@ def read_events(path: Path, event: str) -> list[Event]:
     return [record for record in map(json.loads, path.read_text().splitlines()) if record["event"] == event]
 
 
-def count_deaths(logs: Sequence[Path]) -> int:
-    return sum(gone["reason"] == "dead" for log in logs for gone in read_events(log, "PeerGone"))
+def count_incidents(logs: Sequence[Path]) -> Counter[str]:
+    events = [event for log in logs for kind in ("PeerGone", "ShareRejected") for event in read_events(log, kind)]
+    return Counter(event["reason"] for event in events if event["reason"] != "left")
 
 
 def train(hosts: Sequence[Host], mode: str, rounds: int, idle_s: float = 0) -> Outcome:
@@ -95,7 +109,7 @@ def train(hosts: Sequence[Host], mode: str, rounds: int, idle_s: float = 0) -> O
         finished = [event for log in logs for event in read_events(log, "RoundFinished")]
         arrived = sum(event["neighbors"] - event["missing"] for event in finished)
         models = [json.loads((folder / "summary.json").read_text())["model"] for folder in folders]
-        return Outcome(arrived, 5 * 4 * rounds, weights_digest(models), count_deaths(logs))
+        return Outcome(arrived, 5 * 4 * rounds, weights_digest(models), count_incidents(logs))
 
 
 def propose(hosts: Sequence[Host], desk: Host, rounds: int, idle_s: float = 0) -> Outcome:
@@ -124,7 +138,7 @@ def propose(hosts: Sequence[Host], desk: Host, rounds: int, idle_s: float = 0) -
         run = json.loads("\n".join(result.out))
         assert Path(run["model"]).exists()
         arrived = sum(sum((owner["averaged_with"] or {}).values()) for owner in run["owners"])
-        return Outcome(arrived, 5 * 4 * rounds, f"accuracy {run['metrics']['accuracy']:.1%}", count_deaths(logs))
+        return Outcome(arrived, 5 * 4 * rounds, f"accuracy {run['metrics']['accuracy']:.1%}", count_incidents(logs))
 
 
 def weights_digest(paths: Sequence[str]) -> str:
@@ -146,11 +160,73 @@ def compare_with_lan(mode: str, rounds: int, is_bad: bool) -> None:
         seconds, lost = time.monotonic() - start, net.lost_packets()
     with lan(6) as (*hosts, desk):
         near = propose(hosts, desk, rounds) if mode == "grid" else train(hosts, mode, rounds)
-    print(
-        f"{mode}: {far.arrived} of {far.expected} models arrived (LAN: {near.arrived}), all members finished, "
-        f"{far.declared_dead} declared dead, {far.model} (LAN: {near.model}), "
-        f"{lost} packets lost, {seconds:.0f} s"
-    )
+    print(f"{mode}, across sites: {far}; {lost} packets lost, {seconds:.0f} s\n{mode}, on a LAN:     {near}")
+
+
+def run_transport(arguments: tuple[str, str, str, int, int]) -> None:
+    """Run one transport of `measure_transfer`. The receiver prints the seconds of each download, and exits."""
+    role, hub_address, sender_address, size, repeats = arguments
+    body, sender = memoryview(os.urandom(size if role == "sender" else 0)), credentials(2).peer
+
+    async def read_link(link: Link) -> None:
+        with suppress(LinkClosed):
+            await link.receive()
+
+    async def run() -> None:
+        local = credentials(("hub", "sender", "receiver").index(role) + 1)
+        transport = HttpTransport(port=PORT, advertised=tuple, credentials=local)
+        async with transport.serve(
+            TransportHandlers(read_link, lambda *_: body_from_blocks(body), lambda *_: None, bytes)
+        ):
+            link = asyncio.Event().wait() if role == "hub" else read_link(await transport.connect(hub_address))
+            reading = asyncio.create_task(link)
+            while role != "hub" and not transport.paths.has_forwarders:
+                await asyncio.sleep(0.01)
+            print("ready", flush=True)
+            if role != "receiver":
+                await reading
+            buffer = memoryview(bytearray(size))
+            for _ in range(repeats):
+                for path, address in (("direct", sender_address), ("forwarded", indirect_address(sender))):
+                    start = time.monotonic()
+                    await transport.fetch(address, "model", local.peer, buffer, sender)
+                    print(path, time.monotonic() - start, flush=True)
+
+    asyncio.run(run())
+
+
+def memory_mb(process: LiveProcess, field: str) -> float:
+    return int(re.findall(rf"{field}:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text())[0]) * 1024 / 1e6
+
+
+def measure_transfer(megabytes: int, repeats: int) -> None:
+    """Download a body from a site alternately through its forwarded port and through a forwarding member."""
+    with internet() as net, machines(1) as (live,):
+        hub_host, site = net.public_host(PORT), net.site(forwarded_ports={8443: PORT})
+        settings = (f"{hub_host.address}:{PORT}", f"{site.public_address}:8443", megabytes * 10**6, repeats)
+
+        def start(role: str, host: Host) -> LiveProcess:
+            process = live.fork(role, run_transport, (role, *settings), host)
+            live.wait_until(f"the {role} is ready", lambda: process.output_contains("ready"))
+            return process
+
+        hub = start("hub", hub_host)
+        start("sender", site.host)
+        Path(f"/proc/{hub.pid}/clear_refs").write_text("5")  # resets the peak memory
+        before_mb = memory_mb(hub, "VmRSS")
+        finish([receiver := start("receiver", net.site().host)])
+        direct, forwarded = (
+            median(megabytes / float(line.split()[1]) for line in receiver.out if line.startswith(path))
+            for path in ("direct", "forwarded")
+        )
+        print(
+            f"direct {direct:.0f} MB/s, forwarded {forwarded:.0f} MB/s, ratio {forwarded / direct:.2f}; the forwarding "
+            f"member passed on {sent_mb(hub_host):.0f} MB with {memory_mb(hub, 'VmHWM') - before_mb:.1f} MB more memory"
+        )
+
+
+def sent_mb(host: Host) -> float:
+    return int(host.run("cat", "/sys/class/net/eth0/statistics/tx_bytes")) / 1e6
 
 
 def start_scalar_peers(live: Live, hosts: Sequence[Host], hub: Host, **settings: Any) -> list[LiveProcess]:
@@ -162,6 +238,37 @@ def start_scalar_peers(live: Live, hosts: Sequence[Host], hub: Host, **settings:
         peers.append(live.peer(f"p{seat}", host, seat=str(seat), topology="complete", **address, **settings))
     live.wait_for_event(peers, "RoundFinished", round=3)
     return peers
+
+
+def measure_failover(power_loss: bool) -> None:
+    """Kill the member that forwards all models of four sites, after a second one has joined."""
+    with internet() as net, machines(1) as (live,):
+        first_host, *hosts = five_sites(net)
+        second_host = net.public_host(PORT)
+        first = live.command("first", "forward", "--name", "first", "--port", str(PORT), host=first_host)
+        peers = start_scalar_peers(live, hosts, first_host)
+        flags = ("--name", "second", "--port", str(PORT), *address_flags(second_host, first_host))
+        live.command("second", "forward", *flags, host=second_host)
+        live.wait_for_event(peers, "RoundFinished", round=peers[0].rounds()[-1] + 30)
+        print(
+            f"Sent before the failure: {sent_mb(first_host):.0f} MB by the first, {sent_mb(second_host):.0f} MB by the second"
+        )
+        if power_loss:
+            first_host.set_link("down")
+        failed_at = first.signal(signal.SIGKILL)
+        last_round = max(peer.rounds()[-1] for peer in peers)
+
+        def senders(peer: LiveProcess) -> set[str]:
+            shares = peer.find_events("ShareReceived")
+            return {share["other"] for share in shares if share["round"] > last_round and share["at"] > failed_at + 0.1}
+
+        recovered_at = live.wait_until("models from all", lambda: all(len(senders(peer)) == 3 for peer in peers))
+        deaths = sum(len(peer.find_events("PeerGone", other=other.id)) for peer in peers for other in peers)
+        lost = sum(event["missing"] for peer in peers for event in peer.find_events("RoundFinished"))
+        print(
+            f"Every peer had a new model from every other after {recovered_at - failed_at:.1f} s; {lost} models lost, "
+            f"{deaths} peers declared dead"
+        )
 
 
 def measure_scanners(seconds: float) -> None:
@@ -204,6 +311,15 @@ def main() -> None:
         command.add_argument("mode", choices=MODES)
         command.add_argument("--rounds", type=int, default=rounds)
         command.set_defaults(measure=compare_with_lan, is_bad=name == "bad-network")
+    command = commands.add_parser("transfer", help="a large body through a forwarding member, compared with direct")
+    command.add_argument("--megabytes", type=int, default=200)
+    command.add_argument("--repeats", type=int, default=5)
+    command.set_defaults(measure=measure_transfer)
+    command = commands.add_parser("failover", help="the forwarding member is killed, and a second one takes over")
+    command.add_argument(
+        "--power-loss", action="store_true", help="also drop all its packets, so that no reset is sent"
+    )
+    command.set_defaults(measure=measure_failover)
     command = commands.add_parser("scanners", help="training while mock scanners connect to the open port")
     command.add_argument("--seconds", type=float, default=30)
     command.set_defaults(measure=measure_scanners)

@@ -74,7 +74,7 @@ class Homes:
         """Start a peer on the given machine that trains until it is stopped."""
         shared = {"rounds": 0, "steps": 4, "min_peers": len(NAMES), "topology": "complete", "step_s": 0.1}
         spec = {"name": name, "network": self.live.network, "interface": LOOPBACK, **shared, **settings}
-        return self.live._fork(name, run_peer_with_home, (str(self.folder / name), spec))
+        return self.live.fork(name, run_peer_with_home, (str(self.folder / name), spec))
 
 
 @pytest.fixture

@@ -200,7 +200,7 @@ class Live:
         if not settings.get("insecure"):
             # If the test overrides the network name, reuse the same secret under that name.
             spec.setdefault("key", NetworkKey(spec["network"], self.key.secret).token)
-        return self._fork(name, _peer_main, spec, host)
+        return self.fork(name, _peer_main, spec, host)
 
     def command(
         self, name: str, *arguments: str, host: Host | None = None, fork: bool = True, package: Path | None = None
@@ -213,7 +213,7 @@ class Live:
         """
         if package is not None or not fork:
             return self._start(name, [sys.executable, "-m", "p2pfl.cli.app", *arguments], package or _ROOT)
-        return self._fork(name, _run_cli, arguments, host)
+        return self.fork(name, _run_cli, arguments, host)
 
     def start(
         self, name: str, *flags: str, host: Host | None = None, fork: bool = True, package: Path | None = None
@@ -272,7 +272,8 @@ class Live:
         assert process.stderr is not None
         return self._register(LiveProcess(name, process, process.stdout, process.stderr, self._new_output))
 
-    def _fork(self, name: str, function: Callable[..., None], argument: Any, host: Host | None = None) -> LiveProcess:
+    def fork(self, name: str, function: Callable[..., None], argument: Any, host: Host | None = None) -> LiveProcess:
+        """Start a child process that calls `function(argument)`."""
         pipes = [self._context.Pipe(duplex=False) for _ in range(2)]
         writers = [writer for _, writer in pipes]
         namespace = None if host is None else host.namespace
