@@ -51,7 +51,8 @@ class Outcome:
 
     def __str__(self) -> str:
         deaths, losses = self.incidents["dead"], {key: count for key, count in self.incidents.items() if key != "dead"}
-        return f"{self.arrived} of {self.expected} models arrived{f' {losses}' if losses else ''}, {deaths} declared dead, {self.model}"
+        arrived = f"{self.arrived} of {self.expected} models arrived"
+        return f"{arrived}{f' (lost: {losses})' if losses else ''}, {deaths} declared dead, {self.model}"
 
 
 def slow_model() -> Any:
@@ -180,7 +181,7 @@ def run_transport(arguments: tuple[str, str, str, int, int]) -> None:
         ):
             link = asyncio.Event().wait() if role == "hub" else read_link(await transport.connect(hub_address))
             reading = asyncio.create_task(link)
-            while role != "hub" and not transport.paths.has_forwarders:
+            while role != "hub" and not transport.paths.has_forwarders:  # noqa: ASYNC110 (there is no event)
                 await asyncio.sleep(0.01)
             print("ready", flush=True)
             if role != "receiver":
@@ -250,9 +251,7 @@ def measure_failover(power_loss: bool) -> None:
         flags = ("--name", "second", "--port", str(PORT), *address_flags(second_host, first_host))
         live.command("second", "forward", *flags, host=second_host)
         live.wait_for_event(peers, "RoundFinished", round=peers[0].rounds()[-1] + 30)
-        print(
-            f"Sent before the failure: {sent_mb(first_host):.0f} MB by the first, {sent_mb(second_host):.0f} MB by the second"
-        )
+        print(f"Before the failure, the two sent {sent_mb(first_host):.0f} and {sent_mb(second_host):.0f} MB")
         if power_loss:
             first_host.set_link("down")
         failed_at = first.signal(signal.SIGKILL)
@@ -326,6 +325,7 @@ def main() -> None:
     options = vars(parser.parse_args())
     if blocker := internet_blocker():
         sys.exit(blocker)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the namespaces are removed
     options.pop("measure")(**options)
 
 
