@@ -7,7 +7,16 @@ from p2pfl.live.access.discovery import no_discovery
 from p2pfl.network.http.transport import HttpTransport
 from p2pfl.protocol.membership.membership import MemberConfig
 from p2pfl.protocol.membership.records import sign_record
-from p2pfl.protocol.messages import PROTOCOL_VERSIONS, Ack, Hello, MemberRecord, MembershipUpdate, Ping, Suspicion
+from p2pfl.protocol.messages import (
+    PROTOCOL_VERSIONS,
+    Ack,
+    Hello,
+    MemberRecord,
+    MembershipUpdate,
+    Ping,
+    Probe,
+    Suspicion,
+)
 from p2pfl.protocol.participant import Dial, Effect, LinkLost, LinkOpened, MessageReceived, Send
 from tests.support.nodes import EventWaiter, PeerGroup, ToyLearner, run_scenario
 from tests.support.virtual import identity
@@ -73,3 +82,13 @@ def test_introduces_the_peers_of_successive_runs() -> None:
                 await watch.wait_for(PeerGone, 2 * run, reason="left")
 
     run_scenario(scenario())
+
+
+def test_pings_a_peer_for_another_and_passes_the_reply_on() -> None:
+    roster = new_roster()
+    connect(roster, 1, record(1))
+    connect(roster, 2, record(2))
+    (ping,) = roster.handle(MessageReceived(1, Probe(7, identity(2).peer)), 1.0)
+    assert ping.link == 2
+    assert roster.handle(MessageReceived(2, Ack(ping.message.number, 1, b"digest")), 1.0) == [Send(1, Ack(7, 1))]
+    assert roster.handle(MessageReceived(2, Ack(ping.message.number, 1, b"digest")), 9.0) == []

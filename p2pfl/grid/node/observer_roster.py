@@ -10,14 +10,23 @@ from msgspec.structs import replace
 
 from p2pfl.events import PeerGone
 from p2pfl.grid.node.roster import Roster
+from p2pfl.protocol.membership.detector import FailureDetector, SwimConfig
+from p2pfl.protocol.membership.membership import MemberConfig
+from p2pfl.protocol.membership.probing import Prober
 from p2pfl.protocol.membership.table import DEPARTED_STATES
-from p2pfl.protocol.messages import Ack, Goodbye, MemberRecord, Message, Ping, Suspicion
+from p2pfl.protocol.messages import Ack, Goodbye, MemberRecord, Message, Ping, Probe, Suspicion
 from p2pfl.protocol.participant import Close, Effect, Emit, Event, LinkId, LinkLost, Send
 from p2pfl.types import PeerId
 
 
 class ObserverRoster(Roster):
     """A roster that introduces training peers to each other and answers their failure detectors."""
+
+    def __init__(self, config: MemberConfig) -> None:
+        super().__init__(config)
+        layer, swim = self._membership, SwimConfig()
+        detector = FailureDetector(layer.table.me.peer, swim)  # never polled, because this node only pings for others
+        self._prober = Prober(layer.table, layer.links, layer.messenger, layer.disseminator, detector, swim)
 
     def _handle(self, event: Event, now: float) -> Sequence[Effect]:
         peer = self._membership.links.remote_peer(event.link) if isinstance(event, LinkLost) else None
@@ -32,6 +41,10 @@ class ObserverRoster(Roster):
         match message:
             case Ping(number):  # the reply has no digest, because the tables always differ
                 return [Send(link, Ack(number, me.incarnation))]
+            case Probe() if sender := self.peer_for_link(link):  # keeps peers alive whose forwarder has gone silent
+                return self._prober.handle_probe_request(sender, message)
+            case Ack(number, incarnation) if sender := self.peer_for_link(link):
+                return self._prober.handle_ack(sender, Ack(number, incarnation), now)
             case Suspicion(peer, incarnation) if peer == me.peer:
                 return self._membership.disseminator.schedule_refutation(incarnation, now)
             case Goodbye(record):
