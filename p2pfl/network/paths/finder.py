@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 from p2pfl.errors import LinkClosed, Unreachable
 from p2pfl.network.addresses.sockets import proxy_in_use
@@ -107,6 +108,7 @@ class PathFinder:
         self._last_paths: dict[PeerId, LinkPath] = {}  # of peers whose control link has closed
         self._entry_addresses: dict[PeerId, str] = {}  # see `lost_entry_addresses`
         self._forwarder_used: dict[PeerId, PeerId] = {}  # for the latest connection to each peer
+        self._forwarder_by_stream: WeakKeyDictionary[socket.socket, PeerId] = WeakKeyDictionary()
         self._failed_at: dict[PeerId, float] = {}  # time at which each forwarder last failed
         self._kept_addresses: set[str] = set()  # addresses to which forwarder links are kept open
         self._signal_rate = SenderRateLimiter(_SIGNALS_PER_S, _SIGNAL_BURST)
@@ -199,6 +201,7 @@ class PathFinder:
                 reasons.append(f" ({error})")
             else:
                 _remember(self._forwarder_used, peer, link.peer)
+                self._forwarder_by_stream[sock] = link.peer
                 return sock
         raise OSError(f"no member could forward the connection{''.join(dict.fromkeys(reasons))}")
 
@@ -315,6 +318,10 @@ class PathFinder:
         self._links[link.peer].remove(link)
         if not self._links[link.peer]:
             del self._links[link.peer]
+            for sock, forwarder in list(self._forwarder_by_stream.items()):
+                if forwarder == link.peer:  # TCP keepalive cannot detect the loss, if a proxy answers the probes
+                    with suppress(OSError):  # already closed
+                        sock.shutdown(socket.SHUT_RDWR)
 
     def _on_signal(self, link: SignalLink, text: str) -> None:
         if not self._signal_rate.try_acquire(link.peer, asyncio.get_running_loop().time()):
