@@ -275,6 +275,20 @@ class IsolationChanged(_Event, frozen=True):
     isolated: bool
 
 
+class LinkChanged(_Event, frozen=True):
+    """Event emitted when the path to a connected peer is first known, and whenever it changes.
+
+    Attributes:
+        other: The ID of the other peer.
+        kind: "direct", "called back" (only one of the two peers can dial) or "forwarded" (neither can).
+        forwarder: The name of the member that forwards the connection, or empty.
+    """
+
+    other: PeerId
+    kind: str
+    forwarder: str = ""
+
+
 class Warned(_Event, frozen=True):
     """Event that reports a warning to the user without stopping the run.
 
@@ -363,6 +377,7 @@ RunEvent: TypeAlias = (
     | RoundsSkipped
     | RoundFinished
     | IsolationChanged
+    | LinkChanged
     | Warned
     | Finished
     | CallAnswered

@@ -89,6 +89,11 @@ def format_names(
     return ", ".join(names)
 
 
+def format_path(kind: str, forwarder: str) -> str:
+    """Describe the path of a link, as in "direct" or "forwarded by hub"."""
+    return f"{kind} by {forwarder}" if forwarder else kind
+
+
 def format_columns(rows: Iterable[Sequence[str]]) -> str:
     """Format rows of strings as a plain-text table with left-aligned columns."""
     lines = list(rows)

@@ -2,10 +2,11 @@
 
 import asyncio
 import secrets
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from p2pfl.doctor.findings import Finding, note, problem
+from p2pfl.doctor.inbound import check_inbound, probe_inbound
 from p2pfl.doctor.machine import (
     check_descriptor_limit,
     check_home_folder,
@@ -24,20 +25,26 @@ from p2pfl.doctor.reachability import (
     probe_peers,
 )
 from p2pfl.errors import UsageError
+from p2pfl.live.monitors.link_monitor import OPEN_PORT_ADVICE
 from p2pfl.network.addresses.host_port import parse_host
 from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
+from p2pfl.network.addresses.sockets import resolve_host
+from p2pfl.network.addresses.source_binding import is_on_local_subnet
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.discovery.mdns import NO_INTERFACE_WARNING, discover_peers
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import DEFAULT_PORT
+from p2pfl.network.paths.reachability import Reachability
 from p2pfl.printable import pluralize
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS
 from p2pfl.storage.files.home import home
+from p2pfl.storage.keys.known_peers import load_known_peers
 from p2pfl.storage.keys.network_keys import exposed_paths, load_key_ring, networks
 from p2pfl.trust.identity import SECRET_BYTES, Identity
-from p2pfl.trust.network_key import KeyRing, check_network_name
+from p2pfl.trust.network_key import GRID_PURPOSE, KeyRing, check_network_name
 
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 30)  # ports that a peer tries by default, in order
+_MAX_REMEMBERED_ADDRESSES = 8
 
 
 @dataclass(frozen=True)
@@ -49,6 +56,7 @@ class Diagnosis:
     candidates: tuple[PeerCandidate, ...]
     answers: tuple[PeerProbeResult, ...]
     findings: tuple[Finding, ...]
+    reachability: Reachability | None = None  # None if no member has tried to dial this machine
 
     @property
     def healthy(self) -> bool:
@@ -60,16 +68,18 @@ class Diagnosis:
         members = [result for result in remote_probe_results(self.answers, self.nics) if result.member]
         announced = {result.address: result.peer for result in members if result.peer}
         count = len({announced.get(result.address, result.address) for result in members})
-        if not count:
+        if not count and self.reachability is None:
             return (
                 "no problem found on this machine. No peer on another machine answered, so connections to and from "
                 "other machines were not tested. To test them, start a peer on another machine, or pass its address "
                 "with --peer."
             )
-        return (
-            f"no problem found. This machine can reach {pluralize(count, 'peer')} on other machines. Incoming "
-            "connections were not tested. To test them, run p2pfl doctor on the other machines too."
-        )
+        inbound = "Incoming connections were not tested. To test them, run p2pfl doctor on the other machines too."
+        if self.reachability is not None:
+            reached_at = ", ".join(self.reachability.addresses)
+            inbound = f"Members can dial it at {reached_at}." if reached_at else "It needs no open port."
+        outbound = f"can reach {pluralize(count, 'peer')} on other machines" if count else "has links to other members"
+        return f"no problem found. This machine {outbound}. {inbound}"
 
 
 async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]) -> Diagnosis:
@@ -77,7 +87,8 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
 
     Args:
         network: Name of the network to check, or None for all networks whose key is on this machine.
-        addresses: Addresses (host:port) of peers to probe in addition to the discovered ones.
+        addresses: Addresses (host:port) of peers to probe in addition to the discovered ones. If there are none, the
+            addresses that the user gave in earlier runs are probed, and their failures are only notes.
 
     Raises:
         UsageError: An address or the network name is invalid.
@@ -93,18 +104,36 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
         findings += report_exposed_paths(*exposed_paths(ring.name))
     active_nics = [nic for nic in all_nics if nic.up and nic.addresses and not nic.is_virtual]
     listen_task = asyncio.create_task(probe_multicast(active_nics, seconds))
-    candidates, warnings = await _discover_with_warnings(seconds)
+    warnings: list[str] = []
+    candidates = await discover_peers(seconds, None, warnings.append)
     multicast_results = await listen_task
     findings += [note("discovery", "this machine", warning) for warning in warnings if warning != NO_INTERFACE_WARNING]
-    credentials = [TlsCredentials(Identity(secrets.token_bytes(SECRET_BYTES)), ring) for ring in rings]
-    targets = [(address, "", "") for address in addresses]
+    all_rings = [*rings, *(ring.beside(GRID_PURPOSE) for ring in rings)]
+    credentials = [TlsCredentials(Identity(secrets.token_bytes(SECRET_BYTES)), ring) for ring in all_rings]
+    remembered = (address for ring in all_rings for peer in load_known_peers(ring.name) for address in peer.given)
+    seeds = addresses or list(dict.fromkeys(remembered))[:_MAX_REMEMBERED_ADDRESSES]
+    targets = [(address, "", "") for address in seeds]
     targets += [(address, peer.peer, peer.network) for peer in candidates for address in peer.addresses]
     probe_results = await probe_peers(targets, credentials)
-    findings += check_multicast(all_nics, multicast_results, len(remote_probe_results(probe_results, all_nics)))
-    findings += _check_network_keys(candidates, network, rings)
-    tags = {key.tag for ring in rings for key in ring.keys}
+    remote = remote_probe_results(probe_results, all_nics)
+    nearby = {address for address, _, _ in targets if is_on_local_subnet(await resolve_host(address))}
+    is_across_sites = bool(seeds) and nearby.isdisjoint(seeds)
+    is_linked = any(result.status.links for result in probe_results)
+    reached_nearby = sum(result.address in nearby for result in remote)
+    if reached_nearby or not (is_across_sites or is_linked):  # otherwise the members are beyond the reach of multicast
+        findings += check_multicast(all_nics, multicast_results, reached_nearby)
+    current_tags = {mode.key.tag: ring.name for ring in rings for mode in (ring, ring.beside(GRID_PURPOSE))}
+    former_tags = {key.tag: ring.name for ring in rings for key in ring.former}
+    findings += check_network_tags(candidates, network, current_tags, former_tags)
+    tags = {key.tag for ring in all_rings for key in ring.keys}
     local_addresses = {address for nic in all_nics if not nic.is_loopback for address in nic.addresses}
-    findings += check_reachability(probe_results, tags if network is None else {*tags, network}, local_addresses)
+    outbound = check_reachability(probe_results, tags if network is None else {*tags, network}, local_addresses)
+    if is_across_sites and not (remote or is_linked or any(finding.code == "proxy" for finding in outbound)):
+        text = "no member is reachable, so this machine cannot train with other sites"
+        outbound.append(problem("no reachable member", seeds[0], text, OPEN_PORT_ADVICE))
+    findings += [replace(item, level="note") if item.place in seeds and not addresses else item for item in outbound]
+    reachability = await _find_reachability(probe_results, remote, credentials[: len(rings)])
+    findings += check_inbound(reachability, local_addresses)
     labels = {candidate.peer for candidate in candidates if candidate.network in tags}
     versions = {
         label: version
@@ -114,7 +143,18 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     }
     findings += check_protocol_versions(versions, PROTOCOL_VERSIONS)
     ordered = sorted(dict.fromkeys(findings), key=lambda finding: finding.level != "problem")
-    return Diagnosis(all_nics, multicast_results, tuple(candidates), tuple(probe_results), tuple(ordered))
+    return Diagnosis(all_nics, multicast_results, tuple(candidates), tuple(probe_results), tuple(ordered), reachability)
+
+
+async def _find_reachability(
+    results: Sequence[PeerProbeResult], remote: Sequence[PeerProbeResult], credentials: Sequence[TlsCredentials]
+) -> Reachability | None:
+    """Return whether members can dial this machine, as a peer that runs here knows it, or else by a new test."""
+    for known in (result.status.reachability for result in results if result not in remote):
+        if known is not None and known.is_dialable is not None:
+            return known
+    address = next((result.address for result in remote if result.status.reachability is not None), None)
+    return None if address is None else await probe_inbound(address, credentials)
 
 
 def remote_probe_results(results: Sequence[PeerProbeResult], nics: Sequence[Nic]) -> list[PeerProbeResult]:
@@ -148,18 +188,3 @@ def _load_key_rings(network: str | None) -> tuple[list[KeyRing], list[Finding]]:
         fix = fix[:1].lower() + fix[1:].removesuffix(".") if fix else "restore the file from a backup"
         return [], [problem("damaged file", path, path + phrase + detail, fix)]
     return ([] if ring is None else [ring]), []
-
-
-async def _discover_with_warnings(seconds: float) -> tuple[list[PeerCandidate], list[str]]:
-    """Discover peers on the LAN for `seconds`, and return them together with any discovery warnings."""
-    warnings: list[str] = []
-    collect: Callable[[str], None] = warnings.append
-    return await discover_peers(seconds, None, collect), warnings
-
-
-def _check_network_keys(
-    candidates: Sequence[PeerCandidate], network: str | None, rings: Sequence[KeyRing]
-) -> list[Finding]:
-    current_tags = {ring.key.tag: ring.name for ring in rings}
-    former_tags = {key.tag: ring.name for ring in rings for key in ring.former}
-    return check_network_tags(candidates, network, current_tags, former_tags)

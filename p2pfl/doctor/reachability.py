@@ -11,15 +11,22 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Literal
 
+import msgspec
+
 from p2pfl.doctor.findings import Finding, note, problem
 from p2pfl.errors import Unreachable
+from p2pfl.live.access.list_peers import ReportedLink
 from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
-from p2pfl.network.addresses.host_port import join_address, parse_host, split_address
+from p2pfl.network.addresses.host_port import parse_host, split_address
 from p2pfl.network.addresses.port_probe import PortState, firewall_instructions, probe_tcp_port
+from p2pfl.network.addresses.proxy import ProxyError
+from p2pfl.network.addresses.sockets import open_socket, proxy_for
+from p2pfl.network.addresses.source_binding import is_lan_host, is_on_local_subnet
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.http.connect_errors import NOT_A_PEER
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
+from p2pfl.network.paths.reachability import Reachability
 from p2pfl.printable import pluralize, shell_quote
 
 _DNS_TIMEOUT_S = 5.0
@@ -34,14 +41,23 @@ _ALIAS_LENGTH = 26  # length of the pseudonym announced in an encrypted network;
 
 
 @dataclass(frozen=True)
+class MemberStatus:
+    """What a member reports about its own connections. Earlier releases report only the name."""
+
+    name: str = ""
+    links: tuple[ReportedLink, ...] = ()
+    reachability: Reachability | None = None
+
+
+@dataclass(frozen=True)
 class PeerProbeResult:
     """The result of probing one peer address.
 
     Args:
         peer: Announced name of the peer. Empty if the user provided the address.
         tag: Tag of the network for which the peer was announced.
-        tcp: "open", "closed" (connection refused), "silent" (no response) or "unknown name" (the host name cannot be
-            resolved).
+        tcp: "open", "closed" (connection refused), "silent" (no response), "unknown name" (the host name cannot be
+            resolved) or "proxy" (the proxy refuses or intercepts the connection).
         member: Whether the peer accepts this machine as a member of its network.
         insecure: Whether the peer answered without TLS.
         why: Explanation of the failure if `member` is False.
@@ -51,11 +67,12 @@ class PeerProbeResult:
     address: str
     peer: str = ""
     tag: str = ""
-    tcp: PortState | Literal["unknown name"] = "silent"
+    tcp: PortState | Literal["unknown name", "proxy"] = "silent"
     member: bool = False
     insecure: bool = False
     why: str = ""
     clock_off_s: float | None = None
+    status: MemberStatus = MemberStatus()  # the class is frozen
 
 
 async def probe_peers(
@@ -68,20 +85,22 @@ async def probe_peers(
         async with semaphore:
             return await probe_peer(address, credentials, peer, tag)
 
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(probe(*target)) for target in targets]
-    return [task.result() for task in tasks]
+    return await asyncio.gather(*(probe(*target) for target in targets))
 
 
 async def probe_peer(
     address: str, credentials: Sequence[TlsCredentials], peer: str = "", tag: str = ""
 ) -> PeerProbeResult:
     """Probe a peer address with a TCP connection, then with TLS using the local network keys, then without TLS."""
-    dns_error = await _check_host_name(split_address(address)[0])
-    if dns_error:
+    tcp: PortState = "open"
+    if await proxy_for(address, not peer):
+        try:
+            (await open_socket(address, is_user_address=not peer)).close()
+        except ProxyError as error:
+            return PeerProbeResult(address, peer, tag, "proxy", why=str(error))
+    elif dns_error := await _check_host_name(split_address(address)[0]):
         return PeerProbeResult(address, peer, tag, UNKNOWN_NAME, why=dns_error)
-    tcp = await probe_tcp_port(address)
-    if tcp != "open":
+    elif (tcp := await probe_tcp_port(address)) != "open":
         return PeerProbeResult(
             address, peer, tag, tcp, why="nothing is listening on this port" if tcp == "closed" else "no answer"
         )
@@ -91,22 +110,23 @@ async def probe_peer(
         for candidate_credentials in credentials
         if tag in {key.tag for key in candidate_credentials.ring.keys}
     ]
-    for candidate_credentials in matching or credentials:
+    for attempt in (*(matching or credentials), None):
         try:
-            await fetch_status(address, _STATUS_TIMEOUT_S, candidate_credentials)
+            document = await fetch_status(address, _STATUS_TIMEOUT_S, attempt)
         except Unreachable as error:
-            explanation = str(error).removeprefix(f"{address}: ")
+            if attempt is not None:
+                explanation = str(error).removeprefix(f"{address}: ")
+            elif NOT_A_PEER in str(error):
+                explanation = OTHER_PROGRAM
+            if error.reason == "proxy":
+                return PeerProbeResult(address, peer, tag, "proxy", why=explanation)
             continue
-        return PeerProbeResult(
-            address, peer, tag, tcp, True, clock_off_s=await _measure_clock_offset_s(address, candidate_credentials)
-        )
-    try:
-        await fetch_status(address, _STATUS_TIMEOUT_S)
-    except Unreachable as error:
-        return PeerProbeResult(address, peer, tag, tcp, why=OTHER_PROGRAM if NOT_A_PEER in str(error) else explanation)
-    return PeerProbeResult(
-        address, peer, tag, tcp, True, insecure=True, clock_off_s=await _measure_clock_offset_s(address, None)
-    )
+        status = MemberStatus()
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            status = msgspec.json.decode(document, type=MemberStatus)
+        offset_s = await _measure_clock_offset_s(address, attempt)
+        return PeerProbeResult(address, peer, tag, tcp, True, attempt is None, clock_off_s=offset_s, status=status)
+    return PeerProbeResult(address, peer, tag, tcp, why=explanation)
 
 
 async def _check_host_name(host: str) -> str:
@@ -127,16 +147,16 @@ async def _measure_clock_offset_s(address: str, credentials: TlsCredentials | No
 
     The peer's time is read from the Date header of its status response.
     """
-    host, port = split_address(address)
     tls_options: Sequence[tuple[str | None, ssl.SSLContext | None]] = (
         credentials.client_contexts() if credentials is not None else ((None, None),)
     )
-    request = f"GET /v1/status HTTP/1.1\r\nHost: {join_address(host, port)}\r\nConnection: close\r\n\r\n"
+    request = f"GET /v1/status HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
     for tag, context in tls_options:
         try:
             async with asyncio.timeout(_STATUS_TIMEOUT_S):
+                sock = await open_socket(address)
                 reader, writer = await asyncio.open_connection(
-                    host, port, ssl=context, server_hostname=tag, limit=_MAX_HEADER_BYTES
+                    sock=sock, ssl=context, server_hostname=tag, limit=_MAX_HEADER_BYTES
                 )
                 try:
                     writer.write(request.encode())
@@ -190,19 +210,31 @@ def check_reachability(
                 )
                 findings.append(note("own address", reached.address, text, _OWN_ADDRESS_FIX))
             continue
-        best = min(peer_results, key=lambda probe: ("open", "closed", "silent", UNKNOWN_NAME).index(probe.tcp))
-        port = split_address(best.address)[1]
+        best = min(peer_results, key=lambda probe: ("open", "closed", "proxy", "silent", UNKNOWN_NAME).index(probe.tcp))
+        host, port = split_address(best.address)
         seed_prefix = "" if best.peer else "this address was passed with --peer, "
         if best.tcp == UNKNOWN_NAME:
             text = best.why.partition(". ")[0]  # the second sentence is the fix, which is reported separately
             fix = "check the spelling of the host name, or use the IP address instead"
             findings.append(problem("unknown name", best.address, f"{seed_prefix}but {text}", fix))
+        elif best.tcp == "proxy":
+            text, _, fix = best.why.partition(". ")
+            findings.append(problem("proxy", best.address, text, fix))
         elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
             text = (
                 "this address was passed with --peer, but it belongs to this machine, and nothing is listening on "
                 f"port {port}"
             )
             findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))
+        elif seed_prefix and best.tcp == "silent" and not is_on_local_subnet(host):
+            text = f"{seed_prefix}but TCP connections get no response"
+            fix = (
+                "this address is private, so it only works within its site or a VPN. Pass a member's public address."
+                if is_lan_host(host)
+                else f"at that site, let TCP port {port} through the router and the firewall. If this site requires a "
+                "proxy, set HTTPS_PROXY."
+            )
+            findings.append(problem("firewall", best.address, text, fix))
         elif best.tcp == "silent":
             text = (
                 f"{seed_prefix or 'the peer was discovered by multicast, '}but TCP connections get no response. A "

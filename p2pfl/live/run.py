@@ -47,6 +47,7 @@ from p2pfl.live.driver.scale_sum import masked_column_sums
 from p2pfl.live.final_model import EndedRun
 from p2pfl.live.monitors.admission_monitor import watch_admissions
 from p2pfl.live.monitors.isolation_monitor import IsolationMonitor
+from p2pfl.live.monitors.link_monitor import LinkMonitor
 from p2pfl.live.monitors.lockout_monitor import LockoutMonitor
 from p2pfl.live.result import Result
 from p2pfl.live.state.config import PeerConfig
@@ -180,7 +181,8 @@ class LivePeerRun:
             clearance=self._message_logger.clearance,
         )
         self._lockout = LockoutMonitor(config.connection.network, members, self.driver.stop, self.driver.reporter.warn)
-        self._isolation = IsolationMonitor(config.connection, access, self.driver, lambda: self._core)
+        self._links = LinkMonitor(access.peer, transport, self._connected_members, self.driver.reporter.emit)
+        self._isolation = IsolationMonitor(config.connection, access, self.driver, lambda: self._core, transport)
         self._counters = RunCounters(config.checkpoint, self.driver.reporter)
 
     async def run(self, warnings: list[tuple[str, str]], on_result: Callable[[Result], None] | None = None) -> Result:
@@ -298,6 +300,7 @@ class LivePeerRun:
                     watch_admissions(*peer_args, lambda: core.admissions, driver.handle, driver.reporter.emit)
                 )
             group.create_task(self._isolation.run())
+            group.create_task(self._links.run(access.origins.user_provided))
             group.create_task(discovery.run(connection.make_discovery(access)))
 
     def _core_config(self) -> CoreConfig:
@@ -427,6 +430,9 @@ class LivePeerRun:
     def _members(self) -> tuple[MemberRecord, ...]:
         return self._core.members if self._core is not None else ()
 
+    def _connected_members(self) -> list[MemberRecord]:
+        return [member for member in self._members if self._core is not None and self._core.is_connected(member.peer)]
+
     def _on_event(self, event: RunEvent) -> None:
         self._lockout.observe(event)
         self._isolation.observe(event)
@@ -481,7 +487,7 @@ class LivePeerRun:
             "encrypted": self._access.encrypted,
             "attacks": peer.attack[:128],
         }
-        return json.dumps(status).encode()
+        return json.dumps(status | self._links.status()).encode()
 
     def take(self, round: int, vector: Vector, state: State | None, algorithm: State | None) -> Callable[[], object]:
         """Capture a checkpoint for the start of `round`, and return a function that writes it.

@@ -3,15 +3,13 @@
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfl.errors import P2pflError
+from p2pfl.live.access.list_peers import ListedPeer, known_networks, query_peers
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.keys.identities import local_peer_ids
 from p2pfl.storage.keys.network_keys import networks
-
-if TYPE_CHECKING:
-    from p2pfl.live.access.list_peers import ListedPeer
 
 _POLL_INTERVAL_S = 10.0  # interval between status queries to each peer
 _INITIAL_WAIT_S = 1.5  # time for peers to answer the first mDNS query
@@ -42,8 +40,8 @@ class NetworkScanner:
     def snapshot(self) -> tuple[list[dict[str, Any]], str]:
         """Return the networks found so far and an error message, which is usually empty, without blocking.
 
-        The networks are [{name, members: [{id, name, state, round, here}]}]. `here` is true for peers on this machine,
-        and `id` is empty for peers that did not respond.
+        The networks are [{name, members: [{id, name, state, round, here, links}]}]. `here` is true for peers on this
+        machine, and `id` is empty for peers that did not respond and that no other peer has a link to.
         """
         self._poller.keep_alive()
         return self._networks, self._error
@@ -68,7 +66,6 @@ class NetworkScanner:
             self._error = str(error)
 
     async def _scan(self) -> None:
-        from p2pfl.live.access.list_peers import known_networks, query_peers
         from p2pfl.network.discovery.candidates import ignore
         from p2pfl.network.discovery.mdns import MdnsDiscovery
 
@@ -90,7 +87,7 @@ class NetworkScanner:
                 await asyncio.to_thread(self._poller.pause, _POLL_INTERVAL_S)
 
 
-def _group_by_network(names: Sequence[str], peers: "Sequence[ListedPeer]") -> list[dict[str, Any]]:
+def _group_by_network(names: Sequence[str], peers: Sequence[ListedPeer]) -> list[dict[str, Any]]:
     """Group the discovered peers by network, preserving their order (responding peers first)."""
     groups = []
     for name in names:
@@ -99,11 +96,12 @@ def _group_by_network(names: Sequence[str], peers: "Sequence[ListedPeer]") -> li
             local_ids = set(local_peer_ids(name).values())
         members = [
             {
-                "id": peer.id if peer.answered else "",
+                "id": peer.id if peer.answered or peer.linked_to else "",
                 "name": peer.name,
                 "state": peer.state,
                 "round": peer.round,
                 "here": peer.id in local_ids,
+                "links": peer.link_summary,
             }
             for peer in peers
             if peer.network == name

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.doctor.findings import Finding
+from p2pfl.doctor.inbound import check_inbound
 from p2pfl.doctor.machine import check_descriptor_limit, check_home_folder, check_ports, report_exposed_paths
 from p2pfl.doctor.multicast import MulticastResult, check_multicast, parse_packet
 from p2pfl.doctor.nics import Nic, check_membership_limit, check_nics, list_nics
@@ -31,11 +33,13 @@ from p2pfl.doctor.reachability import (
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import HttpTransport
+from p2pfl.network.paths.reachability import Reachability
 from p2pfl.network.transport import Link, TransportHandlers
 from p2pfl.storage.keys.network_keys import create_network, exposed_paths, key_path
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 from tests.support.doctor_host import start_member
+from tests.support.internet import PROXY_PASSWORD, internet, internet_blocker
 from tests.support.messages import mentions
 from tests.support.namespaces import Host, lan, namespace_blocker
 
@@ -147,6 +151,29 @@ def test_check_multicast_classifies_received_packets(
 )
 def test_check_reachability_classifies_probe_results(answers: tuple[PeerProbeResult, ...], expected: list[str]) -> None:
     assert codes(check_reachability(answers, LOCAL_TAGS, {"10.0.0.1"})) == expected
+
+
+@pytest.mark.parametrize(
+    ("reachability", "expected", "fact"),
+    [
+        (None, [], ""),
+        (Reachability(("203.0.113.7",), ("203.0.113.7:7470",), True), [], ""),
+        (Reachability(("203.0.113.7",), (), False), ["(behind NAT)"], "203.0.113.7"),
+        (Reachability(("203.0.113.7",), (), False, "gate:3128"), ["(behind proxy)"], "gate:3128"),
+        (Reachability(("10.0.0.1",), (), False), ["(incoming blocked)"], "firewall"),
+    ],
+)
+def test_check_inbound_names_cause(reachability: Reachability | None, expected: list[str], fact: str) -> None:
+    findings = check_inbound(reachability, {"10.0.0.1"})
+    assert codes(findings) == expected
+    assert all(mentions(finding.text, fact, "Dialing out is enough") for finding in findings)
+
+
+@pytest.mark.parametrize(("host", "fact"), [("203.0.113.7", "router"), ("172.31.254.7", "private")])
+def test_silent_address_at_another_site_gets_no_firewall_command(host: str, fact: str) -> None:
+    [finding] = check_reachability([PeerProbeResult(f"{host}:7470")], LOCAL_TAGS)
+    assert mentions(finding.mend, fact)
+    assert "ufw" not in finding.mend
 
 
 def test_firewall_fix_includes_commands_with_port() -> None:
@@ -345,10 +372,12 @@ def test_probe_reports_closed_port() -> None:
 # Complete diagnoses
 
 
-def run_doctor(host: Host, *arguments: str, seconds: float = 2.5) -> tuple[int, dict[str, Any]]:
+def run_doctor(host: Host, *arguments: str, seconds: float = 2.5, proxy: str = "") -> tuple[int, dict[str, Any]]:
     """Run `p2pfl doctor --json` on a host, and return its exit status and report."""
     command = [sys.executable, "-m", "p2pfl.cli.app", "doctor", "--json", "--seconds", str(seconds), *arguments]
-    process = host.start(command, stdout=subprocess.PIPE, text=True)
+    process = host.start(
+        command, stdout=subprocess.PIPE, text=True, env={**os.environ, "https_proxy": proxy, "HTTPS_PROXY": proxy}
+    )
     out, _ = process.communicate(timeout=60)
     return process.returncode, json.loads(out)
 
@@ -382,6 +411,7 @@ class TestHosts:
             assert len(eth0["peers_heard"]) == 1
             answer = next(item for item in report["answers"] if item["address"] == f"{remote.address}:7470")
             assert (answer["tcp"], answer["member"]) == ("open", True)
+            assert report["reachability"]["is_dialable"]
 
     @pytest.mark.fault(6)
     def test_blocked_multicast_is_detected_when_peer_is_reachable(self) -> None:
@@ -440,3 +470,28 @@ class TestHosts:
             assert sum(mentions(finding["text"], "no network interface") for finding in report["findings"]) == 1
             assert "(interface down)" in codes([Finding(**finding) for finding in report["findings"]])
             assert status == 1
+
+
+@pytest.mark.namespaces
+@pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
+def test_nat_and_proxy_are_named_across_sites() -> None:
+    token = create_network("home").key.token
+    with internet() as net, ThreadPoolExecutor(4) as pool:
+        hub, north, west = net.public_host(443), net.site().host, net.proxied_site().host
+        start_member(hub, token, 443)
+        proxy = west.environment["HTTPS_PROXY"]
+        cases = [
+            (north, 443, "", ["(behind NAT)"]),
+            (north, 7470, "", ["firewall", "no reachable member"]),
+            (west, 443, proxy, ["(behind proxy)"]),
+            (west, 443, proxy.replace(PROXY_PASSWORD, f"{PROXY_PASSWORD}0"), ["proxy"]),
+        ]
+        runs = [
+            pool.submit(run_doctor, host, "--peer", f"{hub.address}:{port}", seconds=0.1, proxy=url)
+            for host, port, url, _ in cases
+        ]
+        for run, (*_, expected) in zip(runs, cases, strict=True):
+            _, report = run.result()
+            found = codes([Finding(**finding) for finding in report["findings"]])
+            assert [code for code in found if "port" not in code] == expected  # two runs share each host's ports
+            assert PROXY_PASSWORD not in json.dumps(report)

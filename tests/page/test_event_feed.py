@@ -6,6 +6,7 @@ from p2pfl.events import (
     NOT_ENCRYPTED,
     Finished,
     IsolationChanged,
+    LinkChanged,
     Listening,
     PeerGone,
     PeerJoined,
@@ -184,6 +185,16 @@ def test_time_varying_topology_has_links_per_round() -> None:
     assert first.edges == third.edges != second.edges
     feed(StateChanged(peer=IDS[0], state="training", round=3))
     assert [links.round for links in snapshot(view).links] == [0, 1, 2, 3]
+
+
+def test_path_of_link_is_shown_for_known_peer() -> None:
+    view = RunView("ann")
+    feed = EventFeed(view)
+    feed(Listening(peer=IDS[0], name="ann", seat="0", addresses=()))
+    feed(PeerJoined(peer=IDS[0], other=IDS[1], name="ben", seat="1"))
+    for other in IDS[1:3]:
+        feed(LinkChanged(peer=IDS[0], other=other, kind="forwarded", forwarder="hub"))
+    assert [peer.get("link") for peer in view.peer_metadata()] == [None, "forwarded by hub"]
 
 
 def test_slow_or_isolated_peer_is_flagged_until_it_recovers() -> None:

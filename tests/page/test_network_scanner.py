@@ -55,7 +55,7 @@ def test_scanner_lists_local_peer_with_its_state() -> None:
     (network,) = asyncio.run(scan_with_peer())
     assert network["name"] == name
     assert [member.pop("id") for member in network["members"]] == ids
-    assert network["members"] == [{"name": "alice", "state": "waiting", "round": 0, "here": True}]
+    assert network["members"] == [{"name": "alice", "state": "waiting", "round": 0, "here": True, "links": ""}]
 
 
 @pytest.mark.exhaustive
@@ -67,7 +67,7 @@ def test_close_does_not_wait_for_unresponsive_peer(monkeypatch) -> None:
         await asyncio.sleep(30)
         answered.set()
 
-    monkeypatch.setattr("p2pfl.live.access.list_peers.query_peers", slow_query)
+    monkeypatch.setattr("p2pfl.page.network_scanner.query_peers", slow_query)
     create_network(f"n-{uuid.uuid4().hex[:12]}")
     scanner = NetworkScanner("127.0.0.1")
     scanner.snapshot()

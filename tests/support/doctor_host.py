@@ -44,7 +44,8 @@ async def run(settings: dict[str, Any]) -> None:
 
     key = NetworkKey.of_token(settings["token"])
     credentials = TlsCredentials(Identity(os.urandom(32)), KeyRing(key))
-    service = TransportHandlers(accept, lambda token, peer: None, lambda token, peer, size: None, lambda: b"{}")
+    status = b'{"reachability": {}}'
+    service = TransportHandlers(accept, lambda token, peer: None, lambda token, peer, size: None, lambda: status)
     transport = HttpTransport(("0.0.0.0",), settings["port"], credentials=credentials)
     async with transport.serve(service), MdnsDiscovery(None, ignore, ignore) as discovery:
         address = f"0.0.0.0:{settings['announced_port']}"

@@ -34,7 +34,7 @@ def command(
     seconds: Annotated[float, typer.Option(help="Number of seconds to listen for other peers.")] = 3.0,
     peer: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST:PORT", help="Also try to connect to this address. Can be repeated."),
+        typer.Option(metavar="HOST:PORT", help="Also test both directions to this address. Can be repeated."),
     ] = None,
     json: options.Json = False,
 ) -> None:
@@ -71,12 +71,14 @@ def _report_to_json(report: Any) -> dict[str, Any]:
         ],
         "announced": [asdict(entry) for entry in report.candidates],
         "answers": [asdict(entry) for entry in report.answers],
+        "reachability": report.reachability and asdict(report.reachability),
         "findings": [asdict(entry) for entry in report.findings],
     }
 
 
 def _print_report(report: Any, console: Console) -> None:
     """Print the network interfaces, peers and findings, with control characters in remote data escaped."""
+    from p2pfl.live.access.list_peers import describe_links
     from p2pfl.printable import printable
 
     columns = ("interface", text_column("state"), "addresses", "local announcement", number_column("machines found"))
@@ -102,6 +104,8 @@ def _print_report(report: Any, console: Console) -> None:
             cells = (answer.address, answer.peer[:8] or "–", answer.tag or "–", answer.tcp, outcome)
             rows.append(tuple(map(printable, cells)))
         print_table(console, ("address", "announced peer ID", "network", "TCP", text_column("connection result")), rows)
+    for status in dict.fromkeys(answer.status for answer in report.answers if answer.status.links):
+        console.print(Text(printable(f"links of {status.name}: {describe_links(status.links)}")))
     console.print()
     for finding in report.findings:
         style = "bold red" if finding.level == "problem" else "bold yellow"
@@ -109,4 +113,4 @@ def _print_report(report: Any, console: Console) -> None:
         if finding.mend:
             printing.print_line(console, printable(f"  → {finding.mend}"))
     if report.healthy:
-        console.print(Text(report.verdict, style="green"))
+        console.print(Text(printable(report.verdict), style="green"))

@@ -129,6 +129,9 @@ def _print_peers(
         admission_cells = (Text(describe_admissions(admissions.get(peer.id, ())) or "–") for peer in peers)
         rows = [(*row[:3], admission_cell, *row[3:]) for row, admission_cell in zip(rows, admission_cells, strict=True)]
     print_table(console, columns, rows)
+    for peer in peers:
+        if peer.links:
+            console.print(Text(f"links of {peer.name}: {peer.link_summary}"))
 
 
 def _peer_cells(peer: ListedPeer) -> tuple[Text, ...]:
@@ -144,7 +147,7 @@ def _peer_cells(peer: ListedPeer) -> tuple[Text, ...]:
         if peer.attacks
         else Text(f"{peer.state}, ALONE", style="bold yellow")
         if peer.isolated
-        else Text(peer.state or "–", style="" if peer.answered else "yellow"),
+        else Text(peer.state or "–", style="" if peer.answered or peer.linked_to else "yellow"),
         Text(peer.version or "–"),
         Text("\n".join(peer.addresses)),
     )

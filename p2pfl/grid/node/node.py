@@ -29,6 +29,7 @@ from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import NetworkAccess, as_key_ring, require_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory, DiscoveryService
 from p2pfl.live.monitors.admission_monitor import watch_admissions
+from p2pfl.live.monitors.link_monitor import LinkMonitor
 from p2pfl.live.monitors.lockout_monitor import LOCKOUT_DELAY_S, LockoutDetector
 from p2pfl.network.paths.dialing import dialable_addresses
 from p2pfl.network.paths.finder import paths_of
@@ -319,6 +320,7 @@ class GridNode:
             on_answered=self._on_request_handled,
         )
         links, calls = connections.links, connections.calls
+        links.needs_models = not self._purpose  # the other peers of the training network do
         service = TransportHandlers(
             links.accept,
             calls.offered_body,
@@ -348,6 +350,8 @@ class GridNode:
         self._catalogs = CatalogExchange(self, self.table, self._on_catalogs_changed, self._seed)
         if self._purpose:  # training peers have no catalogs
             self._tasks.start(self._catalogs.run())
+        self._links = LinkMonitor(self.id, self._transport, lambda: connections.roster.connected_members, self._report)
+        self._tasks.start(self._links.run(access.origins.user_provided))
         self._report(Listening(peer=self.id, name=self.name, seat=self.id, addresses=local_member.addresses))
         for address in (*config.peers, *known_addresses):
             connections.handle(PeerDiscovered("", (address,), address in config.peers))
@@ -400,7 +404,7 @@ class GridNode:
             "state": "forwards" if self._seat == FORWARDER_SEAT else "looks" if self._observer else "serves",
             "encrypted": self._access.encrypted,
         }
-        return json.dumps(status).encode()
+        return json.dumps(status | self._links.status()).encode()
 
     def _on_key_change(self, change: KeyChange) -> None:
         self._access.rekey(change)

@@ -6,14 +6,14 @@ cannot see their names.
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
 
 from p2pfl.errors import Unreachable
-from p2pfl.printable import printable
+from p2pfl.printable import format_path, printable
 from p2pfl.types import PeerId
 
 if TYPE_CHECKING:
@@ -33,6 +33,16 @@ _ALIAS_LENGTH = 26  # length of the alias that replaces a peer id in an encrypte
 _ShortString = Annotated[str, Meta(max_length=128)]
 
 
+@dataclass(frozen=True)
+class ReportedLink:
+    """A link that a peer reports to another peer. See `events.LinkChanged` for `kind` and `forwarder`."""
+
+    name: _ShortString
+    id: _ShortString
+    kind: _ShortString
+    forwarder: _ShortString = ""
+
+
 class ReportedStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status that a peer reports about itself."""
 
@@ -46,11 +56,12 @@ class ReportedStatus(msgspec.Struct, frozen=True, kw_only=True):
     attacks: _ShortString = ""
     isolated: bool = False
     version: _ShortString = ""  # p2pfl version, not reported by releases up to 0.1.0
+    links: tuple[ReportedLink, ...] = ()
 
 
 @dataclass(frozen=True)
 class ListedPeer:
-    """A row of the peer list: a peer that answered, or an address or announced peer that did not."""
+    """A row of the peer list: a peer that answered or has a link to one, or an address or peer that did not answer."""
 
     name: str
     id: str
@@ -64,6 +75,12 @@ class ListedPeer:
     attacks: str = ""  # the attack that the peer's user enabled, if any
     isolated: bool = False  # whether the peer has trained for several rounds without averaging
     version: str = ""  # p2pfl version, if reported
+    links: tuple[ReportedLink, ...] = ()
+    linked_to: str = ""  # for a peer that did not answer, the name of a peer that has a link to it
+
+    @property
+    def link_summary(self) -> str:
+        return describe_links(self.links)
 
 
 def parse_status(data: bytes) -> ReportedStatus | None:
@@ -83,7 +100,16 @@ def parse_status(data: bytes) -> ReportedStatus | None:
         attacks=printable(status.attacks),
         isolated=status.isolated,
         version=printable(status.version),
+        links=tuple(ReportedLink(*map(printable, astuple(link))) for link in status.links),
     )
+
+
+def describe_links(links: Iterable[ReportedLink]) -> str:
+    """Group the names of linked peers by path, as in "ann, ben (direct); cat (forwarded by hub)"."""
+    names_by_path: dict[str, list[str]] = {}
+    for link in links:
+        names_by_path.setdefault(format_path(link.kind, link.forwarder), []).append(link.name)
+    return "; ".join(f"{', '.join(names)} ({path})" for path, names in names_by_path.items())
 
 
 def admissions_by_peer(rows: Iterable[ListedPeer]) -> "Mapping[PeerId, Sequence[AdmissionRecord]]":
@@ -109,9 +135,22 @@ def merge_duplicates(rows: Sequence[ListedPeer]) -> list[ListedPeer]:
     unanswered = {
         (row.id, row.addresses): row
         for row in rows
-        if not row.answered and row.id not in answered and not reached.issuperset(row.addresses)
+        if not row.answered and row.id not in answered and (row.linked_to or not reached.issuperset(row.addresses))
     }
     return sorted((*answered.values(), *unanswered.values()), key=lambda row: (not row.answered, row.network, row.name))
+
+
+def add_linked_peers(rows: Sequence[ListedPeer], networks: "Sequence[KnownNetwork]") -> list[ListedPeer]:
+    """Add a row for each peer that did not answer but has a link to one that did, such as a peer behind NAT."""
+    linked = {
+        link.id: ListedPeer(
+            link.name, link.id, (), row.network, "", None, f"linked to {row.name}", False, linked_to=row.name
+        )
+        for row in rows
+        for link in row.links
+    }
+    labels = {*linked, *(key.alias(peer) for access in networks for key in access.ring.keys for peer in linked)}
+    return [*(row for row in rows if row.answered or row.id not in labels), *linked.values()]
 
 
 @dataclass(frozen=True)
@@ -205,10 +244,10 @@ async def query_peers(
                 tasks.append(group.create_task(_query_unencrypted(entry.addresses, entry.peer, entry.network, context)))
         tasks += [group.create_task(_query_address(address, networks, context)) for address in addresses]
     rows = [task.result() for task in tasks]
-    selected = merge_duplicates([entry for entry in rows if not entry.answered or network in (None, entry.network)])
+    selected = [entry for entry in rows if not entry.answered or network in (None, entry.network)]
     network_names = {entry.network for entry in candidates if len(entry.peer) != _ALIAS_LENGTH}
-    network_names |= {entry.network for entry in rows if entry.answered}
-    return PeerScan(selected, sorted(network_names - {network}), unknown_count)
+    other_networks = sorted((network_names | {entry.network for entry in rows if entry.answered}) - {network})
+    return PeerScan(merge_duplicates(add_linked_peers(selected, networks)), other_networks, unknown_count)
 
 
 async def _query_encrypted(
@@ -288,6 +327,7 @@ async def _try_addresses(
                             status.attacks,
                             status.isolated,
                             status.version,
+                            status.links,
                         )
         except TimeoutError:
             pass

@@ -9,18 +9,20 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TypeAlias
 
 from p2pfl.errors import LinkClosed, ProtocolError, Unreachable
 from p2pfl.events import Refusal, RunEvent, Warned
 from p2pfl.network.addresses.host_port import join_address, parse_host, split_address
 from p2pfl.network.addresses.origins import AddressOrigins
+from p2pfl.network.addresses.port_probe import probe_tcp_port
 from p2pfl.network.addresses.seed_addresses import SeedFailureReporter
 from p2pfl.network.http.websockets import CLOSED_BY_REMOTE
-from p2pfl.network.paths.dialing import connect_to_any, connect_to_peer
-from p2pfl.network.paths.finder import paths_of
+from p2pfl.network.paths.dialing import MAX_ADDRESSES, connect_to_any, connect_to_peer
+from p2pfl.network.paths.finder import is_outdated, paths_of
 from p2pfl.network.transport import Link, Transport
-from p2pfl.protocol.messages import Hello, Message, decode, encode
+from p2pfl.protocol.messages import Hello, Message, RejectionNotice, decode, encode
 from p2pfl.protocol.participant import DialFailed, Event, LinkId, LinkLost, LinkOpened, MessageReceived, PeerDiscovered
 from p2pfl.types import PeerId
 
@@ -109,7 +111,8 @@ class ControlLinks:
         self._clearance = clearance
         self._limits = limits or ControlLinkLimits()
         self._origins = origins or AddressOrigins()
-        self._unanswered = SeedFailureReporter(lambda text: emit(Warned(peer=me, text=text)))
+        self._warn_once = lru_cache(_MAX_UNREACHABLE)(lambda text: emit(Warned(peer=me, text=text)))
+        self._unanswered = SeedFailureReporter(self._warn_once)
         self._connections: dict[LinkId, _ControlLink] = {}
         self._buckets: dict[PeerId, _TokenBucket] = {}
         self._last_link_id = 0
@@ -117,6 +120,7 @@ class ControlLinks:
         self._all_closed = asyncio.Event()
         self._all_closed.set()
         self.is_open = True  # whether new connections are accepted
+        self.needs_models = False  # whether to reject peers whose models cannot be downloaded
         # The remote address of the latest connection to each peer. It is known to work, unlike an announced address.
         self.remote_addresses: dict[PeerId, str] = {}
 
@@ -317,6 +321,8 @@ class ControlLinks:
             raise ProtocolError("too many messages", f"more than {self._limits.messages_per_s:g} messages per second")
         message = decode(data)
         if isinstance(message, Hello) and not connection.peer and link.authenticated_peer in ("", message.me.peer):
+            if self.needs_models and not connection.dialed and is_outdated(self._transport, message.me.peer):
+                await self._reject_if_outdated_behind_nat(link, message)
             connection.peer = message.me.peer
             self._origins.mark_reached(connection.peer, connection.dialed)
             connection.address = _listening_address(message, link.remote, connection.dialed)
@@ -326,6 +332,22 @@ class ControlLinks:
         except Exception as error:  # a bug triggered by a remote message closes only this connection
             _log.exception("error while handling a message from %s", link.remote)
             raise ProtocolError("not understood", type(error).__name__) from error
+
+    async def _reject_if_outdated_behind_nat(self, link: Link, hello: Hello) -> None:
+        """Raise `ProtocolError` if a peer of an earlier release is behind NAT, where it can never deliver a model.
+
+        Such a peer does not display remote text. Before its run starts, this rejection makes it ask for an update.
+        """
+        name, addresses = hello.me.name, hello.me.addresses[:MAX_ADDRESSES]
+        if link.remote.partition("%")[0] in map(parse_host, addresses):
+            return
+        candidates = filter(parse_host, (_listening_address(hello, link.remote, ()), *addresses))
+        interface = getattr(self._transport, "interface", None)
+        if "open" in await asyncio.gather(*(probe_tcp_port(address, interface) for address in candidates)):
+            return
+        self._warn_once(f"{name} runs an earlier release, which cannot train from behind NAT. Upgrade p2pfl there.")
+        await link.send(encode(RejectionNotice("no common version")))
+        raise ProtocolError("no common version", "an earlier release cannot deliver models from behind NAT")
 
     async def _write_loop(self, connection: _ControlLink) -> str:
         """Send queued messages until the connection is to be closed, and return the reason for closing it.

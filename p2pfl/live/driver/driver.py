@@ -133,6 +133,7 @@ class PeerDriver:
         self.reporter = EventReporter(me, sink, lambda: self._worker.row_sum)
         traffic, emit = self.reporter.traffic, self.reporter.emit
         self._links = ControlLinks(me, transport, self.handle, traffic, emit, origins=origins, clearance=clearance)
+        self._links.needs_models = True
         self._transfer = ModelTransfer(
             me, transport, pool, traffic, self._links.remote_addresses.get, self.handle, emit
         )

@@ -16,6 +16,8 @@ from p2pfl.live.monitors.isolation import MIN_FAILED_ROUNDS, IsolationDetector, 
 from p2pfl.network.addresses.port_probe import probe_tcp_port
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
+from p2pfl.network.paths.finder import is_outdated
+from p2pfl.network.transport import Transport
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import MAX_MEMBERS
 from p2pfl.protocol.peer.core import PeerCore
@@ -33,12 +35,13 @@ class IsolationMonitor:
         access: NetworkAccess,
         driver: PeerDriver,
         core: Callable[[], PeerCore | None],
+        transport: Transport,
     ) -> None:
         """Create the monitor. Reporting starts when `run` is called."""
         self._connection = connection
         self._access = access
         self._driver = driver
-        self._core = core
+        self._core, self._transport = core, transport
         self._detector = IsolationDetector(connection.network)
         self._last_addresses: dict[PeerId, str] = {}  # address of each peer when it last connected
         self._wakeup = asyncio.Event()
@@ -115,6 +118,7 @@ class IsolationMonitor:
                 next(iter(self._driver.known_addresses(member.peer)), self._last_addresses.get(member.peer, "")),
                 transfer_timed_out=member.peer in self._driver.reporter.timed_out_peers,
                 banned=member.peer in self._access.banned,
+                is_outdated=is_outdated(self._transport, member.peer),
             )
             for member in core.members
             if member.peer != self._access.peer

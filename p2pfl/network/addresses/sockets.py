@@ -38,7 +38,7 @@ async def open_socket(address: str, interface: str | None = None, *, is_user_add
     proxy = await proxy_for(address, is_user_address)
     if proxy is None:
         return await _connect_directly(address, interface)
-    is_proxy_first = _works_through_proxy.get((proxy, address), not is_lan_host(await _resolve(address)))
+    is_proxy_first = _works_through_proxy.get((proxy, address), not is_lan_host(await resolve_host(address)))
     proxy_error = ProxyError()
     for uses_proxy in (is_proxy_first, not is_proxy_first):
         try:
@@ -63,7 +63,7 @@ async def proxy_for(address: str, is_user_address: bool = False) -> Proxy | None
         return None
     if _works_through_proxy.get((proxy, address)):
         return proxy
-    host = await _resolve(address)
+    host = await resolve_host(address)
     return None if is_on_local_subnet(host) or (is_lan_host(host) and not is_user_address) else proxy
 
 
@@ -82,7 +82,7 @@ def set_keepalive(sock: socket.socket, options: dict[str, int]) -> None:
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-async def _resolve(address: str) -> str:
+async def resolve_host(address: str) -> str:
     """Return an IP address of the host in `address`, or "" if its name cannot be resolved quickly."""
     host, port = split_address(address)
     with suppress(ValueError):

@@ -399,6 +399,13 @@ def paths_of(transport: Transport) -> PathFinder | None:
     return paths if isinstance(paths, PathFinder) else None
 
 
+def is_outdated(transport: Transport, peer: PeerId) -> bool:
+    """Return whether a peer that is or was connected runs an earlier release, which has only direct connections."""
+    paths = paths_of(transport)
+    path = paths.path_to(peer) if paths else None
+    return path is not None and path.is_outdated
+
+
 def _remember(table: dict[PeerId, _T], peer: PeerId, value: _T) -> None:
     """Store a value for a peer, and forget the oldest entry of a full table."""
     table[peer] = value

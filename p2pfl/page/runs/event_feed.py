@@ -11,6 +11,7 @@ from p2pfl.events import (
     NOT_ENCRYPTED,
     Finished,
     IsolationChanged,
+    LinkChanged,
     Listening,
     PeerGone,
     PeerJoined,
@@ -28,7 +29,7 @@ from p2pfl.events import (
 from p2pfl.page.runs.live_graph import LiveGraphBuilder
 from p2pfl.page.runs.path_settings import strip_directories
 from p2pfl.page.runs.run_view import Metadata, RunView, planned_rounds
-from p2pfl.printable import printable
+from p2pfl.printable import format_path, printable
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.types import PeerId, Seat, Setting
 
@@ -105,6 +106,8 @@ class EventFeed:
                 self._on_peer_joined(local_index, self._register_peer(other, printable(name), seat), event.time_s)
             case PeerGone(other=other):
                 self._on_peer_left(local_index, self._peer_index(other), event)
+            case LinkChanged(other=other) if other in self._index and not self._is_multi_peer:
+                self._view.update_peer(self._index[other], link=printable(format_path(event.kind, event.forwarder)))
             case StateChanged(state=state, round=round):
                 if local_index not in self._ended and state != "left":
                     self._view.update_peer(local_index, state=state, round=round)

@@ -133,9 +133,9 @@ function NetworkCard({ name, members = [] }) {
   `;
 }
 
-function describeMember({ state, round, here }) {
+function describeMember({ state, round, here, links }) {
   const parts = [stateLabel(state), Number.isFinite(round) && `round ${round + 1}`, here && "on this machine"];
-  return parts.filter(Boolean).join(", ");
+  return parts.filter(Boolean).join(", ") + (links ? `. Links: ${links}` : "");
 }
 
 function Sweeps({ sweeps }) {

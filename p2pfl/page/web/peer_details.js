@@ -15,6 +15,7 @@ export function PeerDetails({ run, round, peer, replayed, choosePeer, close }) {
   const neighbors = neighborsOf(run, peer, round);
   const rows = [
     [capitalize(measure.name), Number.isNaN(value(measure.column)) ? null : measure.format(value(measure.column))],
+    ["Link", (!replayed && facts.link) || null],
     ["Trained alone", alone == null ? null : measure.format(alone)],
     ["Training time per round", formatOrNull(meanValue("train_s"), duration)],
     ["Waiting time per round", formatOrNull(meanValue("wait_s"), duration)],

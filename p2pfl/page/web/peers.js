@@ -115,9 +115,11 @@ function buildColumns(run, round, replayed) {
     value: (index) => stateLabel(run.peers[index].state),
     csvValue: (index) => stateForCsv(run.peers[index].state),
   };
+  const link = { id: "link", name: "Link", value: (index) => run.peers[index].link ?? "" };
   return [
     { id: "peer", name: capitalize(memberNoun(run)), value: (index) => peerName(run, index) },
     ...(replayed ? [] : [state]),
+    ...(replayed || !run.peers.some((peer) => peer.link) ? [] : [link]),
     ...metrics
       .filter(({ values }) => values.some((value) => !Number.isNaN(value)))
       .map((column) => ({ ...column, value: (index) => column.values[index] ?? NaN })),

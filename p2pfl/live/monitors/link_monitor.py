@@ -1,0 +1,81 @@
+"""Reports the path of each link (direct, called back or forwarded), and warns if no member is reachable."""
+
+import asyncio
+import json
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict
+from functools import lru_cache
+from itertools import accumulate, count
+
+from p2pfl.events import LinkChanged, Sink, Told, Warned
+from p2pfl.live.access.list_peers import ReportedLink
+from p2pfl.network.addresses.sockets import resolve_host
+from p2pfl.network.addresses.source_binding import is_lan_host
+from p2pfl.network.paths.finder import paths_of
+from p2pfl.network.transport import Transport
+from p2pfl.printable import format_names, format_path
+from p2pfl.protocol.membership.table import display_names
+from p2pfl.protocol.messages import MAX_MEMBERS, MemberRecord
+from p2pfl.types import PeerId
+
+OPEN_PORT_ADVICE = (
+    "one member must be running at a TCP port that is open to the other sites. Start it with --announce HOST:PORT, or "
+    "run 'p2pfl forward' on a machine that has an open port, and pass that address with --peer. See "
+    "docs/guides/multiple_sites.md."
+)
+
+_CAUSES = {"called back": "only one end can be dialed", "forwarded": "neither end can be dialed"}
+_POLL_INTERVAL_S = 0.5
+_UNREACHABLE_POLLS = 20  # polls without any link before the warning, which leaves time for peers started together
+_MAX_LINKS_BYTES = 48 << 10  # clients reject a status above 64 KiB
+
+
+class LinkMonitor:
+    """A monitor that reports how a peer or grid node is linked to the other members."""
+
+    def __init__(
+        self, me: PeerId, transport: Transport, connected: Callable[[], Sequence[MemberRecord]], emit: Sink
+    ) -> None:
+        """Create the monitor for the members that `connected` returns. Reporting starts when `run` is called."""
+        self._me = me
+        self._transport = transport
+        self._connected = connected
+        self._emit = emit
+
+    def status(self) -> dict[str, object]:
+        """Return the keys "links" and "reachability" of the JSON status. If links must be omitted, direct ones are."""
+        links = [asdict(link) for link in sorted(self._links(), key=lambda link: (link.kind == "direct", link.name))]
+        sizes = accumulate(len(json.dumps(link)) for link in links)
+        paths = paths_of(self._transport)
+        return {
+            "links": [link for link, size in zip(links, sizes, strict=True) if size <= _MAX_LINKS_BYTES],
+            "reachability": paths and asdict(paths.reachability),
+        }
+
+    async def run(self, seeds: Iterable[str]) -> None:
+        """Report new and changed links until canceled. `seeds` are the addresses that the user provided."""
+        previous: set[ReportedLink] = set()
+        tell_once = lru_cache(MAX_MEMBERS)(lambda text: self._emit(Told(peer=self._me, text=text)))
+        for poll in count():
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            links = self._links()
+            for link in (link for link in links if link not in previous):
+                seeds = ()
+                self._emit(LinkChanged(peer=self._me, other=link.id, kind=link.kind, forwarder=link.forwarder))
+                if cause := _CAUSES.get(link.kind):
+                    tell_once(f"the link to {link.name} is {format_path(link.kind, link.forwarder)} ({cause})")
+            previous = set(links)
+            overdue = sorted(seeds) if poll == _UNREACHABLE_POLLS else ()
+            if distant := [address for address in overdue if not is_lan_host(await resolve_host(address))]:
+                text = f"no member is reachable at {format_names(distant)}. Across sites, {OPEN_PORT_ADVICE}"
+                self._emit(Warned(peer=self._me, text=text))
+
+    def _links(self) -> list[ReportedLink]:
+        paths, names = paths_of(self._transport), display_names(self._connected())
+        links = []
+        for peer, name in names.items():
+            path = paths and paths.path_to(peer)
+            is_direct = not path or path.forwarder in (peer, self._me)  # a member's own port is no third party
+            kind, forwarder = (path.kind, path.forwarder) if path and not is_direct else ("direct", "")
+            links.append(ReportedLink(name, peer, kind, names.get(forwarder, forwarder[:8])))
+        return links
