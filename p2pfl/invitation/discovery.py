@@ -90,11 +90,11 @@ async def connect_to_invitation(
             "on the local network. From another site, use the line CODE@HOST:PORT that p2pfl network invite prints."
         )
     elif errors and isinstance(errors[0], ConnectionResetError | ConnectionAbortedError | EOFError):
-        advice = "The connection was closed, so the invitation has ended or its number is mistyped. Ask for a new one."
+        advice = "The connection was closed, so the number is mistyped or the invitation has ended. Get a new line."
         if proxy := proxy_in_use(next(iter(given))):
             advice += f" If that fails too, the proxy {proxy} blocks the connection."
     else:
-        advice = "Check that the invitation is still open, and that the port is open in the firewall there."
+        advice = "Check the host name, that the inviter and the member are running, and that the port is open there."
     raise NetworkError(
         f"no invitation with number {code.number}{code.ticket_digits} responded at {' or '.join(given)}. The code has "
         f"not been used. {advice}"

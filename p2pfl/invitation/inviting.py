@@ -36,7 +36,7 @@ from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.tickets import Tickets
 from p2pfl.network.transport import ignore_rejection
-from p2pfl.printable import shell_quote
+from p2pfl.printable import shell_quote, without_period
 from p2pfl.storage.keys.network_keys import default_network, load_key_ring, networks
 from p2pfl.trust.identity import SECRET_BYTES, Identity
 from p2pfl.trust.network_key import KeyRing
@@ -208,7 +208,7 @@ class Invitation:
         reached = await stack.enter_async_context(
             accept_guests(ticket, members, credentials, guests, self._interface, failures.append)
         )
-        problem = f"No member forwards the invitation ({'; '.join(failures)}). " if failures and not reached else ""
+        problem = "".join(f"The invitation cannot use {without_period(failure)}. " for failure in failures[:3])
         own = self.addresses[0]
         if not reached and (self._peer or (self._announce and not self._member_port)):
             raise NetworkError(f"{problem}Start a member with an open port first, or pass its address with --peer.")
