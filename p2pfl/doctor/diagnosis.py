@@ -38,7 +38,7 @@ from p2pfl.network.paths.reachability import Reachability
 from p2pfl.printable import pluralize
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS
 from p2pfl.storage.files.home import home
-from p2pfl.storage.keys.known_peers import load_known_peers
+from p2pfl.storage.keys.known_peers import load_join_addresses, load_known_peers
 from p2pfl.storage.keys.network_keys import exposed_paths, load_key_ring, networks
 from p2pfl.trust.identity import SECRET_BYTES, Identity
 from p2pfl.trust.network_key import GRID_PURPOSE, KeyRing, check_network_name
@@ -110,7 +110,8 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     findings += [note("discovery", "this machine", warning) for warning in warnings if warning != NO_INTERFACE_WARNING]
     all_rings = [*rings, *(ring.beside(GRID_PURPOSE) for ring in rings)]
     credentials = [TlsCredentials(Identity(secrets.token_bytes(SECRET_BYTES)), ring) for ring in all_rings]
-    remembered = (address for ring in all_rings for peer in load_known_peers(ring.name) for address in peer.given)
+    remembered = [address for ring in rings for address in load_join_addresses(ring.name)]
+    remembered += (address for ring in all_rings for peer in load_known_peers(ring.name) for address in peer.given)
     seeds = addresses or list(dict.fromkeys(remembered))[:_MAX_REMEMBERED_ADDRESSES]
     targets = [(address, "", "") for address in seeds]
     targets += [(address, peer.peer, peer.network) for peer in candidates for address in peer.addresses]
