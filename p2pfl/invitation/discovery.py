@@ -86,8 +86,8 @@ async def connect_to_invitation(
         advice = f"The connection failed because of the proxy: {errors[0]}"
     elif not code.ticket_digits:
         advice = (
-            "Check the address shown on the inviting machine, and that no firewall blocks it. A short code works only "
-            "on the local network. From another site, use the line CODE@HOST:PORT that p2pfl network invite prints."
+            "Check the address shown on the inviting machine, and that no firewall blocks it. A short code needs the "
+            "invitation's own port. From another site, use the line CODE@HOST:PORT that p2pfl network invite prints."
         )
     elif errors and isinstance(errors[0], ConnectionResetError | ConnectionAbortedError | EOFError):
         advice = "The connection was closed, so the number is mistyped or the invitation has ended. Get a new line."

@@ -236,8 +236,8 @@ class Invitation:
 
         def on_connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             host, port = (writer.get_extra_info("peername") or ("",))[0], writer.get_extra_info("sockname")[1]
-            if not (code.ticket_digits or is_lan_host(host) or is_on_local_subnet(host)):
-                writer.transport.abort()  # anyone can guess the number of a short code
+            if self._member_port and not (code.ticket_digits or is_lan_host(host) or is_on_local_subnet(host)):
+                writer.transport.abort()  # this port is open to the internet, and anyone can guess a short number
                 return
             is_member_port = self._member_port is not None or port != split_address(self.addresses[0])[1]
             channel = InvitationChannel(reader, writer, self._certificate)
@@ -277,7 +277,7 @@ class Invitation:
                             self.state = "spent" if self.state == "open" else self.state
                             ended.set()
                         elif not self._is_line_tried:
-                            self.note = "A nearby machine entered a wrong short code. Only the line is still valid."
+                            self.note = "A machine entered a wrong short code. Only the line is still valid."
                 finally:
                     await channel.close()
 

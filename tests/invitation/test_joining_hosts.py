@@ -162,15 +162,15 @@ def test_site_behind_proxy_joins_by_line_and_invites_next_site(first: Live, seco
 
 @pytest.mark.exhaustive
 @pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
-def test_short_code_from_another_site_does_not_reach_attempt(first: Live, second: Live) -> None:
+@pytest.mark.parametrize("port", [None, 7470])
+def test_short_code_from_another_site_reaches_only_own_port(first: Live, second: Live, port: int | None) -> None:
     with internet() as net:
-        hub, site = net.public_host(open_port=7471), net.site()
-        invite = first.command("invite", "network", "invite", "--json", host=hub)
+        hub, site = net.public_host(open_port=port or 7471), net.site()
+        invite = first.command("invite", "network", "invite", "--json", *(("--port", "7470") if port else ()), host=hub)
         first.wait_until("the invitation is open", lambda: bool(invite.err))
         shown = json.loads("\n".join(invite.out))
-        refused = second.command(
-            "bob", "network", "join", shown["code"], "--peer", shown["addresses"][0], host=site.host
-        )
-        assert refused.wait_for_exit() == 2
-        assert refused.logged("has not been used", "CODE@HOST:PORT")
-        assert second.command("bob", "network", "join", shown["line"], host=site.host).wait_for_exit() == 0
+        short = second.command("bob", "network", "join", shown["code"], "--peer", shown["addresses"][0], host=site.host)
+        assert short.wait_for_exit() == (2 if port else 0)
+        if port:
+            assert short.logged("has not been used", "CODE@HOST:PORT")
+            assert second.command("bob", "network", "join", shown["line"], host=site.host).wait_for_exit() == 0
