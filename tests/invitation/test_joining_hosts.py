@@ -167,7 +167,7 @@ def test_short_code_from_another_site_reaches_only_own_port(first: Live, second:
     with internet() as net:
         hub, site = net.public_host(open_port=port or 7471), net.site()
         invite = first.command("invite", "network", "invite", "--json", *(("--port", "7470") if port else ()), host=hub)
-        first.wait_until("the invitation is open", lambda: bool(invite.err))
+        first.wait_until("the invitation is open", lambda: "}" in invite.out)
         shown = json.loads("\n".join(invite.out))
         short = second.command("bob", "network", "join", shown["code"], "--peer", shown["addresses"][0], host=site.host)
         assert short.wait_for_exit() == (2 if port else 0)
