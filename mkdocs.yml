@@ -128,6 +128,7 @@ nav:
           - reference/commands/describe.md
           - reference/commands/doctor.md
           - reference/commands/evaluate.md
+          - reference/commands/forward.md
           - reference/commands/log.md
           - reference/commands/model.md
           - reference/commands/network.md

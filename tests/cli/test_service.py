@@ -190,6 +190,28 @@ def test_service_installs_start_command_with_absolute_paths(
     ]
 
 
+def test_forward_service_keeps_options_and_proxy_without_password(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tools: Path, tmp_path: Path
+) -> None:
+    write_tool(tools, "systemctl", "")
+    monkeypatch.setenv("https_proxy", "http://ann:sesame@proxy.example.org:3128")
+    assert status_of("forward", "--name", "hub", "--port", "443", "--announce", "hub.example.org", "--service") == 0
+    unit, output = (tmp_path / "config/systemd/user/p2pfl-home-hub.service").read_text(), capfd.readouterr().out
+    assert '"forward" "--network" "home" "--name" "hub" "--port" "443" "--announce" "hub.example.org"\n' in unit
+    assert "HTTPS_PROXY=http://proxy.example.org:3128" in unit
+    assert "HTTPS_PROXY" in output
+    assert "sesame" not in unit + output
+
+
+@pytest.mark.parametrize("address", ["", "a b", "0.0.0.0", "[::]:443", "hub:0", "https://hub.example.org"])
+def test_invalid_announced_address_installs_no_service(
+    capfd: pytest.CaptureFixture[str], tools: Path, tmp_path: Path, address: str
+) -> None:
+    assert status_of("forward", "--announce", address, "--service") == 2
+    assert "--announce" in capfd.readouterr().err
+    assert not (tmp_path / "config").exists()
+
+
 def test_serve_installs_separate_owner_service(capfd: pytest.CaptureFixture[str], tools: Path, tmp_path: Path) -> None:
     write_tool(tools, "systemctl", "")
     create_network("home")

@@ -8,7 +8,7 @@ from p2pfl.types import PeerId
 
 _MAX_LAG_ROUNDS = 2  # maximum number of rounds that an owner may lag behind and still count as finished
 INCOMPLETE_ADVICE = (
-    "Owners exchange models directly with each other. Check that they can connect (run 'p2pfl doctor' on each "
+    "Owners exchange models with each other. Check that they can connect (run 'p2pfl doctor' on each "
     "owner's machine) and that there are enough rounds for the topology. Then propose the training again."
 )
 

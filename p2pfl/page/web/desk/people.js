@@ -4,7 +4,8 @@ import { html, useEffect, useRef, useState } from "../lib/preact.js";
 import { count, stateLabel } from "../format.js";
 import { useActionState, ErrorMessage } from "./action_state.js";
 
-const ACTIVITY_LABELS = { serves: "serving data", looks: "searching for data" }; // for peers that are not training
+// For peers that are not training.
+const ACTIVITY_LABELS = { serves: "serving data", looks: "searching for data", forwards: "forwarding connections" };
 const POLL_INTERVAL_MS = 1500;
 
 /** Displays the tab. `state` comes from PeopleTab.state, and `act(action, payload)` runs one of its actions. */
