@@ -370,11 +370,11 @@ def remove(
 
 def _rotate_key(ring: "KeyRing", banned: str | None, json: bool) -> None:
     """Rotate the network key, optionally ban a peer, and wait until the local peers use the new key."""
-    from p2pfl.live.access.key_changes import change_key
+    from p2pfl.grid.node.key_distribution import change_key_at_all_sites
     from p2pfl.storage.keys.network_keys import key_path
 
     with printing.console(json).status("waiting for running peers to use the new key …"):
-        changed = change_key(ring, banned)
+        changed, notified = change_key_at_all_sites(ring, banned)
     path, key = key_path(ring.name), changed.ring.key
     if json:
         fields: dict[str, Any] = {"name": ring.name, "epoch": changed.ring.epoch, "tag": key.tag, "file": str(path)}
@@ -387,23 +387,25 @@ def _rotate_key(ring: "KeyRing", banned: str | None, json: bool) -> None:
         print_line(console, f"Peer {banned} is now banned from network {ring.name!r}, regardless of which key it has.")
     print_line(console, f"Network {ring.name!r} has a new key (number {changed.ring.epoch}), which is stored in:")
     print_line(console, f"  {path}")
-    for line in _key_distribution_lines(changed, banned is not None):
+    for line in _key_distribution_lines(changed, banned is not None, len(notified)):
         print_line(console, line)
 
 
-def _key_distribution_lines(changed: "KeyChangeResult", is_ban: bool) -> list[str]:
+def _key_distribution_lines(changed: "KeyChangeResult", is_ban: bool, notified_count: int) -> list[str]:
     """Return the lines that explain which members receive the new key automatically and which need a copy."""
     from p2pfl.live.access.key_changes import BAN_CAVEAT
 
     join_command = "  p2pfl network join --replace key"
-    if not changed.local_peers and is_ban:
+    if not (changed.local_peers or notified_count) and is_ban:
         return [
             "The old key is no longer accepted, and no peer is running on this machine to distribute the new key.",
             "Copy the key file to every other member's machine, and run this command there:",
             join_command,
             BAN_CAVEAT,
         ]
-    if not changed.local_peers:
+    if notified_count and not changed.local_peers:
+        lines = [f"The new key was sent to {pluralize(notified_count, 'member')}, and spreads from there."]
+    elif not changed.local_peers:
         lines = ["No peer is running on this machine. The next peer that starts here will distribute the new key."]
     else:
         lines = [_key_adoption_status(changed)]

@@ -10,9 +10,10 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
 from p2pfl.grid.node.node import GridNode
-from p2pfl.live.access.key_changes import KeyChangeResult
-from p2pfl.storage.keys.identities import lock_identity
-from p2pfl.trust.network_key import GRID_PURPOSE
+from p2pfl.live.access.entry_points import remote_members
+from p2pfl.live.access.key_changes import KeyChangeResult, change_key
+from p2pfl.storage.keys.identities import lock_identity, running_peers
+from p2pfl.trust.network_key import GRID_PURPOSE, KeyRing
 from p2pfl.types import PeerId
 
 _DISCOVERY_TIMEOUT_S = 3.0  # time allowed to find the first member of each network
@@ -59,6 +60,20 @@ async def change_and_distribute_key(
             was_sent = await asyncio.gather(*(_wait_for_new_key(node, result) for node in nodes))
     notified = {peer for peers, done in zip(online_peers, was_sent, strict=True) if done for peer in peers}
     return result, frozenset(notified - result.ring.banned)
+
+
+def change_key_at_all_sites(ring: KeyRing, banned: PeerId | None) -> tuple[KeyChangeResult, frozenset[PeerId]]:
+    """Change the network key, and also send it to the members whose addresses this machine was given, if there are any.
+
+    Such a member may forward for peers that run another command, which cannot send it the key. See `change_key`.
+    """
+    if not (addresses := remote_members(ring.name)):
+        return change_key(ring, banned), frozenset()
+    running = tuple(peer.name for peer in running_peers(ring.name))
+    result, notified = asyncio.run(
+        change_and_distribute_key(ring.name, lambda: change_key(ring, banned), None, addresses)
+    )
+    return KeyChangeResult(result.ring, running, result.updated_peers.intersection(running)), notified
 
 
 async def _wait_for_members(node: GridNode) -> None:

@@ -258,8 +258,14 @@ class GridNode:
         self._tasks.start(work)
 
     async def wait_for_catalogs(self, timeout_s: float) -> bool:
-        """Wait for the first completed catalog exchange with another node. Return False on timeout."""
-        return await self._catalogs.wait_for_exchange(timeout_s)
+        """Wait for the first completed catalog exchange with another node. Return False on timeout.
+
+        The timeout is extended if only a forwarder has answered so far.
+        """
+        has_exchanged, paths = await self._catalogs.wait_for_exchange(timeout_s), paths_of(self._transport)
+        if has_exchanged or paths is None or not paths.has_forwarders:
+            return has_exchanged
+        return await self._catalogs.wait_for_exchange(_FORWARDING_DELAY_S)
 
     def reject_peer(self, peer: PeerId, error: ProtocolError) -> None:
         """Disconnect a peer that violated the protocol, and emit a refusal event."""

@@ -19,6 +19,7 @@ from p2pfl.errors import BudgetError, NetworkError, RecipeError, UsageError
 from p2pfl.events import Listening, RunEvent, Sink
 from p2pfl.live.access.credentials import as_key_ring, require_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory
+from p2pfl.live.access.entry_points import local_members, remote_members
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.live.statistics.secure_sum import (
@@ -150,7 +151,9 @@ async def secure_statistics_async(
     async def run_sum(tracker: ParticipantTracker, remaining_s: float | None) -> Result:
         def use_forwarders(event: RunEvent) -> None:
             if isinstance(event, Listening) and ring is not None and transport is None:
-                peer.use_forwarders((), ring.beside(FORWARD_PURPOSE))
+                peer.use_forwarders(
+                    [*local_members(ring.name), *remote_members(ring.name)], ring.beside(FORWARD_PURPOSE)
+                )
 
         with lock_identity(auxiliary_network, peer_name) as identity:
             peer: Peer = make_sum_peer(

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.invitation import entry_points
-from p2pfl.invitation.entry_points import choose_address, local_members, remote_members
+from p2pfl.live.access.entry_points import choose_address, local_members, remote_members
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.known_peers import KnownPeer, store_join_address, store_known_peers
 from p2pfl.storage.keys.network_keys import create_network

@@ -1,4 +1,4 @@
-"""Finds the members through whose port another site can reach an invitation, and chooses the address to send."""
+"""Finds the members through whose port another site can reach this machine, and chooses the address to send."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
