@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.invitation import entry_points
+from p2pfl.live.access import entry_points
 from p2pfl.live.access.entry_points import choose_address, local_members, remote_members
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.known_peers import KnownPeer, store_join_address, store_known_peers
