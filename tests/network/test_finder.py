@@ -297,3 +297,48 @@ def test_tickets_are_accepted_on_event_loops_that_cannot_watch_sockets(monkeypat
             assert await hub.download(hidden, DATA) == DATA
 
     run(scenario())
+
+
+def test_download_is_called_back_if_a_probed_address_stops_working():
+    async def scenario():
+        async with members() as start:
+            hub, other = await start(), await start()
+            await other.link_to(hub)
+            for listener in list(other.transport._acceptor._accept_tasks):
+                await other.transport._acceptor.remove_listener(listener)
+                listener.close()
+            assert await hub.download(other, DATA) == DATA
+            assert hub.paths.path_to(other.id) == other.paths.path_to(hub.id) == LinkPath("called back")
+
+    run(scenario())
+
+
+def test_idle_connections_through_a_lost_forwarder_are_not_reused(monkeypatch):
+    monkeypatch.setattr("p2pfl.network.paths.finder._ORPHAN_GRACE_S", 0.0)
+
+    async def scenario():
+        async with members() as start:
+            hub, north, south = await star(start)
+            await north.link_to(south)
+            await north.download(south, DATA)
+            assert hub.paths.forwarder.stream_count == 2
+            await north.paths._links[hub.id][0].websocket.close("deaf")
+            await until(lambda: hub.paths.forwarder.stream_count == 0)
+
+    run(scenario())
+
+
+def test_guest_ticket_passes_to_a_newer_link_and_is_not_kept_for_a_closed_one():
+    async def scenario():
+        async with members() as start:
+            hub, north, south = await star(start)
+            (old,), (new,), ticket = hub.paths._links[north.id], hub.paths._links[south.id], new_ticket()
+            for link in (old, new):
+                link.accept_ticket(ticket, lambda sock: sock.close())
+            await old.websocket.close("left")
+            (await open_with_ticket(hub.address, ticket)).close()
+            await new.websocket.close("left")
+            new.accept_ticket(ticket, print)
+            assert not hub.paths.tickets.standing
+
+    run(scenario())

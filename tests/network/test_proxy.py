@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import socket
 import ssl
 from contextlib import asynccontextmanager, suppress
 
@@ -11,6 +12,7 @@ from p2pfl.errors import Unreachable
 from p2pfl.network.addresses import sockets
 from p2pfl.network.addresses.host_port import split_address
 from p2pfl.network.addresses.proxy import Proxy, configured_proxy
+from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signal_link import LinkPath
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 from tests.support.members import members, until
@@ -156,5 +158,41 @@ def test_address_that_the_proxy_refuses_is_dialed_directly(monkeypatch):
                     (await sockets.open_socket(hub.address)).close()
                 assert (await ward.transport.connect(hub.address)).authenticated_peer == hub.id
             assert len(requests) == 1
+
+    run(scenario())
+
+
+def test_address_is_dialed_directly_after_the_proxy_has_intercepted_it(monkeypatch):
+    monkeypatch.setattr(sockets, "is_on_local_subnet", lambda host: False)
+    monkeypatch.setattr(sockets, "is_lan_host", lambda host: False)
+
+    async def scenario():
+        async with members() as start:
+            hub, ward = await start(), await start()
+            cutter = await start(limits=TransportLimits(max_connections_per_host=0))
+            async with proxy(monkeypatch, cutter.address):
+                with pytest.raises(Unreachable, match="intercepts"):
+                    await ward.transport.connect(hub.address)
+                assert (await ward.transport.connect(hub.address)).authenticated_peer == hub.id
+
+    run(scenario())
+
+
+def test_silent_address_of_a_host_name_does_not_block_the_next_one(monkeypatch):
+    async def scenario():
+        async with members() as start:
+            hub, loop = await start(), asyncio.get_running_loop()
+            connect, port = loop.sock_connect, hub.transport.port
+
+            async def resolve(*args, **kwargs):
+                return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (f"127.0.0.{n}", port)) for n in (2, 1)]
+
+            async def connect_to_second(sock, address):
+                await (connect(sock, address) if address[0] == "127.0.0.1" else asyncio.Event().wait())
+
+            monkeypatch.setattr(loop, "getaddrinfo", resolve)
+            monkeypatch.setattr(loop, "sock_connect", connect_to_second)
+            with await sockets.open_socket(f"127.hub.invalid:{port}") as sock:
+                assert sock.getpeername() == ("127.0.0.1", port)
 
     run(scenario())

@@ -12,6 +12,9 @@ import asyncio
 import ipaddress
 import socket
 from contextlib import suppress
+from typing import Any
+
+from aiohappyeyeballs import AddrInfoType, start_connection
 
 from p2pfl.network.addresses.host_port import split_address
 from p2pfl.network.addresses.proxy import Proxy, ProxyError, configured_proxy
@@ -19,6 +22,7 @@ from p2pfl.network.addresses.source_binding import bound_socket_factory, is_lan_
 
 PROXY_EXTRA_S = 2.0  # time to add to a connection timeout if a proxy is configured, since two routes may be tried
 _PROXY_TIMEOUT_S, _DIRECT_TIMEOUT_S, _LOOKUP_TIMEOUT_S = 2.5, 1.2, 1.0
+_STAGGER_S = 0.25  # delay before the next IP address of a host name is tried as well (RFC 8305)
 _MAX_REMEMBERED = 1024
 _works_through_proxy: dict[tuple[Proxy, str], bool] = {}  # the last working route to each address
 _ip_by_name: dict[str, str] = {}  # "" for a name that this machine cannot resolve, which is common behind a proxy
@@ -71,6 +75,11 @@ def proxy_in_use(address: str) -> Proxy | None:
     """Return the proxy if the latest connection to an address went through it, and None otherwise."""
     proxy = configured_proxy()
     return proxy if proxy is not None and _works_through_proxy.get((proxy, address)) else None
+
+
+def prefer_direct_route(proxy: Proxy, address: str) -> None:
+    """Try a direct connection first the next time, because the proxy's tunnel to an address was unusable."""
+    _works_through_proxy[proxy, address] = False
 
 
 def set_keepalive(sock: socket.socket, options: dict[str, int]) -> None:
@@ -127,20 +136,12 @@ async def _connect_directly(address: str, interface: str | None) -> socket.socke
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    error: OSError = ConnectionRefusedError()
-    for family, kind, protocol, name, socket_address in found:
+
+    def create_socket(info: AddrInfoType) -> socket.socket:
         # `getaddrinfo` drops the interface suffix of a link-local address, which is needed to bind the socket.
-        scoped = (host, *socket_address[1:]) if "%" in host else socket_address
-        sock = make_socket((family, kind, protocol, name, scoped))
-        try:
-            sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await loop.sock_connect(sock, socket_address)
-        except BaseException as failure:
-            sock.close()
-            if not isinstance(failure, OSError):
-                raise
-            error = failure
-        else:
-            return sock
-    raise error
+        scoped: Any = (host, *info[4][1:]) if "%" in host else info[4]
+        sock = make_socket((*info[:4], scoped))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock
+
+    return await start_connection(found, happy_eyeballs_delay=_STAGGER_S, socket_factory=create_socket)

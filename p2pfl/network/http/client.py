@@ -22,7 +22,7 @@ from p2pfl.errors import FetchError, Unreachable
 from p2pfl.network.addresses.dns import TrackingResolver
 from p2pfl.network.addresses.host_port import indirect_peer, join_address, split_address
 from p2pfl.network.addresses.proxy import configured_proxy
-from p2pfl.network.addresses.sockets import PROXY_EXTRA_S, open_socket, proxy_for, proxy_in_use
+from p2pfl.network.addresses.sockets import PROXY_EXTRA_S, open_socket, prefer_direct_route, proxy_for, proxy_in_use
 from p2pfl.network.addresses.source_binding import bound_socket_factory
 from p2pfl.network.http.connect_errors import (
     NOT_A_PEER,
@@ -105,6 +105,7 @@ class _VerifyingConnector(aiohttp.TCPConnector):
         except (ssl.SSLError, ConnectionResetError) as error:
             if (proxy := proxy_in_use(address)) is None or is_unknown_key_error(error):
                 raise
+            prefer_direct_route(proxy, address)
             raise proxy.interception_error() from error
         return protocol
 
@@ -222,7 +223,12 @@ class PeerHttpClient:
             raise
         except WrongPeerError as error:
             raise FetchError("wrong peer", str(error)) from _clear_tracebacks(error)
-        except (Unreachable, aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, ValueError) as error:
+        except aiohttp.ClientConnectorError as error:
+            route = "call back or forwarding" if indirect_peer(address) else address
+            raise FetchError("unreachable", f"{route}: {str(error.os_error) or 'no answer'}") from _clear_tracebacks(
+                error
+            )
+        except (Unreachable, aiohttp.ConnectionTimeoutError, ValueError) as error:
             raise FetchError("unreachable", str(error)) from _clear_tracebacks(error)
         except TimeoutError as error:
             raise FetchError("busy" if busy else "too slow", address) from _clear_tracebacks(error)

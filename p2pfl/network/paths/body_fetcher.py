@@ -16,7 +16,8 @@ from p2pfl.network.transport import Transport
 from p2pfl.types import PeerId
 
 _MAX_ADDRESSES_TRIED = 4  # maximum number of addresses tried per download
-_TRY_NEXT_REASONS = ("unreachable", "wrong peer", "broken off")  # failure reasons after which the next address is tried
+_NOT_DIALABLE_REASONS = ("unreachable", "wrong peer")
+_TRY_NEXT_REASONS = (*_NOT_DIALABLE_REASONS, "broken off")  # failures after which the next address is tried
 
 
 class BodyFetcher:
@@ -51,9 +52,15 @@ class BodyFetcher:
             FetchError: The download failed.
         """
         paths = paths_of(self._transport)
-        if paths is not None and paths.needs_indirect(owner):
-            await self._transport.fetch(indirect_address(owner), token, self._local_peer, into, owner)
-            return
+        if paths is None or not paths.needs_indirect(owner):
+            try:
+                return await self._fetch_directly(owner, announced, token, into)
+            except FetchError as error:
+                if paths is None or error.reason not in _NOT_DIALABLE_REASONS or not paths.switch_to_call_back(owner):
+                    raise
+        return await self._transport.fetch(indirect_address(owner), token, self._local_peer, into, owner)
+
+    async def _fetch_directly(self, owner: PeerId, announced: Sequence[str], token: str, into: memoryview) -> None:
         control_address = self._control_address(owner)
         try:
             addresses = self.ordered_addresses(owner, announced)

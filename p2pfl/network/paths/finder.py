@@ -21,7 +21,9 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from p2pfl.errors import LinkClosed, Unreachable
+from p2pfl.network.addresses.host_port import parse_host
 from p2pfl.network.addresses.sockets import proxy_in_use
+from p2pfl.network.addresses.source_binding import is_lan_host
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
 from p2pfl.network.paths.forwarder import Forwarder
 from p2pfl.network.paths.reachability import Reachability, probe_dialer, summarize_reachability
@@ -44,6 +46,8 @@ from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
 
 _MAX_FORWARDERS_TRIED = 8  # per connection; a larger value asks more members about a peer that is simply gone
+_FAILURE_MEMORY_S = 60.0  # time for which a forwarder that has failed is asked last
+_ORPHAN_GRACE_S = 1.0  # time for last messages through a forwarder whose link has closed
 _MAX_FORWARDERS_LISTED = 4
 _MAX_FORWARDER_LINKS = 16
 _MAX_REMEMBERED_PEERS = 4096
@@ -193,7 +197,7 @@ class PathFinder:
         for link in self._ranked_forwarders(peer)[:_MAX_FORWARDERS_TRIED]:
             ticket = new_ticket()
             try:
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(timeout_s + 1):  # the forwarder reports a silent peer before this expires
                     sock = await link.request(Forward(ticket, peer), ticket)
             except TimeoutError:
                 _remember(self._failed_at, link.peer, asyncio.get_running_loop().time())
@@ -201,9 +205,19 @@ class PathFinder:
                 reasons.append(f" ({error})")
             else:
                 _remember(self._forwarder_used, peer, link.peer)
+                link.forwarded_sockets.add(sock)
                 self._forwarder_by_stream[sock] = link.peer
                 return sock
         raise OSError(f"no member could forward the connection{''.join(dict.fromkeys(reasons))}")
+
+    def switch_to_call_back(self, peer: PeerId) -> bool:
+        """Record that a peer can no longer be dialed, and return whether it can call back instead."""
+        link = self._control_link(peer)
+        if link is None or link.address or not link.opens_streams:
+            return False
+        link.probed_address = ""
+        self._start(link.send(Probed("")))
+        return True
 
     def report_failure(self, peer: PeerId) -> None:
         """Record that a forwarded connection to a peer has failed, so that the next one uses another forwarder."""
@@ -212,11 +226,13 @@ class PathFinder:
 
     def _ranked_forwarders(self, peer: PeerId) -> list[SignalLink]:
         """Return the forwarders to ask for a peer, best first. A hash spreads the pairs of peers over equal ones."""
+        forgiven_at = asyncio.get_running_loop().time() - _FAILURE_MEMORY_S
 
         def rank(link: SignalLink) -> tuple[object, ...]:
             is_proven = link.peer in (self._forwarder_used.get(peer), peer)  # the latter is the peer's own grid node
             order = derive_seed(0, "forwarder", link.peer, *sorted((peer, self._endpoint.peer)))
-            return not link.dialable_address, self._failed_at.get(link.peer, 0.0), not is_proven, link.is_on_lan, order
+            failed_at = max(forgiven_at, self._failed_at.get(link.peer, forgiven_at))
+            return not link.dialable_address, failed_at, not is_proven, link.is_on_lan, order
 
         banned = self._forwarding_ring.banned if self._forwarding_ring is not None else ()
         links = (link for link in self._all_links() if link.offers_forwarding and link.peer not in banned)
@@ -292,7 +308,9 @@ class PathFinder:
         probe_ticket = None
         if link.address and endpoint.port and not link.is_forwarded:
             link.accept_ticket(probe_ticket := new_ticket(), socket.socket.close)
-        addresses = dict.fromkeys((*endpoint.announced, *self.reachability.addresses[:2], *endpoint.addresses()))
+        own = endpoint.addresses()
+        public = (address for address in own if not (address.startswith("[") or is_lan_host(parse_host(address))))
+        addresses = dict.fromkeys((*endpoint.announced, *public, *self.reachability.addresses[:2], *own))
         greeting = Greeting(
             network=endpoint.network,
             addresses=tuple(addresses)[:MAX_LISTED_ADDRESSES],
@@ -318,6 +336,16 @@ class PathFinder:
         self._links[link.peer].remove(link)
         if not self._links[link.peer]:
             del self._links[link.peer]
+        if link.forwarded_sockets:
+            self._start(self._hand_over_streams(link))
+
+    async def _hand_over_streams(self, link: SignalLink) -> None:
+        """End the streams of a closed link, since its member may have frozen, unless another link has replaced it."""
+        await asyncio.sleep(_ORPHAN_GRACE_S)
+        if link.peer in self._links:
+            self._links[link.peer][-1].forwarded_sockets.update(link.forwarded_sockets)
+        else:
+            link.end_forwarded_streams()
             for sock, forwarder in list(self._forwarder_by_stream.items()):
                 if forwarder == link.peer:  # TCP keepalive cannot detect the loss, if a proxy answers the probes
                     with suppress(OSError):  # already closed
@@ -334,7 +362,7 @@ class PathFinder:
                 link.probed_address = address
             case CallBack(ticket) if link.address and link.opens_streams:
                 self._start(self._call_back(link, ticket))
-            case Forward() as request if link.opens_streams:
+            case Forward() as request if link.opens_streams and request.peer != link.peer:
                 links = reversed(self._links.get(request.peer, ()))
                 targets = (other for other in links if other.opens_streams and other.network == link.network != "")
                 self._start(self.forwarder.forward(link, request, next(targets, None)))

@@ -3,9 +3,11 @@
 import asyncio
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, Protocol
+from weakref import WeakSet
 
 from p2pfl.errors import LinkClosed
 from p2pfl.network.addresses.host_port import parse_host
@@ -56,6 +58,7 @@ class SignalLink:
         probed_address: The address at which the accepting end could dial the dialer. "" if it could not, and None if
             it has not tried.
         registered: Set when a forwarding member has confirmed this forwarder link.
+        forwarded_sockets: This end's connections that the remote end forwards.
     """
 
     websocket: SignalSocket
@@ -70,8 +73,9 @@ class SignalLink:
     greeting: Greeting | None = None
     probed_address: str | None = None
     registered: asyncio.Event = field(default_factory=asyncio.Event)
+    forwarded_sockets: WeakSet[socket.socket] = field(default_factory=WeakSet)
     _pending_tickets: set[str] = field(default_factory=set)
-    _standing_tickets: list[str] = field(default_factory=list)
+    _standing_tickets: dict[str, Callable[[socket.socket], None]] = field(default_factory=dict)
 
     @property
     def peer(self) -> PeerId:
@@ -135,13 +139,20 @@ class SignalLink:
                 self._pending_tickets.discard(ticket)
 
     def accept_ticket(self, ticket: str, handle: Callable[[socket.socket], None]) -> None:
-        """Pass every connection with `ticket` to `handle` until the link closes, unless the ticket is in use."""
-        if self.tickets.standing.setdefault(ticket, handle) is handle:
-            self._standing_tickets.append(ticket)
+        """Pass every connection with `ticket` to `handle` until the link closes or a newer link takes it over."""
+        if not self.websocket.closed.is_set():
+            self.tickets.standing[ticket] = self._standing_tickets[ticket] = handle
 
     def release_tickets(self) -> None:
         """Invalidate all tickets of the link after it has closed."""
         for ticket in self._pending_tickets:
             self.tickets.cancel(ticket, "the control connection was closed")
-        for ticket in self._standing_tickets:
-            del self.tickets.standing[ticket]
+        for ticket, handle in self._standing_tickets.items():
+            if self.tickets.standing.get(ticket) is handle:
+                del self.tickets.standing[ticket]
+
+    def end_forwarded_streams(self) -> None:
+        """Shut down the connections that the remote end forwards, so that their users open new ones."""
+        for sock in self.forwarded_sockets:
+            with suppress(OSError):  # already closed
+                sock.shutdown(socket.SHUT_RDWR)
