@@ -131,9 +131,9 @@ def test_unplugged_host_is_dropped_in_six_seconds_and_rejoins(live: Live) -> Non
 
 
 @pytest.mark.fault(4)
-def test_mutually_unreachable_hosts_stay_members_through_third(live: Live) -> None:
+def test_mutually_unreachable_hosts_exchange_models_through_third(live: Live) -> None:
     with lan(3) as hosts:
-        a, b, c = processes = start_peers(live, hosts)
+        processes = start_peers(live, hosts)
         hosts[0].block_traffic_to(hosts[1], "on")
         hosts[1].block_traffic_to(hosts[0], "on")
         block_time = monotonic()
@@ -144,29 +144,8 @@ def test_mutually_unreachable_hosts_stay_members_through_third(live: Live) -> No
         for peer in processes:
             assert not declared_dead(peer)
             assert latest_view(peer) == ["a", "b", "c"]
-        for peer, blocked in ((a, b), (b, a)):
-            assert peer.has_event("ShareRejected", other=blocked.id)
-            live.wait_until(
-                "the edge is dropped", lambda peer=peer: last_round_counts(peer, block_time) == (1, 0), 2 * TIMEOUT_S
-            )
-            assert any(
-                blocked.name in warning["text"] and "cannot connect" in warning["text"]
-                for warning in peer.find_events("Warned")
-            )
-        assert (c.find_events("RoundFinished")[-1]["neighbors"], c.find_events("RoundFinished")[-1]["missing"]) == (
-            2,
-            0,
-        )
-
-        hosts[0].block_traffic_to(hosts[1], "off")
-        hosts[1].block_traffic_to(hosts[0], "off")
-        heal_time = monotonic()
-        for peer, blocked in ((a, b), (b, a)):
-            live.wait_until(
-                "the edge is used again",
-                lambda peer=peer, blocked=blocked: has_received(peer, blocked, heal_time),
-                2 * TIMEOUT_S,
-            )
+        for peer in processes:  # c forwards the models of a and b
+            live.wait_until("all models arrive", lambda peer=peer: last_round_counts(peer, block_time) == (2, 0))
         stop_peers(processes)
 
 
@@ -174,11 +153,6 @@ def last_round_counts(peer: LiveProcess, since: float) -> tuple[int, int]:
     """Return the neighbor and missing share counts of the last round, or (0, 0) if it finished before `since`."""
     last = peer.find_events("RoundFinished")[-1]
     return (last["neighbors"], last["missing"]) if last["at"] > since else (0, 0)
-
-
-def has_received(peer: LiveProcess, other: LiveProcess, since: float) -> bool:
-    """Return whether the peer has received a share from `other` after `since`."""
-    return any(share["at"] > since for share in peer.find_events("ShareReceived", other=other.id))
 
 
 @pytest.mark.fault(5)

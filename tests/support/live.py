@@ -160,7 +160,7 @@ class Live:
     On exit, it kills all processes, and fails the test if any of them printed a traceback.
     """
 
-    def __init__(self, folder: Path, beside: "Live | None" = None) -> None:
+    def __init__(self, folder: Path, beside: "Live | None" = None, *, has_key: bool = True) -> None:
         """Create a home folder and a network key. With `beside`, act as a second machine in that network."""
         self.network = f"n-{uuid.uuid4().hex[:12]}"  # unique, so that concurrent tests do not interfere
         self.key = NetworkKey(self.network, secrets.token_bytes(KEY_BYTES))
@@ -168,10 +168,12 @@ class Live:
             self.network, self.key = beside.network, beside.key
         self.folder = folder
         self.home = folder / "home"  # P2PFL_HOME of all processes that this object starts
-        network_folder = self.home / "networks" / self.network
-        network_folder.mkdir(parents=True, mode=0o700)
-        (network_folder / "key").touch(0o600)
-        (network_folder / "key").write_text(f"{self.key.token}\n")
+        folder.mkdir(parents=True, exist_ok=True)
+        if has_key:
+            network_folder = self.home / "networks" / self.network
+            network_folder.mkdir(parents=True, mode=0o700)
+            (network_folder / "key").touch(0o600)
+            (network_folder / "key").write_text(f"{self.key.token}\n")
         self._processes: list[LiveProcess] = []
         # All machines of a network share one condition variable, so that a test can wait for output from any of them.
         self._new_output = threading.Condition() if beside is None else beside._new_output
