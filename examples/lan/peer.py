@@ -7,6 +7,8 @@ Start the script on two machines, or twice on one machine, with the data partiti
 
 The first command creates the network key, and `p2pfl network token example` prints its token. On the second machine,
 first run `p2pfl network join -` and enter the token. To run both peers on one machine, pass 127.0.0.1 as INTERFACE.
+
+Across sites, pass `announce=("HOST:PORT",)` to the one `Peer` with an open port, and `peers=("HOST:PORT",)` to others.
 """
 
 import sys

@@ -35,6 +35,11 @@ def guide_commands(heading: str) -> list[str]:
     return [line for block in blocks for line in block.splitlines()]
 
 
+def has_published_port(home: Path) -> bool:
+    """Return whether a member has recorded its port, which is how `network invite` finds it."""
+    return any(":7470" in lock.read_text() for lock in home.glob("networks/*/identities/.*.lock"))
+
+
 class Reader:
     """A user who follows the guide on several machines, and carries invitation lines between them."""
 
@@ -66,7 +71,7 @@ class Reader:
                 assert live.command(name, *words, host=host).wait_for_exit() == 0
             else:
                 members.append(live.command(name, *words, host=host))
-                live.wait_until("the member listens", lambda: members[0].output_contains("listening"))
+                live.wait_until("the member listens", lambda: has_published_port(live.home))
         return members[0]
 
     def invite(self, name: str, host: Host) -> None:
