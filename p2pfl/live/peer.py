@@ -53,6 +53,7 @@ from p2pfl.live.state.config import OutputConfig, PeerConfig, ReleaseConfig
 from p2pfl.live.state.peer_files import PeerFiles
 from p2pfl.network.addresses.interfaces import insecure_warning, listening_hosts
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
+from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
 from p2pfl.recipe.checks import check_attack
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
@@ -494,20 +495,15 @@ class Peer:
     def add_peer(self, address: str, *, is_from_user: bool = True) -> None:
         """Try to connect to another peer at `address` (host:port). Has no effect unless this peer is running.
 
-        Args:
-            is_from_user: Whether to warn if no peer answers, as for the addresses in `peers`.
+        If no peer answers at an address that `is_from_user`, a warning is emitted.
         """
         if self._is_running and self._run is not None:
             self._run.add_peer(address, is_from_user)
 
     def use_forwarders(self, addresses: Sequence[str], key: KeyRing) -> None:
-        """Let a running peer of a derived network (see `KeyRing.beside`) use members of the original as forwarders.
-
-        Args:
-            key: The key that is derived from the original network's for the purpose "forward".
-        """
-        if self._is_running and self._run is not None:
-            self._run.use_forwarders(addresses, key)
+        """Let a running peer of a derived network use members as forwarders, given `ring.beside("forward")`."""
+        if self._is_running and self._run is not None and (paths := paths_of(self._run.transport)) is not None:
+            paths.use_forwarders(addresses, key)
 
     def capture_checkpoint(
         self, round: int, vector: Vector, state: State | None, algorithm: State | None

@@ -5,7 +5,7 @@ import json
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -54,7 +54,6 @@ from p2pfl.live.state.config import PeerConfig
 from p2pfl.live.state.peer_files import other_member_addresses
 from p2pfl.live.state.releases import open_release_gate
 from p2pfl.live.state.run_record import RunRecorder
-from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.masks import KEY_BYTES, KeyExchange
@@ -90,7 +89,6 @@ from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
-from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import Setting
 from p2pfl.vectors.layout import Vector, load_vector_into_module
 from p2pfl.vectors.state import State
@@ -245,11 +243,6 @@ class LivePeerRun:
         self._access.origins.mark_announced(addresses)
         self._access.origins.provided_this_run.update(addresses if is_from_user else ())
         self.driver.handle(PeerDiscovered("", addresses, is_from_user))
-
-    def use_forwarders(self, addresses: Sequence[str], key: KeyRing) -> None:
-        """Keep forwarder links open to the members at `addresses`. See `Peer.use_forwarders`."""
-        if (paths := paths_of(self.transport)) is not None:
-            paths.use_forwarders(addresses, key)
 
     # Startup
 

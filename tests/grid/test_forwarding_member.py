@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.events import PeerJoined
-from p2pfl.grid.node.forwarding_member import forwarding_member
 from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.node.serving import forwarding_member
 from p2pfl.live.access import credentials
 from p2pfl.live.access.discovery import no_discovery
 from p2pfl.protocol.membership.key_rotation import create_key_change
@@ -53,7 +53,8 @@ def test_ban_passes_between_grid_and_training_network(monkeypatch: pytest.Monkey
     new_ring = ring.rotated(NetworkKey("clinics", bytes(KEY_BYTES)), (identity(9).peer,)).without_former()
 
     async def scenario() -> None:
-        async with forwarding_member("hub", "clinics", watch, interface=LOOPBACK, port=0) as hub:
+        hub, observe_grid = forwarding_member("hub", watch, (), network="clinics", interface=LOOPBACK, port=0)
+        async with hub, observe_grid(hub):
             ann, ben = (
                 GridNode(
                     f"n{number}",

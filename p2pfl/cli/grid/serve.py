@@ -9,7 +9,6 @@ from rich.console import Console
 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.join_code import load_or_join_network
-from p2pfl.cli.options.keys import exposed_key_warning
 from p2pfl.cli.options.monitoring import start_monitoring
 from p2pfl.cli.options.page import AllowHost, NoPage, Page, check_page_options, is_shared, print_address, serve_page
 from p2pfl.cli.options.service import AsService, install_and_report
@@ -58,14 +57,8 @@ def command(
     key_ring, peers = load_or_join_network(
         console, network, join, name=node_name, interface=interface, peers=tuple(peer or ())
     )
-    if warning := exposed_key_warning(join) if join else "":
-        printing.print_line(console, warning, style="yellow")
-    if service:
-        context.params["peer"] = list(peers)  # member addresses replace the invitation, which is no longer valid
-        typed_arguments = passed_arguments(context, ("network", "name", "join", "service", "json"), absolute=True)
-        service_arguments = ["serve", "--network", key_ring.name, "--name", node_name, *typed_arguments]
-        # the suffix avoids a clash with a peer of the same name
-        install_and_report(console, key_ring.name, f"{node_name}-owner", service_arguments, json=json)
+    if service:  # the suffix avoids a clash with a peer of the same name
+        install_node_service(context, key_ring.name, node_name, f"{node_name}-owner", peers)
         return
     from p2pfl.desk.desk import WebConsole
     from p2pfl.desk.publishing.owner_nodes import ConnectedMemberTracker
@@ -104,6 +97,14 @@ def command(
         print_address(console, address, is_shared(page, allow_host), has_console=True)
         asyncio.run(run())
     printer.print_message("left the network")
+
+
+def install_node_service(context: typer.Context, network: str, name: str, label: str, peers: tuple[str, ...]) -> None:
+    """Install the current command as a system service, whose name contains `label`."""
+    context.params["peer"], json = list(peers), context.params["json"]  # member addresses replace the invitation
+    typed_arguments = passed_arguments(context, ("network", "name", "join", "service", "json"), absolute=True)
+    arguments = [str(context.info_name), "--network", network, "--name", name, *typed_arguments]
+    install_and_report(printing.console(json), network, label, arguments, json=json)
 
 
 class EventPrinter:

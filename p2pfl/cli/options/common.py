@@ -7,17 +7,8 @@ import typer
 
 from p2pfl.cli.options.recipe_flags import setting_option
 from p2pfl.cli.output.help import OUTPUT
+from p2pfl.network.addresses.seed_addresses import validate_announced_addresses
 from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, SIMULATOR
-
-
-def _check_announced(addresses: list[str] | None) -> list[str] | None:
-    """Validate --announce before the command uses up an invitation code or installs a service."""
-    if addresses:
-        from p2pfl.network.addresses.seed_addresses import validate_announced_addresses
-
-        validate_announced_addresses(addresses)
-    return addresses
-
 
 Preset = Annotated[
     str | None,
@@ -128,7 +119,7 @@ Announce = Annotated[
         metavar="HOST[:PORT]",
         help="Address at which other sites reach this machine, such as a DNS name or a port that a router or Docker "
         "forwards. PORT defaults to the listening port. Can be repeated.",
-        callback=_check_announced,
+        callback=validate_announced_addresses,  # before an invitation code is used up
         hidden=True,
         rich_help_panel=NETWORK,
     ),

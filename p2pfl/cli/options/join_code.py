@@ -9,7 +9,8 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.options.keys import is_invitation_code, resolve_key_ring
+from p2pfl.cli.options.keys import exposed_key_warning, is_invitation_code, resolve_key_ring
+from p2pfl.cli.output.printing import print_line
 from p2pfl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -67,7 +68,10 @@ def load_or_join_network(
     if join is None and has_terminal() and _has_no_key(network):
         code = prompt_for_code(console, interface, peers)
     if code is None:
-        return resolve_key_ring(network, join), tuple(peers)
+        ring = resolve_key_ring(network, join)
+        if warning := exposed_key_warning(join) if join else "":
+            print_line(console, warning, style="yellow")
+        return ring, tuple(peers)
     joined = join_with_code(console, code, name=name, interface=interface, peers=peers)
     ring = joined.ring
     if network not in (None, ring.name):

@@ -22,12 +22,8 @@ from p2pfl.errors import DataError, P2pflError, UsageError
 from p2pfl.printable import shell_join, shell_quote, without_period
 
 SERVICE_ENV_VAR = "P2PFL_SERVICE"  # environment variable that holds the service manager's name inside a service
-_INHERITED_ENV_VARS = (
-    "PYTHONPATH",
-    "CUDA_VISIBLE_DEVICES",
-    "NO_PROXY",
-    "no_proxy",
-)  # copied to the service, so that it finds its modules and GPU, and dials the same hosts directly
+# Copied to the service, so that it finds its modules and GPU, and dials the same hosts directly.
+_INHERITED_ENV_VARS = ("PYTHONPATH", "CUDA_VISIBLE_DEVICES", "NO_PROXY", "no_proxy")
 _SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")  # exists if the machine was booted with systemd, see sd_booted(3)
 _COMMAND_TIMEOUT_S = STOP_TIMEOUT_S + 30  # timeout per command; a restart waits until the old peer has saved its model
 

@@ -14,7 +14,6 @@ from p2pfl.cli.options import common as options
 from p2pfl.cli.options.checks import apply_preset, parse_part, validate_settings
 from p2pfl.cli.options.declared_columns import declared_preprocessing, parse_image_shape
 from p2pfl.cli.options.join_code import load_or_join_network
-from p2pfl.cli.options.keys import exposed_key_warning
 from p2pfl.cli.options.monitoring import start_monitoring
 from p2pfl.cli.options.page import AllowHost, NoPage, Page, check_page_options, is_shared, print_address
 from p2pfl.cli.options.project_folder import ProjectFolderArgument, read_project
@@ -258,12 +257,15 @@ def command(
         if warning:
             network = _select_insecure_network(console, network, join, warning)
         else:
+            from p2pfl.storage.keys.network_keys import exposed
+
             ring, peers = load_or_join_network(
                 console, network, join, name=peer_name, interface=interface, peers=tuple(peer or ())
             )
             network, peer = ring.name, list(peers)
             context.params["peer"] = peer  # the suggested commands are built from these parameters
-            _warn_about_exposed_keys(console, network, join)
+            for exposure in exposed(network):
+                print_line(console, exposure, style="yellow")
         browser_page = context.with_resource(
             serve_peer_page(console, peer_name, network, None, True)
             if service
@@ -475,14 +477,6 @@ def _attack_notice(attack: str, settings: Mapping[str, Setting]) -> str:
     recipe = build_network_recipe(settings)
     check_attack(recipe, recipe.method, attack)
     return attack_warning(attack)
-
-
-def _warn_about_exposed_keys(console: Console, network: str, join: str | None) -> None:
-    """Print a warning for each secret key file that other users of this machine can access."""
-    from p2pfl.storage.keys.network_keys import exposed
-
-    for warning in (*filter(None, [exposed_key_warning(join) if join else ""]), *exposed(network)):
-        print_line(console, warning, style="yellow")
 
 
 def _select_insecure_network(console: Console, network: str | None, join: str | None, warning: str) -> str:

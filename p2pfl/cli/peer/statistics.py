@@ -11,7 +11,6 @@ from rich.text import Text
 
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.join_code import load_or_join_network
-from p2pfl.cli.options.keys import exposed_key_warning
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
@@ -78,8 +77,6 @@ def command(
     console = printing.console(json)
     columns = _read_columns(data, column, missing, read_options(settings))
     ring, peers = load_or_join_network(console, network, join, name=name, interface=interface, peers=peer or ())
-    if warning := exposed_key_warning(join) if join else "":
-        printing.print_line(console, warning, style="yellow")
     column_bins = parse_bins(bins or (), column)
     with console.status("loading PyTorch …"):
         from p2pfl.live.statistics.secure_statistics import secure_statistics

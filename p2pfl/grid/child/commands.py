@@ -1,7 +1,4 @@
-"""Lets a grid node control the peer in its child process.
-
-The commands are `stop`, `peer HOST:PORT` and `forwarders KEY HOST:PORT…`.
-"""
+"""Lets a grid node control the peer in its child process with `stop`, `peer ADDRESS` and `forwarders KEY ADDRESS…`."""
 
 import asyncio
 from collections.abc import Callable

@@ -41,7 +41,6 @@ class TrainJob(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     secret: bytes
     key: str
     interface: str | None = None
-    peers: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(request={self.request!r}, name={self.name!r})"  # omit the secret fields

@@ -8,6 +8,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 from p2pfl.grid.node.node import GridNode
 from p2pfl.live.access.entry_points import remote_members
@@ -69,10 +70,8 @@ def change_key_at_all_sites(ring: KeyRing, banned: PeerId | None) -> tuple[KeyCh
     """
     if not (addresses := remote_members(ring.name)):
         return change_key(ring, banned), frozenset()
-    running = tuple(peer.name for peer in running_peers(ring.name))
-    result, notified = asyncio.run(
-        change_and_distribute_key(ring.name, lambda: change_key(ring, banned), None, addresses)
-    )
+    running, change = tuple(peer.name for peer in running_peers(ring.name)), partial(change_key, ring, banned)
+    result, notified = asyncio.run(change_and_distribute_key(ring.name, change, peers=addresses))
     return KeyChangeResult(result.ring, running, result.updated_peers.intersection(running)), notified
 
 

@@ -147,17 +147,13 @@ class GridNode:
         return self._transport.addresses
 
     @property
-    def local_address(self) -> str:
-        """The address at which other processes on this machine reach this node."""
-        address = self._config.announced_addresses(self._transport)[0]
-        return address.replace("0.0.0.0", "127.0.0.1") if self.interface is None else address
-
-    @property
     def forwarder_addresses(self) -> tuple[str, ...]:
         """The addresses of members that can forward for this node's child processes, including this node itself."""
         if (paths := paths_of(self._transport)) is None:
             return ()
-        return (*((self.local_address,) if self._config.forwards else ()), *paths.forwarder_addresses())
+        own = self._config.announced_addresses(self._transport)[:1] if self._config.forwards else ()
+        own = own if self.interface else tuple(address.replace("0.0.0.0", "127.0.0.1") for address in own)
+        return (*own, *paths.forwarder_addresses())
 
     @property
     def interface(self) -> str | None:

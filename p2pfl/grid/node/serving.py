@@ -1,19 +1,22 @@
-"""Runs a data owner's grid node together with the services that it offers to other nodes."""
+"""Runs the node of a data owner or a forwarding member together with the services that it offers to other nodes."""
 
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import TypeAlias
+from functools import partial
+from typing import Any, TypeAlias
 
 import msgspec
 
 from p2pfl.errors import UsageError
+from p2pfl.events import PeerGone, PeerJoined, RunEvent, Sink
 from p2pfl.grid.catalog.cards import DatasetCard, ModelCard
 from p2pfl.grid.catalog.published_datasets import CatalogWatcher, dataset_cards, read_published_datasets
 from p2pfl.grid.catalog.published_models import model_cards, read_published_models
 from p2pfl.grid.node.file_watch import watch_files
-from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.node.node import FORWARDER_SEAT, GridNode
+from p2pfl.network.addresses.seed_addresses import MAX_ANNOUNCED
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.log import open_release_log
 from p2pfl.release.source import ReleaseSource
@@ -42,6 +45,24 @@ async def serve(
         if on_ready is not None:
             on_ready()
         await stopped.wait()
+
+
+def forwarding_member(name: str, sink: Sink, peers: tuple[str, ...], **options: Any) -> tuple[GridNode, Service]:
+    """Return a node that observes the training peers, with `GridNode` options, and a service that observes the grid.
+
+    Both use the node's port and this machine's key file, so a key change or ban in either network reaches the other.
+    """
+    observer = partial(GridNode, name, seat=FORWARDER_SEAT, observer=True, **options)
+
+    def on_event(event: RunEvent) -> None:
+        if isinstance(event, PeerJoined | PeerGone):
+            sink(event)
+
+    def observe_grid(node: GridNode) -> GridNode:
+        entry, seeds = node.addresses[:MAX_ANNOUNCED], (*node.forwarder_addresses[:1], *peers)
+        return observer(identity=node.identity, port=0, announce=entry, forward=False, peers=seeds, sinks=(on_event,))
+
+    return observer(purpose="", peers=peers, sinks=(sink,)), observe_grid
 
 
 @asynccontextmanager

@@ -76,7 +76,6 @@ async def run_approved_training(job: TrainJob, emit: Callable[[RunEvent], None],
         seat=identity.peer,
         interface=job.interface,
         forward=False,  # the node forwards, if its owner allows that
-        peers=job.peers,
         out=progress.training.folder,
         resume=any((progress.training.folder / CHECKPOINTS_DIR).glob("*")),
         sinks=(sink,),

@@ -29,8 +29,9 @@ def validate_seed_addresses(addresses: Iterable[str]) -> None:
             ) from error
 
 
-def validate_announced_addresses(addresses: Sequence[str]) -> None:
-    """Raise `UsageError` unless each value of --announce is a host or `host:port` that another machine could dial."""
+def validate_announced_addresses(addresses: Sequence[str] | None) -> Sequence[str]:
+    """Return the values of --announce, or raise `UsageError` unless another machine could dial each of them."""
+    addresses = addresses or ()
     if len(addresses) > MAX_ANNOUNCED:
         raise UsageError(f"--announce was passed {len(addresses)} times. Pass at most {MAX_ANNOUNCED} addresses.")
     for address in addresses:
@@ -44,6 +45,7 @@ def validate_announced_addresses(addresses: Sequence[str]) -> None:
             raise UsageError(
                 f"--announce: {without_period(error)}. Use the form HOST or HOST:PORT, for example hub.example.org:443."
             ) from error
+    return addresses
 
 
 def _validate_host(host: str) -> None:
