@@ -26,8 +26,7 @@ from p2pfl.doctor.reachability import (
 )
 from p2pfl.errors import UsageError
 from p2pfl.live.monitors.link_monitor import OPEN_PORT_ADVICE
-from p2pfl.network.addresses.host_port import parse_host
-from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
+from p2pfl.network.addresses.host_port import parse_host, validate_seed_addresses
 from p2pfl.network.addresses.sockets import resolve_host
 from p2pfl.network.addresses.source_binding import is_on_local_subnet
 from p2pfl.network.discovery.candidates import PeerCandidate

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 
 from p2pfl.errors import UsageError
-from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
+from p2pfl.network.addresses.host_port import validate_seed_addresses
 
 # The words are easy to say, hear and type. No word is a prefix of another or differs from another by only one letter.
 # Both machines must use the same list.

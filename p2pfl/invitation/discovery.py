@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from p2pfl.errors import NetworkError, ProtocolError, UsageError
 from p2pfl.invitation.channel import INVITATION_PORTS, InvitationCertificate, InvitationChannel
 from p2pfl.invitation.codes import InvitationCode
-from p2pfl.network.addresses.host_port import join_address, split_address
+from p2pfl.network.addresses.host_port import join_address, split_address, validate_seed_addresses
 from p2pfl.network.addresses.proxy import ProxyError, configured_proxy
-from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
 from p2pfl.network.addresses.sockets import open_socket, proxy_in_use
 from p2pfl.network.addresses.source_binding import resolve_for_interface
 from p2pfl.network.discovery.candidates import PeerCandidate, ignore

@@ -22,9 +22,14 @@ from p2pfl.invitation.channel import EXCHANGE_TIMEOUT_S, INVITATION_PORTS, Invit
 from p2pfl.invitation.codes import InvitationCode, generate_code, generate_long_code
 from p2pfl.invitation.handover import send_network_key
 from p2pfl.live.access.entry_points import choose_address, is_public, local_members, remote_members
-from p2pfl.network.addresses.host_port import join_address, parse_host, split_address
+from p2pfl.network.addresses.host_port import (
+    join_address,
+    parse_host,
+    split_address,
+    validate_announced_addresses,
+    validate_seed_addresses,
+)
 from p2pfl.network.addresses.interfaces import advertised_addresses, list_interfaces, listening_hosts
-from p2pfl.network.addresses.seed_addresses import validate_announced_addresses, validate_seed_addresses
 from p2pfl.network.addresses.source_binding import is_lan_host, is_on_local_subnet
 from p2pfl.network.discovery.candidates import Announcement, ignore
 from p2pfl.network.discovery.mdns import MdnsDiscovery

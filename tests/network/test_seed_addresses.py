@@ -6,7 +6,8 @@ import socket
 import pytest
 
 from p2pfl.errors import Unreachable, UsageError
-from p2pfl.network.addresses.seed_addresses import SeedFailureReporter, validate_seed_addresses
+from p2pfl.network.addresses.host_port import validate_seed_addresses
+from p2pfl.network.addresses.seed_addresses import SeedFailureReporter
 from p2pfl.network.http.transport import HttpTransport
 from p2pfl.network.transport import TransportHandlers
 from tests.support.messages import mentions, naming

@@ -7,7 +7,7 @@ import typer
 
 from p2pfl.cli.options.recipe_flags import setting_option
 from p2pfl.cli.output.help import OUTPUT
-from p2pfl.network.addresses.seed_addresses import validate_announced_addresses
+from p2pfl.network.addresses.host_port import validate_announced_addresses
 from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, SIMULATOR
 
 Preset = Annotated[

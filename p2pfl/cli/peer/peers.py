@@ -80,7 +80,7 @@ def _warn(line: str) -> None:
 
 
 def _check_options(seconds: float, addresses: Sequence[str]) -> None:
-    from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
+    from p2pfl.network.addresses.host_port import validate_seed_addresses
 
     if not 0 <= seconds <= _MAX_LISTEN_S:
         raise UsageError(f"--seconds {seconds:g} is out of range. Use a value from 0 to {_MAX_LISTEN_S:g}.")

@@ -443,8 +443,8 @@ def _check_options(
     Raises:
         UsageError: An address is malformed, the interface or the --init file does not exist, or --resume lacks --out.
     """
+    from p2pfl.network.addresses.host_port import validate_seed_addresses
     from p2pfl.network.addresses.interfaces import insecure_warning, listening_hosts
-    from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
     from p2pfl.network.addresses.source_binding import resolve_for_interface
 
     validate_seed_addresses(peers)

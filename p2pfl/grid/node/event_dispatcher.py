@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from weakref import WeakSet
 
 import msgspec
 
@@ -22,7 +23,7 @@ class NodeEventDispatcher:
         self.refusals: Counter[str] = Counter()
         self._sinks = sinks
         self._start_time = time.monotonic()
-        self._waiters: set[asyncio.Event] = set()
+        self._waiters: WeakSet[asyncio.Event] = WeakSet()  # an entry ends with its `wait_until`
 
     def report(self, event: RunEvent) -> None:
         """Pass an event to all sinks and wake the coroutines that are blocked in `wait_until`."""
@@ -42,12 +43,9 @@ class NodeEventDispatcher:
         """Wait until `condition` is true, rechecking it after each event. Return False on timeout."""
         waiter = asyncio.Event()
         self._waiters.add(waiter)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while not condition():
-                        waiter.clear()
-                        await waiter.wait()
-        finally:
-            self._waiters.discard(waiter)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    waiter.clear()
+                    await waiter.wait()
         return condition()

@@ -16,7 +16,7 @@ from p2pfl.grid.catalog.published_datasets import CatalogWatcher, dataset_cards,
 from p2pfl.grid.catalog.published_models import model_cards, read_published_models
 from p2pfl.grid.node.file_watch import watch_files
 from p2pfl.grid.node.node import FORWARDER_SEAT, GridNode
-from p2pfl.network.addresses.seed_addresses import MAX_ANNOUNCED
+from p2pfl.network.addresses.host_port import MAX_ANNOUNCED
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.log import open_release_log
 from p2pfl.release.source import ReleaseSource

@@ -7,7 +7,7 @@ from typing import Self
 from p2pfl.errors import UsageError
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.access.discovery import DiscoveryFactory, lan_transport, mdns_factory
-from p2pfl.network.addresses.seed_addresses import validate_announced_addresses, validate_seed_addresses
+from p2pfl.network.addresses.host_port import validate_announced_addresses, validate_seed_addresses
 from p2pfl.network.addresses.source_binding import resolve_added_address, resolve_for_interface
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.http.transport import HttpTransport

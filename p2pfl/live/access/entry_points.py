@@ -4,8 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from p2pfl.errors import UsageError
-from p2pfl.network.addresses.host_port import parse_host, split_address
-from p2pfl.network.addresses.seed_addresses import validate_seed_addresses
+from p2pfl.network.addresses.host_port import parse_host, split_address, validate_seed_addresses
 from p2pfl.network.addresses.source_binding import is_lan_host, is_local_address, is_on_local_subnet
 from p2pfl.storage.keys.identities import running_peers
 from p2pfl.storage.keys.known_peers import load_join_addresses, load_known_peers
