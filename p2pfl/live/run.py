@@ -140,9 +140,8 @@ class LivePeerRun:
         self._core: PeerCore | None = None
         self._discovery: DiscoveryService | None = None
         self._gate: ReleaseGate | None = None  # set once the learner is built, if releases are recorded
-        self._other_members: tuple[
-            MemberRecord, ...
-        ] = ()  # copy of the other members for the gate, which runs in other threads
+        # A copy of the other members for the gate, which runs in other threads.
+        self._other_members: tuple[MemberRecord, ...] = ()
         self._attacker: ByzantinePeer | None = None
         self._history: deque[RoundFinished] = deque(maxlen=config.output.history_size)
         self._state = "waiting"

@@ -35,9 +35,8 @@ from p2pfl.runtime.tasks import NamedTaskGroup
 from p2pfl.types import PeerId
 
 _CALL_EXTENSION = "call"  # the `Extension` message kind used for call frames
-_CONNECTION_LIMITS = ControlLinkLimits(
-    messages_per_s=20_000.0, burst=100_000.0
-)  # remote tensor operations need a high message rate
+# Remote tensor operations need a high message rate.
+_CONNECTION_LIMITS = ControlLinkLimits(messages_per_s=20_000.0, burst=100_000.0)
 _GOODBYE_TIMEOUT_S = 0.5  # time allowed to send the last messages on shutdown
 
 

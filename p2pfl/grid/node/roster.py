@@ -38,9 +38,8 @@ from p2pfl.protocol.participant import (
 )
 from p2pfl.types import PeerId
 
-UNREACHABLE_TIMEOUT_S = (
-    30.0  # until an unreachable peer is dropped; more tolerates longer outages but dials dead peers longer
-)
+# Time until an unreachable peer is dropped. A larger value tolerates longer outages, but dials dead peers longer.
+UNREACHABLE_TIMEOUT_S = 30.0
 
 
 class Roster:

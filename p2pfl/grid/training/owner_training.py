@@ -197,9 +197,8 @@ def _has_static_neighbors(proposal: Proposal) -> bool:
     This assumes that the set of members does not change.
     """
     topology = str(proposal.settings.get("topology", "ring"))
-    if uses_pairwise_averaging(proposal.settings) or named.is_custom(
-        topology
-    ):  # a proposal must not trigger the owner's custom code
+    # A proposal must not trigger the owner's custom code.
+    if uses_pairwise_averaging(proposal.settings) or named.is_custom(topology):
         return False
     try:
         return named.schedule(topology, len(proposal.owners)).static
