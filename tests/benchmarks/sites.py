@@ -241,7 +241,7 @@ def start_scalar_peers(live: Live, hosts: Sequence[Host], hub: Host, **settings:
     return peers
 
 
-def measure_failover(power_loss: bool) -> None:
+def measure_failover(fault: str) -> None:
     """Kill the member that forwards all models of four sites, after a second one has joined."""
     with internet() as net, machines(1) as (live,):
         first_host, *hosts = five_sites(net)
@@ -252,7 +252,7 @@ def measure_failover(power_loss: bool) -> None:
         live.command("second", "forward", *flags, host=second_host)
         live.wait_for_event(peers, "RoundFinished", round=peers[0].rounds()[-1] + 30)
         print(f"Before the failure, the two sent {sent_mb(first_host):.0f} and {sent_mb(second_host):.0f} MB")
-        if power_loss:
+        if fault == "power-loss":
             first_host.set_link("down")
         failed_at = first.signal(signal.SIGKILL)
         last_round = max(peer.rounds()[-1] for peer in peers)
@@ -315,9 +315,7 @@ def main() -> None:
     command.add_argument("--repeats", type=int, default=5)
     command.set_defaults(measure=measure_transfer)
     command = commands.add_parser("failover", help="the forwarding member is killed, and a second one takes over")
-    command.add_argument(
-        "--power-loss", action="store_true", help="also drop all its packets, so that no reset is sent"
-    )
+    command.add_argument("fault", choices=("kill", "power-loss"), help="after a power loss, no reset is sent")
     command.set_defaults(measure=measure_failover)
     command = commands.add_parser("scanners", help="training while mock scanners connect to the open port")
     command.add_argument("--seconds", type=float, default=30)
