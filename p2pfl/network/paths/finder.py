@@ -17,8 +17,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TypeVar
-from weakref import WeakKeyDictionary
 
 from p2pfl.errors import LinkClosed, Unreachable
 from p2pfl.network.addresses.host_port import parse_host
@@ -26,8 +24,9 @@ from p2pfl.network.addresses.sockets import proxy_in_use
 from p2pfl.network.addresses.source_binding import is_lan_host
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
 from p2pfl.network.paths.forwarder import Forwarder
-from p2pfl.network.paths.reachability import Reachability, probe_dialer, summarize_reachability
-from p2pfl.network.paths.signal_link import LinkPath, SignalLink, SignalSocket
+from p2pfl.network.paths.path_table import PathTable, remember
+from p2pfl.network.paths.reachability import probe_dialer
+from p2pfl.network.paths.signal_link import SignalLink, SignalSocket
 from p2pfl.network.paths.signals import (
     MAX_LISTED_ADDRESSES,
     MAX_LISTED_PEERS,
@@ -48,13 +47,10 @@ from p2pfl.types import PeerId
 _MAX_FORWARDERS_TRIED = 8  # per connection; a larger value asks more members about a peer that is simply gone
 _FAILURE_MEMORY_S = 60.0  # time for which a forwarder that has failed is asked last
 _ORPHAN_GRACE_S = 1.0  # time for last messages through a forwarder whose link has closed
-_MAX_FORWARDERS_LISTED = 4
 _MAX_FORWARDER_LINKS = 16
-_MAX_REMEMBERED_PEERS = 4096
 _MIN_RECONNECT_S, _MAX_RECONNECT_S = 0.5, 8.0  # bounds of the delay before a forwarder link is reopened
 _SIGNALS_PER_S, _SIGNAL_BURST = 50.0, 1000.0  # per peer; further signals are ignored
 
-_T = TypeVar("_T")
 _log = logging.getLogger(__name__)
 
 
@@ -88,8 +84,8 @@ class LocalEndpoint:
     on_rejected: Callable[[Rejected], None] = ignore_rejection
 
 
-class PathFinder:
-    """The part of an encrypted transport that calls back, forwards, and knows how each peer is reached.
+class PathFinder(PathTable):
+    """The part of an encrypted transport that exchanges signals, calls back and forwards.
 
     Args:
         open_link: Function that opens a forwarder link to an address, for a network name. See `use_forwarders`
@@ -102,17 +98,14 @@ class PathFinder:
         limits: TransportLimits,
         open_link: Callable[[str, str, KeyRing | None], Awaitable[SignalSocket]],
     ) -> None:
+        super().__init__()
         self._endpoint = endpoint
         self._forwarding_ring: KeyRing | None = None
         self._limits = limits
         self._open_link = open_link
         self.tickets = Tickets()
         self.forwarder = Forwarder(limits, endpoint.forwards, endpoint.is_banned, endpoint.on_rejected)
-        self._links: dict[PeerId, list[SignalLink]] = {}  # oldest first
-        self._last_paths: dict[PeerId, LinkPath] = {}  # of peers whose control link has closed
-        self._entry_addresses: dict[PeerId, str] = {}  # see `lost_entry_addresses`
         self._forwarder_used: dict[PeerId, PeerId] = {}  # for the latest connection to each peer
-        self._forwarder_by_stream: WeakKeyDictionary[socket.socket, PeerId] = WeakKeyDictionary()
         self._failed_at: dict[PeerId, float] = {}  # time at which each forwarder last failed
         self._kept_addresses: set[str] = set()  # addresses to which forwarder links are kept open
         self._signal_rate = SenderRateLimiter(_SIGNALS_PER_S, _SIGNAL_BURST)
@@ -125,65 +118,6 @@ class PathFinder:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    # Queries
-
-    def path_to(self, peer: PeerId) -> LinkPath | None:
-        """Return how a peer is connected, or was last connected. None if it has never been."""
-        link = self._control_link(peer)
-        return link.path if link is not None else self._last_paths.get(peer)
-
-    def needs_indirect(self, peer: PeerId) -> bool:
-        """Return whether connections to a peer should use `open_stream`, because no dial is known to reach it."""
-        link = self._control_link(peer)
-        if link is None:
-            return peer in self._last_paths and self._last_paths[peer].kind == "forwarded"
-        return link.is_forwarded or (link.has_signals and not link.dialable_address)
-
-    def has_direct_link(self, peer: PeerId) -> bool:
-        link = self._control_link(peer)
-        return link is not None and not link.is_forwarded
-
-    def dialable_address(self, peer: PeerId) -> str:
-        """Return an address at which a connected peer has answered, or ""."""
-        link = self._control_link(peer)
-        return link.dialable_address if link is not None else ""
-
-    def forwarded_peers(self) -> dict[PeerId, tuple[str, ...]]:
-        """Return the peers that are connected only through a forwarder, with the addresses that they have reported."""
-        links = filter(None, map(self._control_link, self._links))
-        return {link.peer: link.greeting.addresses for link in links if link.is_forwarded and link.greeting is not None}
-
-    def lost_entry_addresses(self) -> list[str]:
-        """Return where this peer had dialed members that are now disconnected and may be unable to dial it."""
-        return [address for peer, address in self._entry_addresses.items() if self._control_link(peer) is None]
-
-    @property
-    def reachability(self) -> Reachability:
-        """What other members report about this peer's address, and whether they can dial it."""
-        return summarize_reachability(self._all_links())
-
-    @property
-    def has_forwarders(self) -> bool:
-        return any(link.offers_forwarding for link in self._all_links())
-
-    def forwarder_addresses(self) -> tuple[str, ...]:
-        """Return the addresses of a few forwarding members, in an order on which members agree, other sites first."""
-        links = [link for link in self._all_links() if link.offers_forwarding and link.dialable_address]
-        links.sort(key=lambda link: (link.is_on_lan, link.peer))
-        return tuple(dict.fromkeys(link.dialable_address for link in links))[:_MAX_FORWARDERS_LISTED]
-
-    def forwarder_link(self, address: str) -> SignalLink | None:
-        """Return the open forwarder link to an address, or None."""
-        return next((link for link in self._all_links() if not link.is_control and link.address == address), None)
-
-    def _all_links(self) -> list[SignalLink]:
-        return [link for links in self._links.values() for link in links]
-
-    def _control_link(self, peer: PeerId) -> SignalLink | None:
-        """Return the most direct control link to a peer, and among equals the newest."""
-        links = (link for link in reversed(self._links.get(peer, ())) if link.is_control)
-        return min(links, key=lambda link: (link.is_forwarded, not link.dialable_address), default=None)
 
     # Opening connections
 
@@ -200,13 +134,12 @@ class PathFinder:
                 async with asyncio.timeout(timeout_s + 1):  # the forwarder reports a silent peer before this expires
                     sock = await link.request(Forward(ticket, peer), ticket)
             except TimeoutError:
-                _remember(self._failed_at, link.peer, asyncio.get_running_loop().time())
+                remember(self._failed_at, link.peer, asyncio.get_running_loop().time())
             except OSError as error:
                 reasons.append(f" ({error})")
             else:
-                _remember(self._forwarder_used, peer, link.peer)
+                remember(self._forwarder_used, peer, link.peer)
                 link.forwarded_sockets.add(sock)
-                self._forwarder_by_stream[sock] = link.peer
                 return sock
         raise OSError(f"no member could forward the connection{''.join(dict.fromkeys(reasons))}")
 
@@ -222,7 +155,7 @@ class PathFinder:
     def report_failure(self, peer: PeerId) -> None:
         """Record that a forwarded connection to a peer has failed, so that the next one uses another forwarder."""
         if (forwarder := self._forwarder_used.pop(peer, None)) is not None:
-            _remember(self._failed_at, forwarder, asyncio.get_running_loop().time())
+            remember(self._failed_at, forwarder, asyncio.get_running_loop().time())
 
     def _ranked_forwarders(self, peer: PeerId) -> list[SignalLink]:
         """Return the forwarders to ask for a peer, best first. A hash spreads the pairs of peers over equal ones."""
@@ -297,9 +230,7 @@ class PathFinder:
         link.forwarder = self._forwarder_used.get(link.peer, "") if address and is_forwarded else ""
         websocket.on_signal = partial(self._on_signal, link)
         websocket.on_close = partial(self._on_close, link)
-        if is_control and address:  # a restarted member may have a new identity
-            self._entry_addresses = {peer: old for peer, old in self._entry_addresses.items() if old != address}
-        self._links.setdefault(link.peer, []).append(link)
+        self._add(link)
         return link
 
     async def greet(self, link: SignalLink) -> None:
@@ -327,29 +258,22 @@ class PathFinder:
 
     def _on_close(self, link: SignalLink) -> None:
         link.release_tickets()
-        if link.is_control:
-            _remember(self._last_paths, link.peer, link.path)
-            if link.is_forwarded:
-                self.report_failure(link.peer)
-            elif link.address and (link.probed_address == "" or (link.probed_address and not link.is_on_lan)):
-                _remember(self._entry_addresses, link.peer, link.address)
-        self._links[link.peer].remove(link)
-        if not self._links[link.peer]:
-            del self._links[link.peer]
+        self._remove(link)
+        if link.is_forwarded:
+            self.report_failure(link.peer)
         if link.forwarded_sockets:
             self._start(self._hand_over_streams(link))
 
     async def _hand_over_streams(self, link: SignalLink) -> None:
-        """End the streams of a closed link, since its member may have frozen, unless another link has replaced it."""
+        """End the streams of a closed link, unless another link has replaced it.
+
+        TCP keepalive detects neither a frozen forwarder nor a lost one behind a proxy.
+        """
         await asyncio.sleep(_ORPHAN_GRACE_S)
         if link.peer in self._links:
             self._links[link.peer][-1].forwarded_sockets.update(link.forwarded_sockets)
         else:
             link.end_forwarded_streams()
-            for sock, forwarder in list(self._forwarder_by_stream.items()):
-                if forwarder == link.peer:  # TCP keepalive cannot detect the loss, if a proxy answers the probes
-                    with suppress(OSError):  # already closed
-                        sock.shutdown(socket.SHUT_RDWR)
 
     def _on_signal(self, link: SignalLink, text: str) -> None:
         if not self._signal_rate.try_acquire(link.peer, asyncio.get_running_loop().time()):
@@ -432,10 +356,3 @@ def is_outdated(transport: Transport, peer: PeerId) -> bool:
     paths = paths_of(transport)
     path = paths.path_to(peer) if paths else None
     return path is not None and path.is_outdated
-
-
-def _remember(table: dict[PeerId, _T], peer: PeerId, value: _T) -> None:
-    """Store a value for a peer, and forget the oldest entry of a full table."""
-    table[peer] = value
-    if len(table) > _MAX_REMEMBERED_PEERS:
-        del table[next(iter(table))]
