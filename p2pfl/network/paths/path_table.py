@@ -40,7 +40,7 @@ class PathTable:
         return link.path if link is not None else self._last_paths.get(peer)
 
     def needs_indirect(self, peer: PeerId) -> bool:
-        """Return whether connections to a peer must be called back or forwarded, because no dial is known to reach it."""
+        """Return whether connections to a peer must be called back or forwarded, since no dial is known to work."""
         link = self._control_link(peer)
         if link is None:
             return peer in self._last_paths and self._last_paths[peer].kind == "forwarded"
