@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from p2pfl.doctor.findings import Finding, note, problem
@@ -37,6 +38,7 @@ from p2pfl.network.paths.reachability import Reachability
 from p2pfl.printable import pluralize
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS
 from p2pfl.storage.files.home import home
+from p2pfl.storage.keys.identities import local_peer_ids
 from p2pfl.storage.keys.known_peers import load_join_addresses, load_known_peers
 from p2pfl.storage.keys.network_keys import exposed_paths, load_key_ring, networks
 from p2pfl.trust.identity import SECRET_BYTES, Identity
@@ -118,7 +120,12 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     remote = remote_probe_results(probe_results, all_nics)
     nearby = {address for address, _, _ in targets if is_on_local_subnet(await resolve_host(address))}
     is_across_sites = bool(seeds) and nearby.isdisjoint(seeds)
-    is_linked = any(result.status.links for result in probe_results)
+    local = [result.status for result in probe_results if result not in remote]
+    local_ids = {status.id for status in local}
+    with suppress(UsageError):  # a damaged identity is reported by the command that uses it
+        local_ids.update(peer for ring in rings for peer in local_peer_ids(ring.name).values())
+    linked = [status for status in local if any(link.id not in local_ids for link in status.links)]
+    is_linked = bool(linked)  # whether a peer on this machine has a link to another machine
     reached_nearby = sum(result.address in nearby for result in remote)
     if reached_nearby or not (is_across_sites or is_linked):  # otherwise the members are beyond the reach of multicast
         findings += check_multicast(all_nics, multicast_results, reached_nearby)
@@ -132,7 +139,9 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
         text = "no member is reachable, so this machine cannot train with other sites"
         outbound.append(problem("no reachable member", seeds[0], text, OPEN_PORT_ADVICE))
     findings += [replace(item, level="note") if item.place in seeds and not addresses else item for item in outbound]
-    reachability = await _find_reachability(probe_results, remote, credentials[: len(rings)])
+    reachability = await _find_reachability(
+        [status.reachability for status in linked], remote, credentials[: len(rings)]
+    )
     findings += check_inbound(reachability, local_addresses)
     labels = {candidate.peer for candidate in candidates if candidate.network in tags}
     versions = {
@@ -147,10 +156,10 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
 
 
 async def _find_reachability(
-    results: Sequence[PeerProbeResult], remote: Sequence[PeerProbeResult], credentials: Sequence[TlsCredentials]
+    reports: Sequence[Reachability | None], remote: Sequence[PeerProbeResult], credentials: Sequence[TlsCredentials]
 ) -> Reachability | None:
-    """Return whether members can dial this machine, as a peer that runs here knows it, or else by a new test."""
-    for known in (result.status.reachability for result in results if result not in remote):
+    """Return whether members can dial this machine, as a peer that runs here `reports` it, or else by a new test."""
+    for known in reports:
         if known is not None and known.is_dialable is not None:
             return known
     address = next((result.address for result in remote if result.status.reachability is not None), None)

@@ -45,6 +45,7 @@ class MemberStatus:
     """What a member reports about its own connections. Earlier releases report only the name."""
 
     name: str = ""
+    id: str = ""
     links: tuple[ReportedLink, ...] = ()
     reachability: Reachability | None = None
 
@@ -205,14 +206,14 @@ def check_reachability(
             findings += _check_clock_offset(reached)
             if not reached.peer and parse_host(reached.address) in local_addresses:
                 text = (
-                    "this address was passed with --peer, but it belongs to this machine, so connections to other "
+                    "this address was given for a peer, but it belongs to this machine, so connections to other "
                     "machines were not tested"
                 )
                 findings.append(note("own address", reached.address, text, _OWN_ADDRESS_FIX))
             continue
         best = min(peer_results, key=lambda probe: ("open", "closed", "proxy", "silent", UNKNOWN_NAME).index(probe.tcp))
         host, port = split_address(best.address)
-        seed_prefix = "" if best.peer else "this address was passed with --peer, "
+        seed_prefix = "" if best.peer else "this address was given for a peer, "
         if best.tcp == UNKNOWN_NAME:
             text = best.why.partition(". ")[0]  # the second sentence is the fix, which is reported separately
             fix = "check the spelling of the host name, or use the IP address instead"
@@ -222,7 +223,7 @@ def check_reachability(
             findings.append(problem("proxy", best.address, text, fix))
         elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
             text = (
-                "this address was passed with --peer, but it belongs to this machine, and nothing is listening on "
+                "this address was given for a peer, but it belongs to this machine, and nothing is listening on "
                 f"port {port}"
             )
             findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))

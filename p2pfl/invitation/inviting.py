@@ -50,6 +50,7 @@ from p2pfl.types import PeerId
 InvitationState: TypeAlias = Literal["open", "used", "spent", "over"]
 
 MAX_LIFETIME_MINUTES = 60.0  # a longer lifetime gives others on the LAN more time to find a written-down code
+_KEY_POLL_INTERVAL_S = 1.0
 _NUMBER_SCAN_S = 1.0  # time spent discovering the numbers of other open invitations
 _SHUTDOWN_TIMEOUT_S = 5.0  # time allowed to withdraw the announcement
 _LIMITS = TransportLimits(
@@ -91,11 +92,11 @@ class Invitation:
         self.newcomer_name = ""
         self.newcomer_id: PeerId = ""
         self._ring, self._interface, self._peer, self._announce = ring, interface, peer, announce
-        self._local_members = local_members(ring.name)
-        if port is None and announce and not peer and not self._local_members:
+        running_here = local_members(ring.name)
+        if port is None and announce and not peer and not running_here:
             port = DEFAULT_PORT
         # The port of a peer that starts later, on which the invitation listens in the meantime.
-        self._member_port = None if any(split_address(member)[1] == port for member in self._local_members) else port
+        self._member_port = None if any(split_address(member)[1] == port for member in running_here) else port
         self._lifetime_s = minutes * 60
         self._certificate = InvitationCertificate()
         self._attempt: asyncio.Task[None] | None = None  # the latest attempt to enter a code
@@ -205,7 +206,7 @@ class Invitation:
 
     async def _open_to_other_sites(self, stack: AsyncExitStack, ticket: str, guests: ConnectionAcceptor) -> str:
         """Ask members to forward the connections with `ticket`, and return the address for other sites, or ""."""
-        members = [self._peer] if self._peer else list(self._local_members)
+        members = [self._peer] if self._peer else local_members(self.network)
         if not (self._peer or self._announce or self._member_port):
             members += remote_members(self.network)
         failures: list[str] = []
@@ -213,6 +214,7 @@ class Invitation:
         reached = await stack.enter_async_context(
             accept_guests(ticket, members, credentials, guests, self._interface, failures.append)
         )
+        stack.callback(asyncio.create_task(_follow_key_changes(credentials)).cancel)
         problem = "".join(f"The invitation cannot use {without_period(failure)}. " for failure in failures[:3])
         own = self.addresses[0]
         if not reached and (self._peer or (self._announce and not self._member_port)):
@@ -322,6 +324,14 @@ def invite(
     validate_seed_addresses([peer] if peer else [])
     validate_announced_addresses([announce] if announce else [])
     return Invitation(ring, interface, minutes, peer, port, announce)
+
+
+async def _follow_key_changes(credentials: TlsCredentials) -> None:
+    """Keep `credentials` equal to the stored key ring, so that members keep forwarding after a ban or a rotation."""
+    while True:
+        await asyncio.sleep(_KEY_POLL_INTERVAL_S)
+        with suppress(UsageError):  # a damaged key file is reported when the key is handed over
+            credentials.set_key_ring(load_key_ring(credentials.ring.name) or credentials.ring)
 
 
 def _bind_listeners(hosts: Sequence[str]) -> dict[str, socket.socket]:

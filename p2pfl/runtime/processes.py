@@ -354,10 +354,6 @@ def _run_interpreter(module: str, function: str, descriptor: str, *arguments: st
     _run_child(lambda pipe: getattr(importlib.import_module(module), function)(pipe, *arguments), Connection(handle))
 
 
-if __name__ == "__main__":
-    _run_interpreter(*sys.argv[1:])
-
-
 def raise_open_file_limit() -> None:
     """Raise the soft limit on open files to `_MAX_OPEN_FILES`, or to the hard limit if that is lower."""
     try:
@@ -368,3 +364,7 @@ def raise_open_file_limit() -> None:
     limit = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_MAX_OPEN_FILES, hard)
     if soft != resource.RLIM_INFINITY and soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+if __name__ == "__main__":
+    _run_interpreter(*sys.argv[1:])

@@ -72,6 +72,7 @@ def omits_secret(text: str, key: NetworkKey) -> bool:
         ("start --join 7 Maple violin", "start --join 7-Maple-violin"),
         ("start --join 7-maple-violin --name ann bob carl", "start --join 7-maple-violin --name ann bob carl"),
         ("network join key", "network join key"),
+        ("start --join 7-mapleviolin project", "start --join 7-mapleviolin project"),
         ("network join 7 maple violin@hub:443 --json", "network join 7-maple-violin@hub:443 --json"),
         ("serve --join 7-maple-violin @ hub:443. --no-page", "serve --join 7-maple-violin@hub:443. --no-page"),
     ],

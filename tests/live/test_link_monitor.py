@@ -29,9 +29,12 @@ from tests.support.transports import credentials
 DIRECT, CALLED_BACK, FORWARDED = LinkPath("direct"), LinkPath("called back"), LinkPath("forwarded", "hub-id")
 
 
-def make_monitor(monkeypatch: pytest.MonkeyPatch, paths: dict[str, LinkPath], events: list[RunEvent]) -> LinkMonitor:
+def make_monitor(
+    monkeypatch: pytest.MonkeyPatch, paths: dict[str, LinkPath], events: list[RunEvent], has_forwarders=False
+) -> LinkMonitor:
     """Create a monitor for the current contents of `paths`, whose keys are peer names."""
     finder = SimpleNamespace(path_to=lambda peer: paths[peer[:-3]], reachability=Reachability(is_dialable=False))
+    finder.has_forwarders = has_forwarders
     monkeypatch.setattr(link_monitor, "paths_of", lambda _: finder)
     monkeypatch.setattr(link_monitor, "_POLL_INTERVAL_S", 0)
 
@@ -41,13 +44,13 @@ def make_monitor(monkeypatch: pytest.MonkeyPatch, paths: dict[str, LinkPath], ev
     return LinkMonitor("me", MemoryNetwork().create_transport(), members, events.append)
 
 
-def report(monkeypatch: pytest.MonkeyPatch, seed: str, *stages: dict[str, LinkPath]) -> list[RunEvent]:
+def report(monkeypatch: pytest.MonkeyPatch, seed: str, *stages: dict[str, LinkPath], **options) -> list[RunEvent]:
     """Return the events of a monitor whose links pass through `stages`, each longer than the warning delay."""
     paths: dict[str, LinkPath] = {}
     events: list[RunEvent] = []
 
     async def run() -> None:
-        task = asyncio.create_task(make_monitor(monkeypatch, paths, events).run([seed]))
+        task = asyncio.create_task(make_monitor(monkeypatch, paths, events, **options).run([seed]))
         for stage in stages:
             paths.clear()
             paths.update(stage)
@@ -72,6 +75,7 @@ def test_every_change_is_an_event_and_each_indirect_path_is_told_once(monkeypatc
 
 def test_peer_without_links_warns_only_about_another_site(monkeypatch: pytest.MonkeyPatch) -> None:
     assert report(monkeypatch, "192.168.1.5:7470", {}) == []
+    assert report(monkeypatch, "203.0.113.5:443", {}, {}, has_forwarders=True) == []
     [warned] = report(monkeypatch, "203.0.113.5:443", {}, {})
     assert isinstance(warned, Warned)
     assert mentions(warned.text, "no member", "203.0.113.5:443", "--announce", "p2pfl forward")

@@ -12,6 +12,7 @@ from rich.text import Text
 from p2pfl.cli.options.keys import exposed_key_warning, is_invitation_code, resolve_key_ring
 from p2pfl.cli.output.printing import print_line
 from p2pfl.errors import UsageError
+from p2pfl.invitation.codes import looks_like_code
 
 if TYPE_CHECKING:
     from p2pfl.invitation.joining import JoinResult
@@ -35,6 +36,8 @@ def merge_code_arguments(arguments: Sequence[str]) -> list[str]:
     merged = list(arguments)
     for index, argument in enumerate(merged):
         if argument in ("join", "--join") and (match := _SPLIT_CODE.match("\0".join(merged[index + 1 :]))):
+            if "@" not in match[0] and looks_like_code(merged[index + 1]):
+                break  # the code is complete, and the next argument is something else
             merged[index + 1 : index + 2 + match[0].count("\0")] = [re.sub("\0?@\0?", "@", match[0]).replace("\0", "-")]
             break
     return merged

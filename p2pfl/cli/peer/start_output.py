@@ -21,6 +21,7 @@ from p2pfl.events import (
     Told,
     Warned,
 )
+from p2pfl.live.access.entry_points import is_public
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.types import Setting
 
@@ -125,7 +126,8 @@ class PeerPrinter:
             (candidate for candidate in addresses if not candidate.startswith("127.")),
             addresses[0] if addresses else "",
         )
-        self.live_table.print_message(f"if multicast is blocked, add:  --peer {shell_quote(address)}", wrap=False)
+        when = "at another site, or if" if is_public(address) else "if"
+        self.live_table.print_message(f"{when} multicast is blocked, add:  --peer {shell_quote(address)}", wrap=False)
 
     def _print_run_settings(self, settings: dict[str, Setting], members: tuple[str, ...], round: int) -> None:
         from p2pfl.recipe.from_settings import build_network_recipe

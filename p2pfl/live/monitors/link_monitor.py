@@ -65,7 +65,8 @@ class LinkMonitor:
                 if cause := _CAUSES.get(link.kind):
                     tell_once(f"the link to {link.name} is {format_path(link.kind, link.forwarder)} ({cause})")
             previous = set(links)
-            overdue = sorted(seeds) if poll == _UNREACHABLE_POLLS else ()
+            paths = paths_of(self._transport)
+            overdue = sorted(seeds) if poll == _UNREACHABLE_POLLS and not (paths and paths.has_forwarders) else ()
             if distant := [address for address in overdue if not is_lan_host(await resolve_host(address))]:
                 text = f"no member is reachable at {format_names(distant)}. Across sites, {OPEN_PORT_ADVICE}"
                 self._emit(Warned(peer=self._me, text=text))
