@@ -26,16 +26,17 @@ from p2pfl.doctor.reachability import (
     probe_peers,
 )
 from p2pfl.errors import UsageError
+from p2pfl.live.access.entry_points import is_public
 from p2pfl.live.monitors.link_monitor import OPEN_PORT_ADVICE
 from p2pfl.network.addresses.host_port import parse_host, validate_seed_addresses
 from p2pfl.network.addresses.sockets import resolve_host
-from p2pfl.network.addresses.source_binding import is_on_local_subnet
+from p2pfl.network.addresses.source_binding import is_local_address, is_on_local_subnet
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.discovery.mdns import NO_INTERFACE_WARNING, discover_peers
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import DEFAULT_PORT
 from p2pfl.network.paths.reachability import Reachability
-from p2pfl.printable import pluralize
+from p2pfl.printable import pluralize, shell_quote
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS
 from p2pfl.storage.files.home import home
 from p2pfl.storage.keys.identities import local_peer_ids
@@ -138,6 +139,17 @@ async def diagnose(network: str | None, seconds: float, addresses: Sequence[str]
     if is_across_sites and not (remote or is_linked or any(finding.code == "proxy" for finding in outbound)):
         text = "no member is reachable, so this machine cannot train with other sites"
         outbound.append(problem("no reachable member", seeds[0], text, OPEN_PORT_ADVICE))
+    # Many routers do not loop a connection to their public address back, so only another site can test that address.
+    announced = {
+        status.addresses[0]
+        for status in local
+        if status.addresses and is_public(status.addresses[0]) and not is_local_address(parse_host(status.addresses[0]))
+    }
+    outbound = [item for item in outbound if item.place not in announced]
+    for address in () if is_linked else sorted(announced):
+        text = "a peer on this machine announces this address, but no other machine is connected to it"
+        fix = f"check that the port is open by running  p2pfl doctor --peer {shell_quote(address)}  at another site"
+        findings.append(note("announced address", address, text, fix))
     findings += [replace(item, level="note") if item.place in seeds and not addresses else item for item in outbound]
     reachability = await _find_reachability(
         [status.reachability for status in linked], remote, credentials[: len(rings)]

@@ -46,6 +46,7 @@ class MemberStatus:
 
     name: str = ""
     id: str = ""
+    addresses: tuple[str, ...] = ()
     links: tuple[ReportedLink, ...] = ()
     reachability: Reachability | None = None
 

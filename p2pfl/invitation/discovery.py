@@ -68,6 +68,8 @@ async def connect_to_invitation(
         NetworkError: If the invitation is not found or is unreachable.
     """
     given = dict.fromkeys(resolve_for_interface(interface, (code.address,)), code.address) if code.address else {}
+    if code.ticket_digits and not (given or peer):
+        raise UsageError("this code is for another site, and needs an address. Copy the whole line, CODE@HOST:PORT.")
     if peer is not None:
         given |= dict.fromkeys(_candidate_addresses(peer, interface), peer)
     given = given or dict.fromkeys(await _discover_addresses(code.number, interface), "")
@@ -94,6 +96,8 @@ async def connect_to_invitation(
             advice += f" If that fails too, the proxy {proxy} blocks the connection."
     else:
         advice = "Check the host name, that the inviter and the member are running, and that the port is open there."
+        if configured_proxy() is None:
+            advice += " If this machine reaches the internet through a proxy, set HTTPS_PROXY."
     raise NetworkError(
         f"no invitation with number {code.number}{code.ticket_digits} responded at {' or '.join(given)}. The code has "
         f"not been used. {advice}"

@@ -50,7 +50,7 @@ from p2pfl.types import PeerId
 InvitationState: TypeAlias = Literal["open", "used", "spent", "over"]
 
 MAX_LIFETIME_MINUTES = 60.0  # a longer lifetime gives others on the LAN more time to find a written-down code
-_KEY_POLL_INTERVAL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 _NUMBER_SCAN_S = 1.0  # time spent discovering the numbers of other open invitations
 _SHUTDOWN_TIMEOUT_S = 5.0  # time allowed to withdraw the announcement
 _LIMITS = TransportLimits(
@@ -185,8 +185,11 @@ class Invitation:
                 long_code, tickets = generate_long_code(code.number), Tickets()
                 guests = self._create_acceptor(long_code, ended)
                 await stack.enter_async_context(guests.open(()))
+                has_member = bool(self._peer or self._member_port or local_members(self.network))
                 if address := await self._open_to_other_sites(stack, long_code.ticket, guests):
                     self.line = f"{long_code}@{address}"
+                if not has_member and (self.note or not address):
+                    stack.callback(asyncio.create_task(self._use_late_member(long_code, guests)).cancel)
                 tickets.standing[long_code.ticket] = lambda sock: guests.adopt(sock, "")
                 await stack.enter_async_context(self._create_acceptor(code, ended, tickets).open(listeners.values()))
                 announced_addresses = tuple(join_address(host.partition("%")[0], port) for host in hosts)
@@ -203,6 +206,17 @@ class Invitation:
                 listener.close()
             if self.state == "open":
                 self.state = "over"
+
+    async def _use_late_member(self, code: InvitationCode, guests: ConnectionAcceptor) -> None:
+        """Add the line once a member starts listening on this machine, which takes a new peer several seconds."""
+        while not local_members(self.network):  # noqa: ASYNC110  # the member is another process
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        async with AsyncExitStack() as stack:
+            with suppress(NetworkError):  # the member has stopped again
+                if address := await self._open_to_other_sites(stack, code.ticket, guests):
+                    self.line = f"{code}@{address}"
+                    self.note = f"A member has started on this machine. Send this line to another site:  {self.line}"
+            await asyncio.Event().wait()
 
     async def _open_to_other_sites(self, stack: AsyncExitStack, ticket: str, guests: ConnectionAcceptor) -> str:
         """Ask members to forward the connections with `ticket`, and return the address for other sites, or ""."""
@@ -232,7 +246,8 @@ class Invitation:
             return own
         self.note = (
             f"{problem}To invite another site, run p2pfl network invite with --peer HOST:PORT of a member that other "
-            "sites can dial, or with --announce HOST:PORT if they can dial this machine."
+            "sites can dial, or with --announce HOST:PORT if they can dial this machine. If a peer with an open port "
+            "is just starting here, wait until the line for other sites appears."
         )
         return ""
 
@@ -329,7 +344,7 @@ def invite(
 async def _follow_key_changes(credentials: TlsCredentials) -> None:
     """Keep `credentials` equal to the stored key ring, so that members keep forwarding after a ban or a rotation."""
     while True:
-        await asyncio.sleep(_KEY_POLL_INTERVAL_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
         with suppress(UsageError):  # a damaged key file is reported when the key is handed over
             credentials.set_key_ring(load_key_ring(credentials.ring.name) or credentials.ring)
 

@@ -174,3 +174,19 @@ def test_short_code_from_another_site_reaches_only_own_port(first: Live, second:
         if port:
             assert short.logged("has not been used", "CODE@HOST:PORT")
             assert second.command("bob", "network", "join", shown["line"], host=site.host).wait_for_exit() == 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
+def test_line_appears_when_member_starts_after_invitation(first: Live, second: Live) -> None:
+    with internet() as net:
+        hub, site = net.site(forwarded_ports={443: 7470}), net.site()
+        invite = first.command("invite", "network", "invite", host=hub.host)
+        first.wait_until("the invitation is open", lambda: invite.output_contains("To invite another site"))
+        first.command("hub", "forward", "--port", "7470", "--announce", f"{hub.public_address}:443", host=hub.host)
+        first.wait_until("the line is shown", lambda: invite.output_contains(f"@{hub.public_address}:443"))
+        [line] = [word for word in " ".join(invite.out).split() if "@" in word]
+        assert second.command("bob", "network", "join", line, host=site.host).wait_for_exit() == 0
+        doctor = first.command("doctor", "doctor", "--peer", f"{hub.public_address}:443", "--json", host=hub.host)
+        assert doctor.wait_for_exit() == 0
+        assert "announced address" in [finding["code"] for finding in json.loads("\n".join(doctor.out))["findings"]]

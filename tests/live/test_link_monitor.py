@@ -81,6 +81,14 @@ def test_peer_without_links_warns_only_about_another_site(monkeypatch: pytest.Mo
     assert mentions(warned.text, "no member", "203.0.113.5:443", "--announce", "p2pfl forward")
 
 
+def test_loss_of_the_only_forwarder_is_reported_with_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    stages = [{"hub": CALLED_BACK, "ann": FORWARDED}, {"ann": FORWARDED}, {}]
+    [warned] = [event for event in report(monkeypatch, "203.0.113.5:443", *stages) if isinstance(event, Warned)]
+    assert mentions(warned.text, "cut off from ann", "hub returns")
+    events = report(monkeypatch, "203.0.113.5:443", *stages, has_forwarders=True)
+    assert not any(isinstance(event, Warned) for event in events)
+
+
 def test_status_of_large_network_fits_and_keeps_indirect_links(monkeypatch: pytest.MonkeyPatch) -> None:
     paths = {f"{number:é>60}": DIRECT for number in range(500)} | {"hub": CALLED_BACK, "üna\x1b": FORWARDED}
     status = make_monitor(monkeypatch, paths, []).status()

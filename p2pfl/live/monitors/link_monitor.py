@@ -41,6 +41,7 @@ class LinkMonitor:
         self._transport = transport
         self._connected = connected
         self._emit = emit
+        self._known_names: dict[PeerId, str] = {}  # includes departed members, whose streams may outlast their link
 
     def status(self) -> dict[str, object]:
         """Return the keys "links" and "reachability" of the JSON status. If links must be omitted, direct ones are."""
@@ -64,8 +65,16 @@ class LinkMonitor:
                 self._emit(LinkChanged(peer=self._me, other=link.id, kind=link.kind, forwarder=link.forwarder))
                 if cause := _CAUSES.get(link.kind):
                     tell_once(f"the link to {link.name} is {format_path(link.kind, link.forwarder)} ({cause})")
+            paths, linked = paths_of(self._transport), {link.id for link in links}
+            for forwarder in {link.forwarder for link in previous if link.forwarder and link.id not in linked}:
+                if paths and not paths.has_forwarders:
+                    lost = format_names(sorted(link.name for link in previous if link.forwarder == forwarder))
+                    text = (
+                        f"this peer is cut off from {lost}, because {forwarder} no longer forwards between them. "
+                        f"They reconnect when {forwarder} returns. A second member with an open port prevents this."
+                    )
+                    self._emit(Warned(peer=self._me, text=text))
             previous = set(links)
-            paths = paths_of(self._transport)
             overdue = sorted(seeds) if poll == _UNREACHABLE_POLLS and not (paths and paths.has_forwarders) else ()
             if distant := [address for address in overdue if not is_lan_host(await resolve_host(address))]:
                 text = f"no member is reachable at {format_names(distant)}. Across sites, {OPEN_PORT_ADVICE}"
@@ -73,10 +82,11 @@ class LinkMonitor:
 
     def _links(self) -> list[ReportedLink]:
         paths, names = paths_of(self._transport), display_names(self._connected())
+        known = self._known_names = {**self._known_names, **names} if len(self._known_names) < MAX_MEMBERS else names
         links = []
         for peer, name in names.items():
             path = paths and paths.path_to(peer)
             is_direct = not path or path.forwarder in (peer, self._me)  # a member's own port is no third party
             kind, forwarder = (path.kind, path.forwarder) if path and not is_direct else ("direct", "")
-            links.append(ReportedLink(name, peer, kind, names.get(forwarder, forwarder[:8])))
+            links.append(ReportedLink(name, peer, kind, known.get(forwarder, forwarder[:8])))
         return links

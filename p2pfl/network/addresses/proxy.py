@@ -97,7 +97,9 @@ class Proxy:
                 f"the proxy {self} cannot reach this address (HTTP status {status}). Check the address, and that the "
                 "member there is running."
             )
-        fix = "Ask" if port == 443 else "Many proxies allow only port 443. Start that member with --port 443, or ask"
+        fix = "Ask"
+        if port != 443:
+            fix = "Many proxies allow only port 443. Open that port to the member and --announce it there, or ask"
         return f"the proxy {self} refused the connection (HTTP status {status}). {fix} your administrator to allow it."
 
 
