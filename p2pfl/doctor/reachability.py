@@ -207,14 +207,14 @@ def check_reachability(
             findings += _check_clock_offset(reached)
             if not reached.peer and parse_host(reached.address) in local_addresses:
                 text = (
-                    "this address was given for a peer, but it belongs to this machine, so connections to other "
-                    "machines were not tested"
+                    "this address is from --peer or an invitation, but it belongs to this machine, so connections to "
+                    "other machines were not tested"
                 )
                 findings.append(note("own address", reached.address, text, _OWN_ADDRESS_FIX))
             continue
         best = min(peer_results, key=lambda probe: ("open", "closed", "proxy", "silent", UNKNOWN_NAME).index(probe.tcp))
         host, port = split_address(best.address)
-        seed_prefix = "" if best.peer else "this address was given for a peer, "
+        seed_prefix = "" if best.peer else "this address is from --peer or an invitation, "
         if best.tcp == UNKNOWN_NAME:
             text = best.why.partition(". ")[0]  # the second sentence is the fix, which is reported separately
             fix = "check the spelling of the host name, or use the IP address instead"
@@ -224,8 +224,8 @@ def check_reachability(
             findings.append(problem("proxy", best.address, text, fix))
         elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
             text = (
-                "this address was given for a peer, but it belongs to this machine, and nothing is listening on "
-                f"port {port}"
+                "this address is from --peer or an invitation, but it belongs to this machine, and nothing is "
+                f"listening on port {port}"
             )
             findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))
         elif seed_prefix and best.tcp == "silent" and not is_on_local_subnet(host):

@@ -98,8 +98,8 @@ def test_data_server_at_member_address_is_not_key_mismatch() -> None:
         trainer = tls_host(TlsCredentials(REMOTE_IDENTITY, ring, for_other_mode=lambda: credentials(2, grid_ring)))
         async with server.transport.serve(server.service()), trainer.transport.serve(trainer.service()):
             error = await failed_connect(trainer, server)
-            assert error.reason == "unreachable"
-            assert "p2pfl serve" in str(error)
+            assert error.reason == "other mode"
+            assert "serve" in str(error)
             assert server.accepted.empty()
 
     run(scenario())

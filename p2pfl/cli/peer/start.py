@@ -209,7 +209,7 @@ def command(
 ) -> None:
     """Start a peer that trains on local data and averages models with its neighbors.
 
-    Exits with status 3 if it needed other peers but never averaged with any, or if none received its models.
+    Exits with status 3 if it needed other peers but received or delivered no model.
     """
     console = printing.console(json)
     shape = None if image_shape is None else parse_image_shape(image_shape)

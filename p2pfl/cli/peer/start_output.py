@@ -21,7 +21,6 @@ from p2pfl.events import (
     Told,
     Warned,
 )
-from p2pfl.live.access.entry_points import is_public
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.types import Setting
 
@@ -126,6 +125,8 @@ class PeerPrinter:
             (candidate for candidate in addresses if not candidate.startswith("127.")),
             addresses[0] if addresses else "",
         )
+        from p2pfl.live.access.entry_points import is_public
+
         when = "at another site, or if" if is_public(address) else "if"
         self.live_table.print_message(f"{when} multicast is blocked, add:  --peer {shell_quote(address)}", wrap=False)
 
