@@ -26,6 +26,7 @@ def test_lone_peer_gets_hint_to_join_other_visible_network(monkeypatch, met):
         tags=(ring.key.tag,),
         changed=asyncio.Event(),
         aliases=lambda peer: (),
+        record_addresses=ignore,
         announcement=lambda addresses: Announcement("ann-1", ring.key.tag, addresses),
     )
     service = DiscoveryService(access, ignore, warnings.append, tuple, lambda: ("0.0.0.0:7711",))

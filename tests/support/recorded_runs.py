@@ -283,7 +283,9 @@ def main(kind, kill=""):
         await put_share(client, number, peer, share)
 
     RelayClient.put_share = upload
-    p2pfl.live.access.config.lan_transport = lambda *arguments: RecordingTransport(lan_transport(*arguments), journal)
+    p2pfl.live.access.config.lan_transport = lambda *arguments, **options: RecordingTransport(
+        lan_transport(*arguments, **options), journal
+    )
     p2pfl.create_network("lab")
     asyncio.run(RUNS[kind]())
 
