@@ -12,6 +12,8 @@ from p2pfl.learning.decision import describe_decision
 from p2pfl.learning.verdict.record import Verdict
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
+from p2pfl.release.model_files import model_privacy, withholds_totals
+from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.run_layout import MODELS_DIR, PARTITION_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -20,20 +22,25 @@ from p2pfl.telemetry.run_folder.summary import comparison_rows
 _UNKNOWN = "not recorded"
 _MAX_NAMES = 30
 _MAIN_SETTINGS = ("topology", "algorithm", "optimizer", "lr", "batch_size", "seed")
+_OMITTED = ("model", "epsilon", "delta", "noise")  # the card takes these from the model file, not from the recipe
+_NO_NOISE = "none, so the weights may reveal training samples"
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$]|(?<![^\W_])_|_(?![^\W_])|:(?=//)")  # an underscore inside a word is plain text
 _FOLDERS = re.compile(r"(?<![\w.])(?:~|\.\.?)?/[^,;:=]*/")
 _TABLE_CONTENTS = "all column names, classes and categories, and each numeric column's mean and standard deviation"
 
 
-def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
-    """Return the card of a model file. Like the release gate, it withholds exact totals of data that has a budget."""
+def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> str:
+    """Return the card of a model file. Like the release gate, it withholds exact totals of private data."""
     run = next((RunFolder(each.parent) for each in file.resolve().parents[:2] if each.name == MODELS_DIR), None)
     summary, settings, samples = run.summary_or_empty() if run else {}, {}, None
     if any(summary.get(key, getattr(facts, key)) != getattr(facts, key) for key in ("network", "peer")):
         run, summary = None, {}  # the file was copied into the folder of another run
     with suppress(OSError, DataError, KeyError):
         settings = run.read_settings() if run else {}
-        samples = run.read_table(PARTITION_FILE)["count"].sum() if run and not has_budget else None
+    privacy = model_privacy(facts, has_noise=bool(settings.get("epsilon") or settings.get("noise")))
+    is_private = withholds_totals(trained_on, privacy)
+    with suppress(OSError, DataError, KeyError):
+        samples = run.read_table(PARTITION_FILE)["count"].sum() if run and not is_private else None
     table, site = facts.preparation, "this site" if "peer" in summary else "all sites"
     members = [*summary.get("members" if "peer" in summary else "by_peer", ())]
     units = {name: f" ({unit})" for name, unit in table.get("units", ())}
@@ -41,16 +48,18 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
     shown = [
         f"{name}={_FOLDERS.sub('', str(settings[name]))}"
         for name in NetworkSettings.__struct_fields__
-        if name in settings and name != "model" and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
+        if name in settings
+        and name not in _OMITTED
+        and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
     ]
-    rule = "" if has_budget else describe_decision(facts.labels, facts.decision_weights)
+    rule = "" if is_private else describe_decision(facts.labels, facts.decision_weights)
     origin = "all simulated sites" if "engine" in summary else "this site"
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
     source = f"from round {best['round']} (the best by validation), " if best and best.get("final") else ""
     sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
-            f"Training samples at {site}: {'withheld' if has_budget else samples or _UNKNOWN}",
+            f"Training samples at {site}: {'withheld' if is_private else samples or _UNKNOWN}",
             f"Inputs: {format_names(columns, _MAX_NAMES) or '×'.join(map(str, facts.input_shape)) or _UNKNOWN}",
             f"Task: {facts.task or _UNKNOWN}",
             columns and f"Target: {table.get('target')}{units.get(table.get('target'), '')}",
@@ -66,12 +75,13 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
             f"Training: {', '.join(shown) or _UNKNOWN}",
         ],
         "Privacy": [
-            f"Differential privacy: {_privacy(settings, summary)}",
+            f"Differential privacy: {privacy or (_NO_NOISE if settings else _UNKNOWN)}",
+            privacy and privacy.epsilon and "A person with several rows is less well protected.",
             f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
             f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and input size'}.",
             facts.labels and "The ONNX and model files reveal any decision weights, and thus how rare a class is.",
         ],
-        "Results": ["withheld, because the data has a privacy budget"] if has_budget else _results(file, summary),
+        "Results": ["withheld, because they have no privacy noise"] if is_private else _results(file, summary),
         "Limits": [
             "The run ended early." * any(map(summary.get, ("error", "stopped", "stopped_by"))),
             "The results hold for data like the test samples. Test the model again for another site, period or group.",
@@ -80,17 +90,6 @@ def model_card(file: Path, facts: ModelMetadata, *, has_budget: bool) -> str:
     }
     lists = {title: "".join(f"- {_escape(line)}\n" for line in lines if line) for title, lines in sections.items()}
     return "\n".join([f"# Model card: {_escape(file.stem)}\n", *(f"## {key}\n\n{text}" for key, text in lists.items())])
-
-
-def _privacy(settings: dict[str, Any], summary: dict[str, Any]) -> str:
-    if not (settings.get("epsilon") or settings.get("noise")):
-        return "none, so the weights may reveal training samples" if settings else _UNKNOWN
-    spent = (summary.get("metrics") or {}).get("epsilon")
-    return (
-        f"epsilon spent {f'{spent:.3g}' if spent else _UNKNOWN}, delta {settings.get('delta', _UNKNOWN)}. This covers "
-        "the run's training steps, but not initial weights, undeclared scales and categories, or the counts and "
-        "results on this card."
-    )
 
 
 def _results(file: Path, summary: dict[str, Any]) -> list[str]:

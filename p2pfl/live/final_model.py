@@ -68,7 +68,8 @@ class EndedRun:
             if files is not None and saved_model.file is None:
                 if peer.checkpoint is not None:
                     keep_replaced_model(files.model_path, self.warn)
-                saved_model = files.save_final_model(vector, learner.layout, peer.model_metadata(round))
+                metadata = peer.model_metadata(round, self.recipe, self.gate)
+                saved_model = files.save_final_model(vector, learner.layout, metadata)
                 self._record_model_source(saved_model.file)
         return saved_model
 

@@ -568,7 +568,7 @@ class LivePeerRun:
             part=self.control.part if self.control else None,
             tally=self._counters.totals(self._isolation.mixed_rounds),
         )
-        facts = peer.model_metadata(round)
+        facts = peer.model_metadata(round, self.recipe, self._gate)
         is_best = self._best is not None and self._best.round == round
         for folder in peer.output.keep.folder_names(round, best=is_best):
             self._pending_writes.append(partial(files.save_round_model, folder, vector, layout, facts))

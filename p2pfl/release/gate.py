@@ -23,6 +23,7 @@ from p2pfl.release.log import ReleaseKind, ReleaseLogEntry, open_release_log
 from p2pfl.release.runs import LogReservations
 from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.budget.ledger import Account, Ledger, counted, counted_as, delta_for
+from p2pfl.storage.models.model_metadata import UNACCOUNTED, ModelPrivacy, round_up_epsilon
 from p2pfl.types import PeerId
 
 
@@ -89,7 +90,11 @@ class ReleasePolicy(ABC):
 
 
 class ReleaseGate:
-    """A thread-safe gate that authorizes and logs the data sent for one run, statistics query or model file."""
+    """A thread-safe gate that authorizes and logs the data sent for one run, statistics query or model file.
+
+    Attributes:
+        model_privacy: The protection of the run's current model, which is saved with the model.
+    """
 
     def __init__(
         self,
@@ -122,6 +127,15 @@ class ReleaseGate:
         self._logged_members: set[PeerId] = set()  # members of the run that already appear in a log entry
         self._rounds_trained = 0
         self._lock = threading.Lock()  # a late joiner can request a snapshot while a round is being recorded
+        self.model_privacy = self._issue_epsilon()
+
+    def _issue_epsilon(self) -> ModelPrivacy:
+        """Return the ledger's epsilon for the run. Initial weights may contain all earlier runs on the dataset."""
+        if self._account is None:
+            return UNACCOUNTED
+        spent = self._account.spent if self.source.pretrained else self._account.spent_by_run
+        digits = 3 if self._policy is None else 1  # the peer that requested the run receives the file
+        return ModelPrivacy("ledger", round_up_epsilon(spent, digits), self._account.delta)
 
     @property
     def has_noise(self) -> bool:
@@ -160,7 +174,10 @@ class ReleaseGate:
 
         self._rounds_trained = round + 1
         entry = replace(self._make_entry("update", recipients), round=round, steps=steps, summed=summed)
-        return self._authorize_and_log(entry, charge)
+        chain_suffix = self._authorize_and_log(entry, charge)
+        if self.model_privacy != UNACCOUNTED:
+            self.model_privacy = self._issue_epsilon()
+        return chain_suffix
 
     def show(self, round: int, recipient: PeerId) -> HashChainSuffix | None:
         """Authorize and log sending the full current model to one peer. Results and errors are as for `record`."""

@@ -13,7 +13,7 @@ from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.budget.ledger import Ledger, counted, name_of
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.json_file import JsonFile
-from p2pfl.storage.models.model_metadata import ModelMetadata
+from p2pfl.storage.models.model_metadata import SIMULATED, UNACCOUNTED, ModelMetadata, ModelPrivacy
 
 
 def save_model_source(model: Path, source: ReleaseSource) -> None:
@@ -50,7 +50,7 @@ def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
         return recorded
     ledger = Ledger()
     names = sorted(name for name in counted() if metadata.data in (name, Path(name).name, Path(name).stem))
-    for name in names:
+    for name in names if metadata.network else ():  # a simulation has no network, and is never in the ledger
         for release in reversed(ledger.releases_for(name)):
             if release.round + 1 == metadata.round:
                 return ReleaseSource(name, release.run, guessed=True)
@@ -58,6 +58,20 @@ def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
     return ReleaseSource(
         next(iter(names_with_budget), name_of(metadata.data) if metadata.data else f"the data of {model.name}")
     )
+
+
+def model_privacy(metadata: ModelMetadata, *, has_noise: bool) -> ModelPrivacy | None:
+    """Return the protection that a model file states, or None if the model is not known to be trained with noise.
+
+    Args:
+        has_noise: Whether the recipe of the model's run asks for noise. Files of earlier releases do not record that.
+    """
+    return metadata.protection or ((UNACCOUNTED if metadata.network else SIMULATED) if has_noise else None)
+
+
+def withholds_totals(source: ReleaseSource, privacy: ModelPrivacy | None) -> bool:
+    """Return whether exact scores, counts and statistics must not accompany a model, as in a private run."""
+    return privacy not in (None, SIMULATED) or bool(source.run) or Ledger().limit(source.data) is not None
 
 
 def _source_file(model: Path) -> JsonFile[ReleaseSource]:

@@ -39,8 +39,8 @@ VERDICT = {
 def write_run() -> None:
     write_clinic_model(MODEL, peer="alice", network="clinics")
     summary = {"peer": "alice", "network": "clinics", "peers": 2, "members": ["alice", "<b>[bob](x)"]}
-    Path("run/summary.json").write_text(json.dumps(summary | {"verdict": VERDICT, "metrics": {"epsilon": 2.5}}))
-    Path("run/recipe.toml").write_text('epsilon = 3.0\ndelta = 1e-5\nsecure = true\nloss = "/home/me/loss.py:focal"')
+    Path("run/summary.json").write_text(json.dumps(summary | {"verdict": VERDICT}))
+    Path("run/recipe.toml").write_text('secure = true\nloss = "/home/me/loss.py:focal"')
     Path("run/partition.csv").write_text("peer,label,count\nalice,no,300\nalice,yes,21\n")
 
 
@@ -61,7 +61,7 @@ def exported(run: Run, file: str) -> Any:
 def test_card_states_what_the_run_records_without_markup_or_folders(run: Run) -> None:
     write_run()
     text = card(run, "run")
-    assert mentions(text, "321", "seen, ward", "epsilon spent 2.5", "aggregation: yes", "together: AUC 0.912")
+    assert mentions(text, "321", "seen, ward", "privacy: none", "aggregation: yes", "together: AUC 0.912")
     assert mentions(text, "loss=loss.py:focal", r"\<b\>\[bob\](x)")
 
 

@@ -41,6 +41,7 @@ from p2pfl.release.log import open_release_log
 from p2pfl.safe_graph.export import export
 from p2pfl.safe_graph.graph import GraphWeight, SafeGraph
 from p2pfl.storage.models.model_files import ModelMetadata, save_model
+from p2pfl.storage.models.model_metadata import ModelPrivacy
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.trust.identity import Identity
 from p2pfl.vectors.layout import ModelLayout
@@ -224,7 +225,7 @@ def test_local_model_file_is_published_evaluated_and_withdrawn(
         "data": "mnist10k",
         "owners": 3,
         "rounds": 7,
-        "epsilon": 3.0,
+        "epsilon": 0.0,  # a recipe is no evidence
         "metrics": {"accuracy": 0.88, "loss": 0.41},
     }
     assert report == report | expected | {"tags": ["small", "digits"], "shape": [1, 28, 28]}
@@ -293,7 +294,8 @@ def test_proposer_publishes_run_that_owners_released(exported: Exported, home: P
     with pytest.raises(UsageError, match=naming("yet", "p2pfl runs show")):
         publish("forms", run.id)
     run.weights_path.write_bytes(save(exported.weights))
-    write_with_graph(run.model_path, exported.graph, exported.weights, METADATA)
+    private = msgspec.structs.replace(METADATA, privacy=ModelPrivacy("ledger", 7.0, 1e-5))
+    write_with_graph(run.model_path, exported.graph, exported.weights, private)
     card = publish("forms", run.id).card
     assert (card.owners, card.rounds, card.epsilon, card.metrics) == (2, 3, 8.0, {"accuracy": 0.9})
     assert (card.data, card.labels, card.recipe["batch_size"]) == ("#mnist", ("no", "yes"), 50)

@@ -183,6 +183,7 @@ def _print_model_card(card: "ModelCard") -> None:
     """Print the public description of a model, one field per line."""
     outputs = f"{card.outputs} classes" if card.task == "classification" else pluralize(card.outputs, "numeric value")
     label_list = f": {', '.join(card.labels)}" if card.labels else ""
+    scope = card.privacy or "trained without differential privacy, so the model may reveal training data"
     rows = [
         ("tags", " ".join(f"#{tag}" for tag in card.tags)),
         ("description", card.description),
@@ -190,12 +191,7 @@ def _print_model_card(card: "ModelCard") -> None:
         ("trained by", f"{card.owners} owners" if card.owners > 1 else "1 owner"),
         ("rounds", str(card.rounds or "")),
         ("recipe", ", ".join(f"{key} = {value}" for key, value in card.recipe.items())),
-        (
-            "epsilon",
-            f"{card.epsilon:g}"
-            if card.epsilon
-            else "none (trained without differential privacy, so the model may reveal training data)",
-        ),
+        ("epsilon", f"{card.epsilon:g} ({scope})" if card.epsilon else f"none ({scope})"),
         ("metrics", ", ".join(f"{key} {value:g}" for key, value in card.metrics.items())),
         ("input shape", "×".join(map(str, card.shape))),
         ("outputs", outputs + label_list),

@@ -45,7 +45,7 @@ def command(
     source, ledger, card = resolve_model_source(file, saved.facts), Ledger(), out.with_suffix(".card.md")
     if reason := model_refusal_reason(source, ledger):
         typer.echo(printable(f"p2pfl: keep this model on this machine. {reason}"), err=True)
-    write_output(card, model_card(file, saved.facts, has_budget=ledger.limit(source.data) is not None).encode())
+    write_output(card, model_card(file, saved.facts, source).encode())
     typer.echo(printable(f"Wrote the model card {card}."))
     if not card_only:
         from p2pfl.learning.inference.onnx_export import export_onnx

@@ -232,8 +232,13 @@ def _save_average(
 
     from p2pfl.relay.participation import average_to_tensor
     from p2pfl.release.model_files import save_model_source
+    from p2pfl.storage.budget.ledger import Ledger
     from p2pfl.storage.models.model_files import save_model
+    from p2pfl.storage.models.model_metadata import round_up_epsilon
 
+    if (privacy := metadata.protection) and privacy.epsilon:  # the other models may contain any earlier release
+        total = max(privacy.epsilon, round_up_epsilon(Ledger().epsilon(round.source.data, privacy.delta), 3))
+        metadata = msgspec.structs.replace(metadata, privacy=msgspec.structs.replace(privacy, epsilon=total))
     metadata = msgspec.structs.replace(metadata, network=round.group.network.name, peer="", round=round.number)
     try:
         save_model(out, average_to_tensor(average, layout), layout, metadata)

@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.grid.catalog.schemas import Schema
+from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
 from p2pfl.trust.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, is_valid_signature, peer_id
 from p2pfl.types import PeerId
 
@@ -132,8 +133,10 @@ class ModelCard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         owners: The number of data owners who trained the model together.
         rounds: The number of training rounds.
         recipe: The training settings that differ from the defaults, excluding timing settings.
-        epsilon: The differential privacy epsilon per sample of each owner, rounded up. It is 0 if no noise was added.
+        epsilon: The epsilon per sample that a privacy ledger issued for the model, rounded up, or 0 if there is none.
         metrics: The rounded metrics on held-out test samples.
+        privacy: What `epsilon` covers, or why a model with noise has none. Earlier releases leave it empty, and take
+            `epsilon` from the recipe.
     """
 
     owner: PeerId
@@ -154,6 +157,17 @@ class ModelCard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     recipe: Annotated[dict[_ShortString, _Setting], Meta(max_length=64)] = {}
     epsilon: Annotated[float, Meta(ge=0)] = 0.0
     metrics: Annotated[dict[_ShortString, float], Meta(max_length=64)] = {}
+    privacy: Annotated[str, Meta(max_length=256)] = ""
+
+    def without_unissued_epsilon(self) -> "ModelCard":
+        """Return the card without privacy settings that promise more than a ledger has issued."""
+        epsilon, requested = self.epsilon if self.privacy else 0.0, self.recipe.get("epsilon")
+        is_met = isinstance(requested, int | float) and epsilon <= round_up_epsilon(requested)
+        omitted = ("epsilon", "delta", "noise") if not epsilon else () if is_met else ("epsilon",)
+        card = msgspec.structs.replace(self, recipe={k: v for k, v in self.recipe.items() if k not in omitted})
+        if epsilon == self.epsilon:
+            return card
+        return msgspec.structs.replace(card, epsilon=0.0, metrics={}, privacy=UNACCOUNTED.scope)
 
 
 class Catalog(msgspec.Struct, frozen=True, kw_only=True):

@@ -180,7 +180,7 @@ class CatalogTable:
     @property
     def models(self) -> list[ModelCard]:
         """The cards of all known models, sorted by name and owner."""
-        cards = [card for stored in self._catalogs.values() for card in stored.catalog.models]
+        cards = [card.without_unissued_epsilon() for each in self._catalogs.values() for card in each.catalog.models]
         return sorted(cards, key=lambda card: (card.name, card.owner_name, card.owner))
 
     def search(self, query: str) -> list[DatasetCard]:

@@ -78,7 +78,8 @@ def model_cards(owner: PeerId, owner_name: str = "") -> tuple[ModelCard, ...]:
     """Return the cards of all locally published models. Raises `UsageError` if a record is corrupt."""
     name = owner_name[:MAX_NAME_LENGTH]
     return tuple(
-        msgspec.structs.replace(model.card, owner=owner, owner_name=name) for model in read_published_models().values()
+        msgspec.structs.replace(model.card.without_unissued_epsilon(), owner=owner, owner_name=name)
+        for model in read_published_models().values()
     )
 
 

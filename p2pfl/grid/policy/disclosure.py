@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 
-_ROUNDING_TOLERANCE = 1e-3  # a target epsilon is met only approximately, and must not be rounded up for that
+from p2pfl.storage.models.model_metadata import round_up_epsilon as round_up_epsilon
 
 
 def noisy_accuracy(accuracy: float | None, samples: int, min_samples: int, draw: Callable[[], float]) -> float | None:
@@ -24,14 +24,3 @@ def noisy_accuracy(accuracy: float | None, samples: int, min_samples: int, draw:
     # foundations of differential privacy", 2014, definition 3.2.
     noise = (math.log1p(-draw()) - math.log1p(-draw())) / samples
     return round(min(1.0, max(0.0, accuracy + noise)), 2)
-
-
-def round_up_epsilon(epsilon: float | None) -> float:
-    """Round an epsilon up to one significant digit, or return 0 if it is missing or not finite.
-
-    More digits would reveal the number of samples.
-    """
-    if not epsilon or not math.isfinite(epsilon):
-        return 0.0
-    unit = 10.0 ** math.floor(math.log10(epsilon))
-    return float(f"{math.ceil(epsilon / unit - _ROUNDING_TOLERANCE) * unit:.0e}")

@@ -33,10 +33,11 @@ from p2pfl.learning.models.graph_files import join_weights, load_model, read_gra
 from p2pfl.learning.models.named import build_model
 from p2pfl.recipe.recipe import MUTABLE_SETTINGS, NetworkRecipe
 from p2pfl.release.gate import model_refusal_reason
-from p2pfl.release.model_files import resolve_model_source
+from p2pfl.release.model_files import model_privacy, resolve_model_source, withholds_totals
 from p2pfl.release.source import ReleaseSource
 from p2pfl.safe_graph.export import export
 from p2pfl.safe_graph.graph import SafeGraph
+from p2pfl.safe_graph.module import SafeModule
 from p2pfl.storage.budget.ledger import Ledger, name_of
 from p2pfl.storage.files.home import explain_write_errors, make_private_folder
 from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata
@@ -57,7 +58,6 @@ class _TrainedModel:
     owners: int = 1
     rounds: int = 0
     recipe: Mapping[str, Setting] = field(default_factory=dict)
-    epsilon: float = 0.0
     metrics: Mapping[str, float] = field(default_factory=dict)
     request: str = ""
     source: ReleaseSource | None = None  # set if the model comes from a local file
@@ -193,6 +193,10 @@ def _assemble_joint_model(
         initial_file: The file with the initial tensors, which include the constants.
     """
     graph, facts = SafeGraph.of_json(proposal.graph), read_model_metadata(file)
+    privacy = model_privacy(facts, has_noise=any(status.epsilon for status in statuses))
+    if privacy is not None and privacy.epsilon:  # the file comes from one owner, and others may have spent more
+        privacy = msgspec.structs.replace(privacy, epsilon=max([privacy.epsilon, *(each.epsilon for each in statuses)]))
+    facts = msgspec.structs.replace(facts, privacy=privacy or msgspec.UNSET)
     loss = "own" if proposal.loss.startswith("{") else proposal.loss
     return _TrainedModel(
         graph,
@@ -202,7 +206,6 @@ def _assemble_joint_model(
         owners=max((len(status.members) for status in statuses), default=1),
         rounds=max((status.round for status in statuses), default=0),
         recipe={**proposal.recipe, "optimizer": proposal.optimizer, "loss": loss},
-        epsilon=max((status.epsilon for status in statuses), default=0.0),
         metrics=metrics,
         request=request,
     )
@@ -221,18 +224,24 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
     store_row_hashes(source.data, spends=False)  # the data may be a copy of a dataset with a privacy budget
     if refusal := model_refusal_reason(source, Ledger()):  # the release gate would refuse every download
         raise UsageError(refusal)
+    run = OwnRun(path.absolute().parent.parent)
+    has_run = all((run.folder / name).exists() for name in (RECIPE_FILE, SUMMARY_FILE))
+    privacy = model_privacy(facts, has_noise=run.recipe.network.privacy is not None if has_run else bool(source.run))
+    is_private = withholds_totals(source, privacy)
     if trained_on is not None:
-        facts = msgspec.structs.replace(
-            load_data(trained_on).model_metadata(facts.model, facts.round), data=trained_on, split=facts.split
-        )
+        facts = msgspec.structs.replace(_describe_inputs(facts, trained_on, is_private), data=trained_on)
+    facts = msgspec.structs.replace(facts, privacy=privacy or msgspec.UNSET)
     if not facts.input_shape or not facts.task:
         raise ModelError(f"{path} does not describe the model's inputs. Pass the training dataset with --data.")
     custom_model = build_model(spec, facts.input_shape, facts.outputs) if spec is not None else None
-    graph, weights = export(load_model(path, custom_model), torch.zeros(2, *facts.input_shape))
+    module, example = load_model(path, custom_model), torch.zeros(2, *facts.input_shape)
+    graph, weights = export(module, example)
+    if is_private and trained_on is not None and facts.task == "classification" and not facts.labels:
+        scores = SafeModule(graph, weights).eval()(example)  # the data would reveal how many classes occur in it
+        facts = msgspec.structs.replace(facts, outputs=max(2, scores[0].numel()) if scores.ndim < 3 else facts.outputs)
     data = facts.data if facts.data.partition(":")[0] in NAMES else ""  # never publish the path of private data
     trained = _TrainedModel(graph, weights, facts, data=data, rounds=facts.round, source=source)
-    run = OwnRun(path.absolute().parent.parent)
-    if not all((run.folder / name).exists() for name in (RECIPE_FILE, SUMMARY_FILE)):
+    if not has_run:
         return trained
     recipe, summary = run.recipe.network, run.summary
     settings, defaults = msgspec.structs.asdict(recipe), msgspec.structs.asdict(NetworkRecipe())
@@ -244,14 +253,26 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
         owners=int(summary.get("peers", 1)),
         rounds=int(summary.get("rounds", facts.round)),
         recipe={key: value for key, value in settings.items() if value != defaults[key]},
-        epsilon=recipe.epsilon or (summary.get("metrics") or {}).get("epsilon") or 0.0,
-        metrics={name: value for name, value in metrics.items() if value is not None},
+        metrics={name: value for name, value in metrics.items() if value is not None and not is_private},
     )
+
+
+def _describe_inputs(facts: ModelMetadata, trained_on: str, is_private: bool) -> ModelMetadata:
+    """Return a model's metadata with the schema of a dataset. A private model gets nothing measured from the rows."""
+    if is_private and facts.input_shape and facts.task:
+        return facts
+    data = load_data(trained_on)
+    if is_private and data.measured:
+        preparation = {} if "columns" in data.measured else data.preparation
+        data = replace(data, labels=(), preparation=preparation)
+    return msgspec.structs.replace(data.model_metadata(facts.model, facts.round), split=facts.split)
 
 
 def _public_metadata(trained: _TrainedModel) -> ModelMetadata:
     """Return the metadata for a published model file, without the peer's name and the local data path."""
-    return msgspec.structs.replace(trained.facts, model="", network="", peer="", data=trained.data)
+    if (privacy := trained.facts.privacy) is not msgspec.UNSET:
+        privacy = msgspec.structs.replace(privacy, epsilon=round_up_epsilon(privacy.epsilon))
+    return msgspec.structs.replace(trained.facts, model="", network="", peer="", data=trained.data, privacy=privacy)
 
 
 def _build_card(
@@ -283,11 +304,12 @@ def _build_card(
             for key, setting in trained.recipe.items()
             if key not in MUTABLE_SETTINGS
         },
-        "epsilon": round_up_epsilon(trained.epsilon),
+        "epsilon": round_up_epsilon(facts.protection.epsilon) if facts.protection else 0.0,
+        "privacy": facts.protection.scope if facts.protection else "",
         "metrics": {key: float(f"{value:.1e}") for key, value in trained.metrics.items()},
     }
     try:
-        return msgspec.convert(card, ModelCard)
+        return msgspec.convert(card, ModelCard).without_unissued_epsilon()
     except msgspec.ValidationError as error:
         problem, _, location = str(error).partition(" - at `$.")
         raise UsageError(

@@ -55,7 +55,7 @@ class FoundModels(Sequence[ModelCard]):
                 card.data or "–",
                 pluralize(card.owners, "owner"),
                 "–" if accuracy is None else f"{100 * accuracy:.0f} %",
-                f"{card.epsilon:g}" if card.epsilon else "no noise",
+                f"{card.epsilon:g}" if card.epsilon else "none" if card.privacy else "no noise",
                 "×".join(map(str, card.shape)),
                 " ".join(f"#{tag}" for tag in card.tags),
             )

@@ -135,6 +135,8 @@ def _convert(pipeline: _Pipeline, feed: dict[str, Any]) -> bytes:
     ir.passes.common.NameFixPass()(model)  # a column may have the name of a tensor
     ir.passes.common.ClearMetadataAndDocStringPass()(model)  # the exporter records local paths and source code
     model.metadata_props["classes"] = json.dumps(pipeline.facts.labels)
+    if pipeline.facts.protection:
+        model.metadata_props["privacy"] = str(pipeline.facts.protection)
     return bytes(program.model_proto.SerializeToString())
 
 

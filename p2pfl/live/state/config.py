@@ -14,10 +14,12 @@ from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.state.peer_files import PeerFiles
+from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
-from p2pfl.release.gate import ReleaseAccount, ReleasePolicy
+from p2pfl.release.gate import ReleaseAccount, ReleaseGate, ReleasePolicy
 from p2pfl.storage.budget.ledger import Account
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
+from p2pfl.storage.models.model_metadata import UNACCOUNTED
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,8 +70,12 @@ class PeerConfig:
         """Whether the run was initialized from a model file, either now or before it was resumed."""
         return self.training.init is not None or (self.checkpoint is not None and self.checkpoint.pretrained)
 
-    def model_metadata(self, round: int) -> ModelMetadata:
+    def model_metadata(
+        self, round: int, recipe: NetworkRecipe | None = None, gate: ReleaseGate | None = None
+    ) -> ModelMetadata:
         """Return the metadata to store in the model file after `round` completed rounds."""
-        facts = self.output.facts()
+        privacy = UNACCOUNTED if gate is None else gate.model_privacy
+        has_noise = (recipe is not None and recipe.privacy is not None) or (gate is not None and gate.has_noise)
+        facts = msgspec.structs.replace(self.output.facts(), privacy=privacy if has_noise else msgspec.UNSET)
         split = "legacy" if self.earlier is not None and self.earlier.metadata.is_legacy else "current"
         return msgspec.structs.replace(facts, network=self.connection.network, peer=self.name, round=round, split=split)

@@ -12,9 +12,10 @@ from p2pfl.live.state.config import PeerConfig
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.release.gate import ReleaseGate, ReleasePolicy
-from p2pfl.release.model_files import load_model_source
+from p2pfl.release.model_files import load_model_source, resolve_model_source
 from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.budget.ledger import Account, Ledger, limits
+from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
 
 
 def open_release_gate(
@@ -71,11 +72,30 @@ def open_release_gate(
                 "--epsilon."
             )
         return prepared, gate
+    if peer.earlier is not None and not _accounts_for_earlier_model(peer, gate, ledger):
+        gate.model_privacy = UNACCOUNTED
+        warn(
+            f"the privacy ledger cannot confirm an epsilon for {peer.earlier.file}, which was trained on the same "
+            "data, so the models of this run state no epsilon. To get one, start a new run without that file."
+        )
     if plan.rounds and (warning := account.warning(max(1, plan.rounds - prepared.round))):
         warn(warning)
     if repeat_warning := account.again(prepared.round):
         warn(repeat_warning)
     return replace(prepared, ledger=account.hash_chain_suffix), gate
+
+
+def _accounts_for_earlier_model(peer: PeerConfig, gate: ReleaseGate, ledger: Ledger) -> bool:
+    """Return whether the gate's epsilon includes what the checkpoint or initial model has learned from the dataset."""
+    assert peer.earlier is not None
+    file, metadata = peer.earlier.file, peer.earlier.metadata
+    if peer.checkpoint is None:
+        has_same_name = load_model_source(file) is None and "" != metadata.data == peer.output.facts().data
+        if not has_same_name and resolve_model_source(file, metadata).data not in ledger.budget_names(gate.source.data):
+            return True
+    privacy, issued = metadata.protection or UNACCOUNTED, gate.model_privacy.epsilon
+    # A smaller value means that the model was trained under another ledger. Files that were sent have one digit.
+    return privacy.kind == "ledger" and (privacy.epsilon <= issued or privacy.epsilon == round_up_epsilon(issued))
 
 
 def _check_initial_model(model: Path, ledger: Ledger) -> None:

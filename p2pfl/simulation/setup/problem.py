@@ -29,6 +29,7 @@ from p2pfl.learning.training.learner_builder import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.storage.models.model_files import save_model
+from p2pfl.storage.models.model_metadata import SIMULATED
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.vectors.layout import ModelLayout
 
@@ -86,6 +87,8 @@ class Problem:
         split = "legacy" if self.legacy else "current"
         weights = compute_decision_weights(self.data, metadata.labels, self.recipe)
         metadata = msgspec.structs.replace(metadata, peer=peer, split=split, decision_weights=weights)
+        if self.recipe.privacy is not None:
+            metadata = msgspec.structs.replace(metadata, privacy=SIMULATED)
         save_model(path, vector, layout, metadata)
         TrainingRecord(lambda text: None, self.record_ids).save_as(path)  # storing the rows has reported any problem
 

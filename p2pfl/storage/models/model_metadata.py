@@ -1,5 +1,6 @@
 """Defines the metadata of a saved model, and reads it from the model file without importing PyTorch."""
 
+import math
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,6 +13,51 @@ METADATA_KEY = "p2pfl"  # safetensors metadata key under which p2pfl describes t
 GRAPH_TENSOR = ".graph"  # extra tensor that holds the model's computation graph (see `learning.models.graph_files`)
 MODEL_METADATA_KEY = "model"  # key of the model metadata in a checkpoint, which lets it serve as a model file
 _MAX_HEADER_BYTES = 1 << 26  # in bytes, large enough for checkpoints
+_ROUNDING_TOLERANCE = 1e-3  # a target epsilon is met only approximately, and must not be rounded up for that
+
+
+class ModelPrivacy(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The protection of a model that was trained with privacy noise. Only the release gate issues an epsilon.
+
+    Attributes:
+        kind: "ledger" if a privacy ledger accounts for the training, "simulated" if the noise follows from a public
+            seed, and "unaccounted" otherwise.
+        epsilon: The ledger's privacy loss for one training sample of the peer that saved the model, rounded up.
+        delta: The delta at which the ledger computed `epsilon`.
+    """
+
+    kind: str
+    epsilon: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    delta: float = 0.0
+
+    @property
+    def scope(self) -> str:
+        """What the epsilon covers, or why there is none."""
+        if self.epsilon:
+            return (
+                f"delta {self.delta:g}, for one training row of the site that saved the model; it does not cover "
+                "other sites or initial weights"
+            )
+        if self.kind == "simulated":
+            return "no protection: the model comes from a simulation, whose noise anyone can compute from the seed"
+        return "no guarantee: no privacy ledger accounts for all training of this model"
+
+    def __str__(self) -> str:
+        return f"epsilon spent {self.epsilon:g}, {self.scope}" if self.epsilon else self.scope
+
+
+SIMULATED, UNACCOUNTED = ModelPrivacy("simulated"), ModelPrivacy("unaccounted")
+
+
+def round_up_epsilon(epsilon: float | None, digits: int = 1) -> float:
+    """Round an epsilon up to `digits` significant digits, or return 0 if it is missing or not finite.
+
+    More than one digit would reveal the number of samples.
+    """
+    if not epsilon or not math.isfinite(epsilon):
+        return 0.0
+    unit = 10.0 ** (math.floor(math.log10(epsilon)) + 1 - digits)
+    return float(f"{math.ceil(epsilon / unit - _ROUNDING_TOLERANCE) * unit:.{digits}g}")
 
 
 class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +79,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
             release. Unset in the files of those releases, whose runs have no training record.
         decision_weights: A factor for each class's probability, applied to choose the predicted class (see
             `learning.decision`). Unset if the most likely class is predicted.
+        privacy: The protection by privacy noise. Unset without noise, and in the files of earlier releases.
     """
 
     model: str = ""
@@ -48,6 +95,12 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     fold: str | msgspec.UnsetType = msgspec.UNSET
     split: str | msgspec.UnsetType = msgspec.UNSET
     decision_weights: tuple[Annotated[float, msgspec.Meta(ge=1)], ...] | msgspec.UnsetType = msgspec.UNSET
+    privacy: ModelPrivacy | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def protection(self) -> ModelPrivacy | None:
+        """The value of `privacy`, or None if it is unset."""
+        return None if self.privacy is msgspec.UNSET else self.privacy
 
     @property
     def is_legacy(self) -> bool:
