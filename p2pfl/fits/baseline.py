@@ -12,14 +12,13 @@ import numpy.typing as npt
 from p2pfl.fits.columns import Mask
 from p2pfl.fits.disclosure import DisclosureGuard, Subset, is_small
 from p2pfl.fits.formula import Formula, Variable
+from p2pfl.fits.quartiles import QUARTILES, QuartileSearch, find_quartiles
 from p2pfl.fits.request import Cell, FitReport, to_columns
 from p2pfl.fits.sums import Program, add, exact_moments, mean_and_scatter
 from p2pfl.fits.survival import find_groups
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
-_QUARTILES = {"q1": 0.25, "median": 0.5, "q3": 0.75}
-_HALF_BINS = 45  # every quartile is within √3 standard deviations of the mean (Cantelli), and a bin is at least 1/25
-_COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *_QUARTILES, "precision")
+_COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QUARTILES, "precision")
 
 
 def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
@@ -81,9 +80,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     table += [{"variable": str(variable), **row} for variable, summary in summaries.items() for row in summary]
     notes = []
     if numeric:
-        notes.append(
-            f"Quartiles are rounded to at most a tenth of the standard deviation, and need {4 * MIN_ROWS} rows."
-        )
+        notes.append(f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows.")
     if incomplete := [
         f"{name} ({rows.missing[name]})" for name in dict.fromkeys(v.column for v in summaries) if rows.missing[name]
     ]:
@@ -123,7 +120,7 @@ def _summarize_numbers(
     local = [guard.rows.numbers(variable, mask) for variable, mask in selections]
     moments = yield from add([exact_moments(values[:, None]) for values in local])
     summaries: list[dict[str, Cell]] = [{"count": int(total[0, 0])} for total in moments]
-    grids, histograms = [], []
+    searches: dict[QuartileSearch, dict[str, Cell]] = {}
     for values, total, summary in zip(local, moments, summaries, strict=True):
         if not (count := int(total[0, 0])):
             continue
@@ -131,16 +128,7 @@ def _summarize_numbers(
         std = math.sqrt(max(scatter, 0) / (count - 1))
         summary |= {"mean": float(mean), "std": std}
         if count >= 4 * MIN_ROWS and std > 1e-12 * abs(mean):  # each quarter has the minimum number of rows
-            power = 10.0 ** math.floor(math.log10(std / 10))
-            width = max(factor * power for factor in (1, 2, 5) if factor == 1 or factor * power <= std / 10)
-            first = round(mean / width) - _HALF_BINS
-            bins = np.clip(np.floor(values / width + 0.5) - first, 0, 2 * _HALF_BINS).astype(int)
-            histograms.append(np.bincount(bins, minlength=2 * _HALF_BINS + 1))
-            grids.append((summary, first, width))
-    totals = (yield from add(histograms)).astype(int) if histograms else np.empty(0)
-    for (summary, first, width), histogram in zip(grids, totals, strict=True):
-        for name, fraction in _QUARTILES.items():
-            index = int(np.searchsorted(histogram.cumsum(), fraction * histogram.sum()))
-            summary[name] = float(f"{(first + index) * width:.15g}")
-        summary["precision"] = float(f"{width:.1g}")
+            searches[QuartileSearch(values, count, mean, std)] = summary
+    for summary, quartiles in zip(searches.values(), (yield from find_quartiles(list(searches))), strict=True):
+        summary |= quartiles
     return summaries

@@ -173,13 +173,16 @@ def with_declared_categories(cells: "pd.Series[Any]", declared: Sequence[str]) -
     return pd.Series(pd.Categorical.from_codes(codes.tolist(), pd.Index(names)), index=cells.index)
 
 
-def agree_on_columns(frame: pd.DataFrame, formula: Formula) -> Program[LocalRows]:
-    """Combine the owners' descriptions of the columns of a formula, in one sum."""
+def agree_on_columns(frame: pd.DataFrame, formula: Formula, revision: int) -> Program[LocalRows]:
+    """Combine the owners' descriptions of the columns of a formula, and compare their revisions, in one sum."""
     frame = pd.DataFrame({name: _normalize(str(name), frame[name]) for name in frame.columns}, index=frame.index)
     factors = {variable.column for variable in formula.variables if variable.operation == "C"}
     local = {name: _describe(name, _cells(frame, name), name in factors) for name in formula.columns}
     empty_cells = [int(_cells(frame, name).isna().sum()) for name in formula.columns]
-    missing, described = yield from add_and_share(empty_cells, local, dict[str, ColumnDescription])
+    totals, described = yield from add_and_share([*empty_cells, revision], local, dict[str, ColumnDescription])
+    *missing, revisions = totals  # release 0.2.0 sends no revision, which makes this total negative
+    if revision and revisions != revision * len(described):
+        raise FitError("the owners run releases of p2pfl that compute this fit differently. All owners must upgrade.")
     columns = {name: _combine(name, [owner[name] for owner in described if name in owner]) for name in local}
     return LocalRows(frame, columns, dict(zip(local, map(int, missing), strict=True)))
 

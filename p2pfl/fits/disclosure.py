@@ -166,11 +166,14 @@ class DisclosureGuard:
         yield from self._compare_subsets(new, (suspects for _, suspects in messages))
         return size_by_cell
 
-    def check_subsets(self, subsets: Iterable[Subset]) -> Program[None]:
-        """Raise `FitError` if a subset nearly equals another one of this call, or one of an earlier fit."""
-        new = list(dict.fromkeys(subsets))
+    def check_subsets(self, subsets: Iterable[Subset], optional: Sequence[Subset] = ()) -> Program[set[Subset]]:
+        """Raise `FitError` if a subset nearly equals another one of this call, or one of an earlier fit.
+
+        Returns the `optional` subsets that fail this check. The caller must not describe them.
+        """
+        new = list(dict.fromkeys((*subsets, *optional)))
         _, suspects = yield from add_and_share([], self._find_suspects(new), list[Subset])
-        yield from self._compare_subsets(new, suspects)
+        return (yield from self._compare_subsets(new, suspects, optional))
 
     def record(self) -> None:
         """Store the checked subsets. A further sum must follow, so that all owners learn of a failure."""
@@ -187,7 +190,9 @@ class DisclosureGuard:
             if any(is_small(self._difference(*pair)) for pair in _pair_by_column(new, other))
         ]
 
-    def _compare_subsets(self, new: Sequence[Subset], suspects: Iterable[list[Subset]]) -> Program[None]:
+    def _compare_subsets(
+        self, new: Sequence[Subset], suspects: Iterable[list[Subset]], optional: Sequence[Subset] = ()
+    ) -> Program[set[Subset]]:
         pairs = [pair for other in sorted(set(chain(*suspects))) for pair in _pair_by_column(new, other)]
         if len(pairs) > _MAX_PAIRS:  # nearly all sets are close at a small owner, but the other owners rule most out
             close = [index for index, pair in enumerate(pairs) if self._difference(*pair) < MIN_ROWS]
@@ -199,10 +204,13 @@ class DisclosureGuard:
             for pair in pairs
         ]
         totals = (yield from add_counts(differences)) if pairs else []
-        if near := [pair for pair, total in zip(pairs, totals, strict=True) if is_small(total)]:
-            subset, other = min(near, key=lambda pair: len(pair[0].conditions) + len(pair[1].conditions))
+        near = [pair for pair, total in zip(pairs, totals, strict=True) if is_small(total)]
+        withheld = {subset for subset, _ in near}.intersection(optional)
+        if refused := [pair for pair in near if pair[0] not in withheld]:
+            subset, other = min(refused, key=lambda pair: len(pair[0].conditions) + len(pair[1].conditions))
             raise FitError(_near_subsets_message(subset, other, other in new))
-        self._subsets += new
+        self._subsets += [subset for subset in new if subset not in withheld]
+        return withheld
 
     def _difference(self, first: Subset, second: Subset) -> int:
         """Return the number of local rows that are in only one of two subsets."""

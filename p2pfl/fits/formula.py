@@ -108,7 +108,7 @@ def make_request(method: str, formula: str, times: tuple[float, float, int] | No
             None if times is None else msgspec.convert(list(map(float, times)), tuple[float, float, int], strict=False)
         )
     except (TypeError, ValueError, msgspec.ValidationError):
-        raise FitError(f"the times {times!r} are invalid. Use (start, end, intervals), such as (0, 60, 12).") from None
+        raise FitError(f"the times {times!r} are invalid. Use (start, end, intervals), such as (0, 60, 60).") from None
     request = FitRequest(method=known, formula=formula, times=grid)
     request = msgspec.structs.replace(request, formula=parse_request(request).text)
     parse_request(request)  # the uniform spacing may exceed the maximum length
@@ -149,7 +149,7 @@ def parse_request(request: FitRequest) -> Formula:
     ):
         raise FitError(
             f"a Kaplan-Meier estimate needs a grid of times from 0 or later, with 1 to {MAX_INTERVALS} intervals. For "
-            "12 intervals from 0 to 60, use --times 0:60:12 (times=(0, 60, 12) in Python)."
+            "60 intervals from 0 to 60, use --times 0:60:60 (times=(0, 60, 60) in Python)."
         )
     return formula
 

@@ -1,6 +1,7 @@
 """Draws forest plots of regressions, and Kaplan-Meier curves with their numbers at risk."""
 
 import textwrap
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -9,7 +10,7 @@ from matplotlib.figure import Figure
 from p2pfl.analysis.formats.numbers import typeset_numbers
 from p2pfl.analysis.plots import style, ticks
 from p2pfl.fits.request import Method
-from p2pfl.fits.tables import RATIO_NAMES, estimate_columns, format_table
+from p2pfl.fits.tables import RATIO_NAMES, estimate_columns, format_count, format_table, to_records
 from p2pfl.printable import printable
 
 _FONT_SIZE = 7
@@ -47,34 +48,30 @@ def forest_plot(method: Method, table: pd.DataFrame) -> Figure:
 
 @style.with_style
 def survival_plot(table: pd.DataFrame, time_name: str, log_rank: str) -> Figure:
-    """Draw step curves with pointwise 95% bands, above a table of the numbers at risk that is also the legend."""
+    """Draw the released values with their 95% intervals, above the numbers at risk, which are also the legend.
+
+    The points are not connected, because the table does not show when survival falls between them.
+    """
     figure = style.figure()
     width, start, end = figure.get_figwidth(), table["start"].min(), table["time"].max()
     groups = [(_wrap(str(name), width - 1.1), rows) for name, rows in table.groupby("group", sort=False)]
     heights = [min(max(2.0, 0.4 * width), 3.0), sum(name.count("\n") + 2.4 for name, _ in groups) * _LINE_INCHES]
     figure.set_figheight(sum(heights) + 0.7)
     axes, risk = figure.subplots(2, sharex=True, height_ratios=heights)
-    times = _spaced_times(table, width - 0.7)
+    time_per_character = (end - start) * _CHARACTER_INCHES / (width - 0.7)
     y = 0.0
     for index, (name, rows) in enumerate(groups):
-        line, x = style.line(index), [start, *rows["time"]]
-        marked = max(1, len(x) // 8) if len(groups) > 4 else [len(x) - 1]  # many groups need more than dashes
-        survival, low, high = (np.array([1, *rows[column]], float) for column in ("survival", "low", "high"))
-        axes.step(x, survival, where="post", markevery=marked, **line)
-        axes.fill_between(
-            x, np.nan_to_num(low), np.nan_to_num(high), step="post", color=line["color"], alpha=0.15, lw=0
-        )
-        axes.vlines(
-            x[-1], low[-1], high[-1], color=line["color"], alpha=0.15, linewidth=4
-        )  # the last step has no width
-        place, sample = risk.get_yaxis_transform(), 0.3 / (width - 0.6)
-        risk.plot(np.linspace(0, sample, 3), [y + 0.5] * 3, transform=place, markevery=[1], **line)
-        risk.text(1.2 * sample, y + 0.1, name, transform=place, va="top", size=_FONT_SIZE)
+        points = style.line(index) | {"linestyle": "None", "markersize": 3.5, "clip_on": False}
+        time, survival, low, high = rows[["time", "survival", "low", "high"]].to_numpy(float).T
+        axes.vlines(time, low, high, color=points["color"], alpha=0.5, linewidth=1)
+        axes.plot([start, *time], [1, *survival], **points)
+        place = risk.get_yaxis_transform()
+        risk.plot([0], [y + 0.5], transform=place, **points)
+        risk.text(0.1 / (width - 0.6), y + 0.1, name, transform=place, va="top", size=_FONT_SIZE)
         y += name.count("\n") + 2.4
-        at_risk = dict(zip(rows["start"], rows["at_risk"], strict=True))
-        for time in times:
-            risk.text(time, y - 1.2, str(at_risk.get(time, 0)), ha="center", va="top", size=_FONT_SIZE)
-    axes.set_xticks([*times, end], [f"{time:.4g}" if time < 1000 else f"{time:.0f}" for time in (*times, end)])
+        for row in _spaced_rows(rows, time_per_character):
+            risk.text(row["start"], y - 1.2, format_count(row, "at_risk"), ha="center", va="top", size=_FONT_SIZE)
+    ticks.set_linear_ticks(axes.xaxis)
     axes.set(xlim=(start, end + 0.02 * (end - start)), ylim=(0, 1.02), ylabel="Survival (95% CI)")
     axes.set_xlabel(_wrap(time_name, width - 1.1))
     axes.tick_params(labelbottom=True)
@@ -85,16 +82,14 @@ def survival_plot(table: pd.DataFrame, time_name: str, log_rank: str) -> Figure:
     return figure
 
 
-def _spaced_times(table: pd.DataFrame, axis_inches: float) -> list[float]:
-    """Return the starts of intervals that are far enough from each other, and from the end, to be labeled."""
-    starts, end = sorted(set(table["start"])), table["time"].max()
-    characters = max(4, len(str(table["at_risk"].max())), len(f"{end:.0f}")) + 1.5
-    gap = (end - starts[0]) * characters * _CHARACTER_INCHES / axis_inches
-    times = starts[:1]
-    for start in starts:
-        if times[-1] + gap <= start <= end - gap:
-            times.append(start)
-    return times
+def _spaced_rows(table: pd.DataFrame, time_per_character: float) -> list[dict[str, Any]]:
+    """Return the rows of one group whose starts are far enough apart to be labeled with their numbers at risk."""
+    first, *others = to_records(table)
+    gap, spaced = time_per_character * (len(format_count(first, "at_risk")) + 2), [first]
+    for row in others:
+        if row["start"] >= spaced[-1]["start"] + gap:
+            spaced.append(row)
+    return spaced
 
 
 def _wrap(name: str, inches: float) -> str:

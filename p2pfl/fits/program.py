@@ -10,7 +10,7 @@ from p2pfl.fits.columns import agree_on_columns
 from p2pfl.fits.disclosure import DisclosureGuard, SubsetHistory
 from p2pfl.fits.formula import parse_request
 from p2pfl.fits.regression import fit_regression
-from p2pfl.fits.request import FitReport, FitRequest
+from p2pfl.fits.request import REVISIONS, FitReport, FitRequest
 from p2pfl.fits.sums import Program, add, contribution_bits, encode_program
 from p2pfl.fits.survival import estimate_survival
 from p2pfl.privacy.aggregation.totals import Bins
@@ -39,7 +39,7 @@ class FitSums:
 
     def _run(self) -> Program[FitReport]:
         method, times, formula = self._request.method, self._request.times, parse_request(self._request)
-        rows = yield from agree_on_columns(self._frame, formula)
+        rows = yield from agree_on_columns(self._frame, formula, REVISIONS.get(method, 0))
         required = (formula.outcome, *formula.complete) if method == "baseline" else formula.variables
         guard = DisclosureGuard(rows, [v.column for v in required if v], self._history, self._min_owners)
         if method in ("baseline", "kaplan-meier"):

@@ -9,7 +9,7 @@ survival data", 1974.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
@@ -33,12 +33,13 @@ _TOLERANCE = 1e-9  # the largest remaining step, in units of the linear predicto
 _MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a smaller fraction of its variance
 _PERFECT_FIT = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
 _MAX_LOG_RATE = 70.0  # keeps the totals finite after a step that is too long
-_OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
+_OVERDISPERSION = 1.15  # with this Pearson chi-squared per degree of freedom, 7% of true null hypotheses are rejected
+_MAX_TIE_BIAS = 0.3  # in standard errors; such a bias lowers the coverage of a 95% interval to 94%
 
 
 class _Derivatives(NamedTuple):
     log_likelihood: float
-    pearson: float  # the sum of squared Pearson residuals
+    misfit: float  # the sum of squared Pearson residuals; for Cox, of the share of each event's risk set tied with it
     gradient: Floats
     information: Floats  # the negative Hessian
 
@@ -69,29 +70,43 @@ def fit_regression(method: Method, formula: Formula, guard: DisclosureGuard) -> 
     design = yield from _build_design(parameters, guard, has_intercept=time is None)
     guard.record()
     evaluate = partial(_glm, method, design.z, y, offset) if time is None else partial(_cox, design.z, y, time)
-    solution, covariance, pearson = yield from _maximize(evaluate, design, method)
+    solution, covariance, misfit = yield from _maximize(evaluate, design, method)
 
-    if method == "linear" and pearson <= _PERFECT_FIT * guard.count * (solution @ solution):
+    if method == "linear" and misfit <= _PERFECT_FIT * guard.count * (solution @ solution):
         raise FitError(
             f"{formula.outcome} is constant or follows exactly from the terms, so there are no standard errors. Remove "
             "the terms from which it was calculated."
         )
     residual_df = guard.count - len(solution)
-    dispersion = pearson / residual_df
+    dispersion = misfit / residual_df
     covariance = design.to_original @ covariance @ design.to_original.T * (dispersion if method == "linear" else 1)
-    estimates = zip(design.names, design.to_original @ solution, np.sqrt(np.diag(covariance)), strict=True)
+    coefficients, errors = design.to_original @ solution, np.sqrt(np.diag(covariance))
+    estimates = zip(design.names, coefficients, errors, strict=True)
     table = [_table_row(*estimate, residual_df if method == "linear" else None) for estimate in estimates]
     notes = [f"The event is {event} ({counts[event,]} rows)."] if event else []
     if references:
         notes.append(f"Reference categories: {', '.join(map(str, references))}.")
+    # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
+    tie_bias = misfit / counts[event,] / 2 * np.abs(coefficients / errors).max() if event else 0.0
+    return FitReport(table=to_columns(table), notes=(*notes, *_describe_assumptions(method, dispersion, tie_bias)))
+
+
+def _describe_assumptions(method: Method, dispersion: float, tie_bias: float) -> Iterator[str]:
+    """Yield the notes on the known limits of a method's intervals and p-values."""
+    if method == "linear":
+        yield "The intervals and p-values assume that the residuals have the same variance in all rows."
     if method == "cox":
-        notes.append("Each owner has its own baseline hazard. Tied times are handled by Breslow's method.")
+        yield "Each owner has its own baseline hazard. Tied times are handled by Breslow's method."
+    if method == "cox" and tie_bias > _MAX_TIE_BIAS:
+        yield (
+            "Many events have tied times, so the hazard ratios and their intervals are biased toward 1. Use more "
+            "precise times, such as days."
+        )
     if method == "poisson" and dispersion > _OVERDISPERSION:
-        notes.append(
+        yield (
             f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals are too "
             "narrow and the p-values too small."
         )
-    return FitReport(table=to_columns(table), notes=tuple(notes))
 
 
 def _check_disclosure(
@@ -205,7 +220,7 @@ def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, cov
 def _maximize(
     evaluate: Callable[[Floats | None], _Derivatives], design: _Design, method: Method
 ) -> Program[tuple[Floats, Floats, float]]:
-    """Return the maximum likelihood estimate, the inverse of its information, and the Pearson statistic.
+    """Return the maximum likelihood estimate, the inverse of its information, and its `misfit`.
 
     Args:
         evaluate: Returns the local derivatives at some coefficients. Given None, it returns a system of equations
@@ -217,7 +232,7 @@ def _maximize(
     for iteration in range(MAX_ITERATIONS):
         local = evaluate(estimate + step if iteration else None)
         totals = (yield from add([*local[:2], *local.gradient, *local.information[upper]])).astype(float)
-        log_likelihood, pearson, gradient = totals[0], totals[1], totals[2 : 2 + size]
+        log_likelihood, misfit, gradient = totals[0], totals[1], totals[2 : 2 + size]
         if log_likelihood < best - 1e-9 * abs(best):
             step /= 2
             continue
@@ -233,9 +248,9 @@ def _maximize(
         covariance = eigenvectors / eigenvalues @ eigenvectors.T
         step = covariance @ gradient
         if iteration and method == "linear":  # this step only corrects the rounding errors of the first
-            return estimate + step, covariance, pearson - gradient @ step
+            return estimate + step, covariance, misfit - gradient @ step
         if iteration and np.abs(step).max() < _TOLERANCE:
-            return estimate + step, covariance, pearson
+            return estimate + step, covariance, misfit
         if iteration and gradient @ step < 1e-5 and np.abs(step).max() > 0.01:  # flat, but still far from a maximum
             raise FitError(
                 f"the term '{_dominant_term(design, step)}' separates the outcomes: in part of the rows it predicts "
@@ -287,7 +302,8 @@ def _cox(z: Floats, events: Floats, time: Floats, coefficients: Floats | None) -
     mean_at_risk = (z * risk[:, None]).cumsum(axis=0)[last_tied] / total_risk[:, None]
     expected = risk * (events / total_risk)[::-1].cumsum()[::-1][first_tied]  # each row's cumulative hazard
     information = z.T * expected @ z - mean_at_risk.T * events @ mean_at_risk
-    return _Derivatives(events @ (predictor - np.log(total_risk)), 0.0, events @ (z - mean_at_risk), information)
+    tied = float(events @ ((np.bincount(first_tied, events)[first_tied] - 1) / (last_tied + 1)))
+    return _Derivatives(events @ (predictor - np.log(total_risk)), tied, events @ (z - mean_at_risk), information)
 
 
 def _table_row(term: str, coefficient: float, error: float, residual_df: int | None) -> dict[str, Cell]:

@@ -40,7 +40,7 @@ class FitResult:
     Attributes:
         method: The kind of fit.
         formula: The formula.
-        table: The unrounded result. The manual page "Fits" lists its columns. Intervals have 95% confidence.
+        table: The numeric result. The manual page "Fits" lists its columns. Intervals have 95% confidence.
         rows: The number of rows that the fit used.
         dropped: The number of rows that were dropped because of empty cells.
         notes: Sentences that a reader needs to interpret the table, such as the reference categories.

@@ -1,23 +1,26 @@
-"""Estimates Kaplan-Meier curves on a time grid, and compares them with the log-rank test.
-
-Every time is rounded up to the end of its interval, and follow-up ends with the grid. Intervals are merged until the
-numbers of events and of censored rows in every group are 0 or at least `MIN_ROWS`.
-"""
+"""Pools the counts of events and censored rows on a time grid, and reports survival curves with a log-rank test."""
 
 import math
-from collections.abc import Iterator
 
 import numpy as np
-import numpy.typing as npt
-from scipy import special
 
+from p2pfl.fits.columns import Mask
 from p2pfl.fits.disclosure import DisclosureGuard, Subset, is_small
 from p2pfl.fits.formula import Formula, Term, Variable
-from p2pfl.fits.request import Cell, FitError, FitReport, LogRankTest, to_columns
+from p2pfl.fits.log_rank import compare_groups
+from p2pfl.fits.request import MAX_INTERVALS, Cell, FitError, FitReport, to_columns
 from p2pfl.fits.sums import Floats, Program, add
+from p2pfl.fits.survival_curve import MAX_ERROR, Counts, SurvivalCurve
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
 
 MAX_GROUPS = 12
+_COARSE_GRID = (
+    f"the grid is too coarse to estimate survival within {100 * MAX_ERROR:g} percentage points. Start the grid at 0 "
+    f"and use more intervals (up to {MAX_INTERVALS}). If times are whole months or years, end an interval at each."
+)
+_EARLIER_FIT = (
+    f"this fit and an earlier fit would differ in fewer than {MIN_ROWS} events, which a comparison could reveal."
+)
 
 
 def follow_up_times(formula: Formula, guard: DisclosureGuard) -> Floats:
@@ -53,92 +56,75 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     """Estimate the survival curve of each group. Raises `FitError` if it could reveal individual rows."""
     assert formula.outcome is not None  # checked by `parse_request`
     assert formula.time is not None
-    event, time, edges = guard.rows.event(formula.outcome), follow_up_times(formula, guard), np.array(grid.edges)
+    event, time = guard.rows.event(formula.outcome), follow_up_times(formula, guard)
     groups = yield from find_groups(guard, formula.terms[0] if formula.terms else (), formula.outcome)
-    interval = np.searchsorted(edges[1:-1], time, side="left")
-    is_event = guard.rows.matches([event])[guard.mask] & (time <= edges[-1])
-    local = [
-        [np.bincount(interval[member & (is_event == kind)], minlength=grid.count) for kind in (True, False)]
-        for member in (guard.select(cell)[guard.mask] for cell in groups.values())
-    ]
-    counts = (yield from add(local)).astype(int)  # [groups, events or censored, intervals]
-    starts = merge_intervals(counts)
-    counts, ends = np.add.reduceat(counts, starts, axis=2), edges[[*starts[1:], grid.count]]
-    for name, group in zip(groups, counts, strict=True):
-        if any(map(is_small, group.ravel())):
-            raise FitError(
-                f"the group '{name}' has fewer than {MIN_ROWS} events or fewer than {MIN_ROWS} censored rows until "
-                f"time {grid.high:g}, so its curve could reveal them. Use larger groups, or change the end of the grid."
-            )
+    # In units of intervals, and rounded so that floating-point errors do not move a time across a grid point.
+    position = np.round((time - grid.low) / (grid.high - grid.low) * grid.count, 9)
+    is_event = guard.rows.matches([event])[guard.mask] & (position <= grid.count)
+    members = [guard.select(cell)[guard.mask] for cell in groups.values()]
+    local = [(position[member], is_event[member]) for member in members]
+    counts = (yield from add([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
+    curves = {name: SurvivalCurve(*group) for name, group in zip(groups, counts, strict=True)}
+    times = {name: _release_times(name, curve, grid) for name, curve in curves.items()}
+    has_small_counts = any(map(is_small, counts.ravel()))
+
+    ends, column = np.array(grid.edges[1:]), formula.time.column
     divisor = float(formula.time.argument or 1)  # the time is a column, or a column divided by a number
-    limits = [Variable(formula.time.column, "<=", repr(float(end * divisor))) for end in ends]
-    # The curves reveal the events and censored rows until each time. The last censored rows include all later ones.
-    periods = [(event, limit) for limit in limits]
-    periods += [(guard.rows.levels(formula.outcome)[0], limit) for limit in limits[:-1]]
-    yield from guard.check_subsets(
-        [Subset(formula.outcome.column, cell, guard.complete) for cell in ((), *groups.values())]
-        + [Subset(formula.time.column, cell + period, guard.complete) for cell in groups.values() for period in periods]
+
+    def until(name: str, index: int, outcome: Variable = event, described: str = column) -> Subset:
+        limit = Variable(column, "<=", f"{ends[index] * divisor:.14g}")
+        return Subset(described, (*groups[name], outcome, limit), guard.complete)
+
+    # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
+    outcomes = [event] if has_small_counts else guard.rows.levels(formula.outcome)
+    periods = [until(name, index, outcome) for name in groups for index in times[name] for outcome in outcomes]
+    tested = [until(name, -1, described=f"log-rank test of {column}") for name in groups if len(groups) > 1]
+    withheld = yield from guard.check_subsets(
+        [Subset(formula.outcome.column, cell, guard.complete) for cell in ((), *groups.values())], periods + tested
     )
-    events, at_risk = counts[:, 0], counts.sum(axis=1)[:, ::-1].cumsum(axis=1)[:, ::-1]
-    table = [
-        {"group": name, **row}
-        for name, group, group_at_risk in zip(groups, counts, at_risk, strict=True)
-        for row in _curve(ends, group_at_risk, *group)
-    ]
-    notes = [f"The event is {event}. Times are rounded up to the grid, and follow-up ends at {grid.high:g}."]
-    if len(ends) < grid.count:
-        notes.append(f"The {grid.count} intervals were merged into {len(ends)}, to avoid counts below {MIN_ROWS}.")
-    return FitReport(table=to_columns(table), notes=tuple(notes), log_rank=_log_rank_test(events, at_risk))
+    is_rounded = has_small_counts or bool(withheld)
+    notes = _describe_curves(curves, event, grid, is_rounded)
+    table: list[dict[str, Cell]] = []
+    for name, curve in curves.items():
+        if not (released := [index for index in times[name] if until(name, index) not in withheld]):
+            raise FitError(f"in the group '{name}', {_EARLIER_FIT} Use the same times as in the earlier fit.")
+        if released != times[name]:
+            notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
+        table += [{"group": name, **row} for row in curve.table(ends, released, is_rounded=is_rounded)]
+    test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
+    if withheld.isdisjoint(tested):
+        test, test_notes = yield from compare_groups(list(curves.values()), local, is_rounded=is_rounded)
+    return FitReport(table=to_columns(table), notes=tuple(dict.fromkeys(notes + test_notes)), log_rank=test)
 
 
-def merge_intervals(counts: npt.NDArray[np.int64]) -> list[int]:
-    """Return the first interval of each merged interval, such that no count is small if that is possible.
-
-    Args:
-        counts: The counts of several series, with the intervals along the last axis.
-    """
-
-    def has_small_count(start: int, end: int | None = None) -> bool:
-        return any(map(is_small, counts[..., start:end].sum(axis=-1).ravel()))
-
-    starts = [0]
-    for end in range(1, counts.shape[-1]):
-        if not has_small_count(starts[-1], end):
-            starts.append(end)
-    while len(starts) > 1 and has_small_count(starts[-1]):
-        starts.pop()
-    return starts
+def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list[Counts]:
+    """Return the arguments of `SurvivalCurve` for local rows. Follow-up ends with the grid."""
+    end = np.clip(np.ceil(position), 1, intervals).astype(int)
+    kinds = is_event, ~is_event & (position < end), ~is_event & (position >= end)
+    return [np.bincount(end[kind] - 1, minlength=intervals) for kind in kinds]
 
 
-def _curve(ends: Floats, *counts: npt.NDArray[np.int64]) -> Iterator[dict[str, Cell]]:
-    """Yield one group's curve, with Greenwood's standard error and a pointwise 95% band on the log-log scale."""
-    start, survival, greenwood = 0.0, 1.0, 0.0  # the first interval includes the times before the grid
-    for end, at_risk, events, censored in zip(ends.tolist(), *(count.tolist() for count in counts), strict=True):
-        if not at_risk:
-            return
-        survival *= 1 - events / at_risk
-        row: dict[str, Cell] = {"start": start, "time": end, "at_risk": at_risk, "events": events}
-        row |= {"censored": censored, "survival": survival, "std_error": None, "low": None, "high": None}
-        if survival:
-            greenwood += events / (at_risk * (at_risk - events))
-            power = math.exp(special.ndtri(0.975) * math.sqrt(greenwood) / -math.log(survival)) if greenwood else 1.0
-            row |= {
-                "std_error": survival * math.sqrt(greenwood),
-                "low": survival**power,
-                "high": survival ** (1 / power),
-            }
-        yield row
-        start = end
+def _release_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
+    """Return the intervals at whose ends a group's values may be released, or raise `FitError` if there is none."""
+    events, times = curve.events.sum(), curve.release_times()
+    if is_small(events) or (not times and is_small(curve.size - events)):
+        raise FitError(
+            f"the group '{name}' has fewer than {MIN_ROWS} events or fewer than {MIN_ROWS} rows without an event until "
+            f"time {grid.high:g}, so its curve could reveal them. Use larger groups, more intervals, or another end."
+        )
+    if not times:
+        raise FitError(f"for the group '{name}', {_COARSE_GRID}")
+    return times
 
 
-def _log_rank_test(events: npt.NDArray[np.int64], at_risk: npt.NDArray[np.int64]) -> LogRankTest | None:
-    """Compare groups, given counts of shape [groups, intervals]. Returns None if there is nothing to compare."""
-    all_events, all_at_risk = events.sum(axis=0).astype(float), np.maximum(at_risk.sum(axis=0), 1)
-    shares = at_risk / all_at_risk
-    weights = all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 1)
-    excess = (events.sum(axis=1) - shares @ all_events)[1:]
-    covariance = (np.diag(shares @ weights) - shares * weights @ shares.T)[1:, 1:]
-    if len(events) < 2 or not (rank := int(np.linalg.matrix_rank(covariance))):
-        return None
-    statistic = float(excess @ np.linalg.pinv(covariance, hermitian=True) @ excess)
-    return LogRankTest(statistic, rank, float(special.chdtrc(rank, statistic)))
+def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bins, is_rounded: bool) -> list[str]:
+    notes = [f"The event is {event}. Follow-up ends at {grid.high:g}. Survival refers to the end of each interval."]
+    if is_rounded:
+        notes.append(
+            f"To protect individual rows, a value is shown only after {MIN_ROWS} or more events, and is rounded. "
+            f"Counts are multiples of {MIN_ROWS} and can be off by up to {MIN_ROWS}. The exact group sizes are "
+            f"{'; '.join(f'{curve.size} ({name})' for name, curve in curves.items())}."
+        )
+    if any(curve.release_times() != curve.release_times(math.inf) for curve in curves.values()):
+        notes.append(f"Some times are omitted, because {_COARSE_GRID}")
+    return notes

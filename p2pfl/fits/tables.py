@@ -35,6 +35,11 @@ def format_table(method: Method, table: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=headings)
 
 
+def format_count(row: dict[str, Any], column: str) -> str:
+    """Return a count of a survival table, with a tilde if it is rounded."""
+    return f"{'~' if row.get('precision') else ''}{row[column]}"
+
+
 def _regression_lines(method: Method, table: pd.DataFrame) -> list[list[str]]:
     lines = [["Term", RATIO_NAMES.get(method, "Coefficient"), "95% CI", "p"]]
     for row in to_records(table):
@@ -51,8 +56,10 @@ def _regression_lines(method: Method, table: pd.DataFrame) -> list[list[str]]:
 def _survival_lines(table: pd.DataFrame) -> list[list[str]]:
     lines = [["Group", "Interval", "At risk", "Events", "Censored", "Survival (95% CI)"]]
     for row in to_records(table):
-        survival, low, high = (_format_number(row[column], 3) for column in ("survival", "low", "high"))
-        counts = [str(row[column]) for column in ("at_risk", "events", "censored")]
+        precision = row.get("precision")
+        decimals = -math.floor(math.log10(precision)) if isinstance(precision, float) and 0 < precision < 1 else 3
+        survival, low, high = (_format_number(row[column], decimals) for column in ("survival", "low", "high"))
+        counts = [format_count(row, column) for column in ("at_risk", "events", "censored")]
         interval = "" if row["low"] is None else f" ({low} to {high})"
         lines.append([row["group"], f"{row['start']:g} to {row['time']:g}", *counts, survival + interval])
     return lines

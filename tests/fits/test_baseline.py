@@ -24,8 +24,8 @@ def test_table_equals_pandas():
         else:
             values = rows[row.variable].dropna()
             np.testing.assert_allclose([row.count, row.mean, row.std], values.agg(["count", "mean", "std"]), 1e-10)
-            quartiles = np.quantile(values, [0.25, 0.5, 0.75], method="inverted_cdf")
-            np.testing.assert_allclose([row.q1, row.median, row.q3], quartiles, 0, row.precision * 0.500001)
+            quartiles = np.quantile(values, [0.25, 0.5, 0.75])
+            np.testing.assert_allclose([row.q1, row.median, row.q3], quartiles, 0, row.precision)
             assert row.precision <= row.std / 10
     assert result.sums <= 11
 

@@ -97,12 +97,11 @@ def test_forest_plot_omits_the_intercept():
         make_result("poisson", [term("intercept")]).plot()
 
 
-def test_survival_plot_shows_steps_and_numbers_at_risk():
+def test_survival_plot_shows_values_and_numbers_at_risk():
     axes, risk = survival_result().plot().axes
     assert axes.lines[0].get_xydata().tolist() == [[0, 1], [5, 0.8], [10, 0.4]]
-    assert axes.lines[0].get_drawstyle() == "steps-post"
     assert (axes.get_xlabel(), axes.get_title("right")) == ("months", "Log-rank p = .040")
-    assert [text.get_text() for text in risk.texts] == ["arm = a", "50", "30", "arm = b", "40", "0"]
+    assert [text.get_text() for text in risk.texts] == ["arm = a", "50", "30", "arm = b", "40"]
 
 
 @pytest.mark.exhaustive

@@ -1,58 +1,106 @@
-"""Compares Kaplan-Meier curves and log-rank tests with statsmodels on the same merged grid."""
+"""Checks which values of survival curves are released. `tests/claims` checks their error rates."""
 
 import numpy as np
 import pytest
 
 from p2pfl.fits.request import FitError
-from p2pfl.fits.survival import merge_intervals
-from tests.support.fits import run_fit, survival_table
-from tests.support.messages import naming
+from tests.support.fits import pooled_survival, run_fit, survival_table
+from tests.support.messages import line_mentions, naming
 
 
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("times", [(0, 60, 12), (10, 100, 45), (0, 84, 4)])
-def test_curves_and_log_rank_test_equal_pooled_result(times):
+def curves(table, group, times):
+    return run_fit(table, "kaplan-meier", f"Surv(months, died) ~ {group}", times)
+
+
+@pytest.mark.parametrize("unit", [1, 10])
+def test_whole_times_without_small_counts_give_the_exact_result(unit):
     from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
-    table = survival_table()
-    result = run_fit(table, "kaplan-meier", "Surv(months, died) ~ arm", times)
-    ends = np.unique(result.table["time"])
-    time = ends[np.searchsorted(ends, np.minimum(table["months"], times[1]))]
-    died = (table["died"] * (table["months"] <= times[1])).to_numpy()
-    for arm in ("control", "high", "low"):
-        curve, rows = result.table[result.table["group"] == f"arm = {arm}"], (table["arm"] == arm).to_numpy()
-        assert list(curve["start"]) == [0, *curve["time"][:-1]]
-        assert not curve[["events", "censored"]].isin(range(1, 10)).to_numpy().any()
-        pooled, curve = SurvfuncRight(time[rows], died[rows]), curve[curve["events"] > 0]
+    table = survival_table(6000)
+    table["months"] = np.ceil(table["months"] / 6) / unit
+    result = curves(table, "arm", (0, 7 / unit, 7))
+    table["died"] *= table["months"] <= 7 / unit
+    for arm, rows in table.groupby("arm"):
+        curve, pooled = result.table.query(f"group == 'arm = {arm}'"), SurvfuncRight(rows["months"], rows["died"])
         expected = [pooled.surv_times, pooled.n_risk, pooled.n_events, pooled.surv_prob, pooled.surv_prob_se]
         np.testing.assert_allclose(curve[["time", "at_risk", "events", "survival", "std_error"]].T, expected, 1e-10)
         log_survival = np.log(pooled.surv_prob)
         margin = 1.959963984540054 * pooled.surv_prob_se / pooled.surv_prob / -log_survival
         band = np.exp(-np.exp(np.log(-log_survival) + np.array([margin, -margin])))
         np.testing.assert_allclose(curve[["low", "high"]].T, band, 1e-10)
-    statistic, p_value = survdiff(time, died, table["arm"].to_numpy())
-    assert result.log_rank.statistic == pytest.approx(statistic, rel=1e-10)
-    assert result.log_rank.p_value == pytest.approx(p_value, abs=1e-12)
-    assert result.log_rank.degrees_of_freedom == 2
+    statistic, _ = survdiff(table["months"], table["died"], table["arm"].to_numpy())
+    assert (result.log_rank.statistic, result.log_rank.degrees_of_freedom) == (pytest.approx(statistic, rel=1e-10), 2)
+
+
+def test_values_follow_ten_events_and_counts_are_rounded():
+    table = survival_table()
+    result = curves(table, "arm", (0, 48, 48))
+    for row in result.table.itertuples():
+        at_risk = table[("arm = " + table["arm"] == row.group) & (table["months"] > row.start)]
+        events = at_risk["died"][at_risk["months"] <= row.time].sum()
+        assert events >= 10
+        assert (row.at_risk, row.events) == pytest.approx((len(at_risk), events), abs=10)
+        assert row.at_risk % 10 == row.events % 10 == row.censored % 10 == 0
+    assert list(result.table.groupby("group")["time"].max()) == [48] * 3
+    assert result.formatted()["At risk"].str.startswith("~").all()
     assert result.sums <= 11
 
 
-def test_single_curve_has_no_test_and_allows_few_rows_beyond_the_grid():
+def test_single_curve_in_another_unit_has_no_test():
     table = survival_table()
-    assert 0 < (table["months"] > 86).sum() < 10
-    result = run_fit(table, "kaplan-meier", "Surv(I(months / 2), died) ~ 1", (0, 43, 2))
-    assert (result.log_rank, set(result.table["group"]), result.table["at_risk"][0]) == (None, {"all"}, 1200)
-    assert result.table["events"][0] == table["died"][table["months"] <= 43].sum()
+    result = run_fit(table, "kaplan-meier", "Surv(I(months / 2), died) ~ 1", (0, 43, 43))
+    assert (result.log_rank, set(result.table["group"])) == (None, {"all"})
+    np.testing.assert_allclose(result.table["survival"], pooled_survival(table, 2 * result.table["time"]), atol=0.005)
+
+
+def test_group_without_events_has_no_interval():
+    table = survival_table(400)
+    row = curves(table.assign(died=table["died"] * table["smoker"]), "smoker", (0, 24, 24)).to_json()["table"][0]
+    assert (row["time"], row["survival"], row["low"], row["high"]) == (24, 1, None, None)
+
+
+def test_coarse_grid_gives_the_test_stratified_by_owner():
+    from statsmodels.duration.survfunc import survdiff
+
+    table = survival_table()
+    result = curves(table, "arm", (0, 60, 5))
+    died = table["died"] * (table["months"] <= 60)
+    statistic, _ = survdiff(table["months"], died, table["arm"].to_numpy(), strata=table["hospital"].to_numpy())
+    assert result.log_rank.statistic == pytest.approx(statistic, abs=0.005)
+    assert line_mentions(repr(result), "stratified by owner")
+
+
+def test_groups_at_different_owners_need_a_fine_grid_for_the_test():
+    table = survival_table()
+    table["north"] = table["hospital"] < "c"
+    coarse, fine = (curves(table, "north", (0, 60, intervals)) for intervals in (5, 60))
+    assert coarse.log_rank is None
+    assert line_mentions(repr(coarse), "no log-rank test", "more intervals")
+    assert fine.log_rank.p_value < 0.001
+
+
+def test_second_grid_releases_nothing_close_to_the_first():
+    table = survival_table(400)
+    first, second, again = (curves(table, "smoker", times) for times in [(0, 48, 8), (0, 51, 51), (0, 48, 8)])
+    assert again.to_json() == first.to_json()
+    assert second.log_rank is None
+    assert line_mentions(repr(second), "times are withheld", "earlier fit")
+    for smoker, rows in table.groupby("smoker"):
+        times = [time for r in (first, second) for time in r.table.query(f"group == 'smoker = {smoker}'")["time"]]
+        assert np.diff(np.unique([rows["died"][rows["months"] <= time].sum() for time in times])).min() >= 10
+
+
+def test_curve_with_only_close_times_is_refused():
+    table = survival_table(400).assign(months=np.arange(400), died=1)
+    curves(table, "1", (0, 100, 2))
+    with pytest.raises(FitError, match=naming("earlier fit", "fewer than 10 events")):
+        curves(table, "1", (0, 102, 2))
 
 
 @pytest.mark.parametrize(
-    ("counts", "starts"),
-    [([[10, 0, 12]], [0, 1, 2]), ([[4, 6, 10, 3]], [0, 2]), ([[10, 10, 10], [5, 5, 10]], [0, 2]), ([[1, 2]], [0])],
+    ("group", "intervals", "facts"),
+    [("age", 12, ("age", "continuous", "I(age > 60)")), ("arm", 1, ("too coarse", "more intervals"))],
 )
-def test_merge_intervals(counts, starts):
-    assert merge_intervals(np.array(counts)) == starts
-
-
-def test_continuous_group_is_refused():
-    with pytest.raises(FitError, match=naming("age", "continuous", "I(age > 60)")):
-        run_fit(survival_table(), "kaplan-meier", "Surv(months, died) ~ age", (0, 60, 12))
+def test_invalid_request_is_refused(group, intervals, facts):
+    with pytest.raises(FitError, match=naming(*facts)):
+        curves(survival_table(), group, (0, 60, intervals))

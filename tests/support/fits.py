@@ -4,6 +4,7 @@ from importlib.resources import files
 
 import numpy as np
 import pandas as pd
+from scipy import stats
 
 from p2pfl.fits.disclosure import SubsetHistory
 from p2pfl.fits.formula import make_request
@@ -53,6 +54,26 @@ def run_fit(parts, method, formula, times=None, *, totals=None) -> FitResult:
         for k, part in enumerate(parts)
     ]
     return to_result(request, run_programs(programs, totals), [f"owner {k}" for k in range(count)], {})
+
+
+class _NoHistory:
+    subsets = ()
+
+    def record(self, subsets):
+        pass
+
+
+def fit_study(table, method, formula, times=None) -> FitResult:
+    """Fit one of many independent studies. A table without a column `hospital` has one owner, which is faster."""
+    parts = by_hospital(table) if "hospital" in table else [table]
+    request, count = make_request(method, formula, times), len(parts)
+    sums = [FitSums(request, part, _NoHistory(), owners=count, min_owners=1) for part in parts]
+    return to_result(request, run_programs([each.start(k, count) for k, each in enumerate(sums)]), [], {})
+
+
+def pooled_survival(rows: pd.DataFrame, times) -> np.ndarray:
+    """Return SciPy's Kaplan-Meier estimate from the exact values of the columns `months` and `died`."""
+    return stats.ecdf(stats.CensoredData.right_censored(rows["months"], rows["died"] == 0)).sf.evaluate(times)
 
 
 def run_programs(programs, totals=None):

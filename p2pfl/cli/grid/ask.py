@@ -23,7 +23,7 @@ p2pfl ask "#patients"
 p2pfl ask "#patients" age weight --bins age=0:120:12
 p2pfl ask "#mnist #train" class --json
 p2pfl ask "#patients" --fit logistic --formula "ill ~ age + sex" --save odds.tex --save forest.pdf
-p2pfl ask "#patients" --fit kaplan-meier --formula "Surv(months, died) ~ arm" --times 0:60:12"""
+p2pfl ask "#patients" --fit kaplan-meier --formula "Surv(months, died) ~ arm" --times 0:60:60"""
 
 
 def command(

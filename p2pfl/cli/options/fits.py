@@ -29,7 +29,7 @@ Formula = Annotated[
 ]
 Times = Annotated[
     str | None,
-    typer.Option(metavar="FROM:TO:COUNT", help="Time grid of a Kaplan-Meier estimate, such as 0:60:12."),
+    typer.Option(metavar="FROM:TO:COUNT", help="Time grid of a Kaplan-Meier estimate, such as 0:60:60."),
 ]
 Save = Annotated[
     list[Path] | None,
@@ -55,7 +55,7 @@ def parse_fit_options(
         start, end, count = (times or "0:0:0").split(":")
         grid = None if times is None else (float(start), float(end), int(count))
     except ValueError:
-        raise UsageError(f"--times {times!r} is invalid. Use the form FROM:TO:COUNT, for example 0:60:12.") from None
+        raise UsageError(f"--times {times!r} is invalid. Use the form FROM:TO:COUNT, for example 0:60:60.") from None
     request = make_request(fit, formula, grid)
     for path in save or ():
         check_save_path(path, request.method)

@@ -82,6 +82,7 @@ class ParticipationOffer(msgspec.Struct, frozen=True, kw_only=True):
         before: The participant groups of earlier queries about any of the same columns. Each participant is written
             as "OWNER/MARK", using the fields of `QueryParticipant`. The difference between sums over nearly identical
             groups would reveal the rows of a single owner.
+        revision: The revision of the sums with which this owner computes the requested fit.
     """
 
     mark: _RowsHash
@@ -89,6 +90,7 @@ class ParticipationOffer(msgspec.Struct, frozen=True, kw_only=True):
     before: Annotated[
         tuple[Annotated[tuple[_Unit, ...], Meta(max_length=MAX_OWNERS)], ...], Meta(max_length=MAX_GROUPS)
     ] = ()
+    revision: int = 0
 
 
 class ColumnStatistics(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -8,7 +8,7 @@ import msgspec
 
 from p2pfl.errors import Denied, UsageError
 from p2pfl.fits.formula import parse_request
-from p2pfl.fits.request import FitError, FitRequest
+from p2pfl.fits.request import REVISIONS, FitError, FitRequest
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
 from p2pfl.grid.messages.questions import MAX_GROUPS, ColumnQuery, ParticipationOffer, format_column_names
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request
@@ -79,6 +79,7 @@ def review_question(
         mark=keyed_rows_hash(published, secret),
         owners=min_owners,
         before=tuple(tuple(group) for group in earlier_groups[-MAX_GROUPS:]),
+        revision=REVISIONS.get(queries.method, 0) if isinstance(queries, FitRequest) else 0,
     )
 
 

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from p2pfl.errors import Denied, NetworkError, P2pflError, UsageError
 from p2pfl.fits.formula import parse_request
-from p2pfl.fits.request import METHOD_TITLES, FitReport, FitRequest
+from p2pfl.fits.request import METHOD_TITLES, REVISIONS, FitReport, FitRequest
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import describe_range_mismatch
 from p2pfl.grid.messages.questions import (
@@ -93,7 +93,13 @@ async def request_fit(
     for name in columns:
         build_column_query([entry.schema for entry in entries], name)  # raises if no owner has the column
     _check_units(entries, columns)
-    state = _QueryState(node, entries, f"the {METHOD_TITLES[fit.method]}", lambda name: FitQuestion(name, fit))
+    state = _QueryState(
+        node,
+        entries,
+        f"the {METHOD_TITLES[fit.method]}",
+        lambda name: FitQuestion(name, fit),
+        REVISIONS.get(fit.method, 0),
+    )
     report, names = await state.run(partial(TakePartInFit, fit), FitReport.agrees_with)
     return report, names, state.exclusion_reasons
 
@@ -117,11 +123,13 @@ class _QueryState:
         entries: Sequence[DatasetCard],
         subject: str,
         make_question: Callable[[str], Request[ParticipationOffer]],
+        revision: int = 0,
     ) -> None:
         """Create the state. `make_question` returns the first request to an owner, given the name of its dataset."""
         self._node = node
         self._subject = subject
         self._make_question = make_question
+        self._revision = revision
         self.exclusion_reasons: dict[str, str] = {}  # reason for each excluded owner, keyed by name
         self.last_failure = ""  # reason why the last attempt failed
         self.names = _unique_owner_names(entries)
@@ -203,6 +211,8 @@ class _QueryState:
             if not await self._node.try_connect(entry.owner, _CONNECT_TIMEOUT_S):
                 raise NetworkError(f"{name} could not be reached")
             ready = await self._node.ask(entry.owner, self._make_question(entry.name), timeout_s=_READY_TIMEOUT_S)
+            if ready.revision < self._revision:
+                raise Denied("unknown request")
         except P2pflError as error:
             self._exclude(entry.owner, _error_message(error))
             return None

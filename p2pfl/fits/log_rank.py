@@ -1,0 +1,79 @@
+"""Compares survival curves with the log-rank test, without pooling exact times.
+
+The test uses the pooled counts of the time grid if the grid is fine enough. Otherwise it is stratified by owner: each
+owner computes the score and its covariance from its own exact times, and only their totals are shared.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+from scipy import special
+
+from p2pfl.fits.columns import Mask
+from p2pfl.fits.request import LogRankTest
+from p2pfl.fits.sums import Floats, Program, add
+from p2pfl.fits.survival_curve import SurvivalCurve
+
+_MAX_SHIFT = 0.25  # in standard deviations of a score; such a bias raises the false positives from 5% to 5.7%
+_MAX_TIED = 0.5  # the mean share of the rows at risk that have an event in the same interval; more ties cost power
+_MIN_INFORMATION = 0.5  # the share of each score's variance that must remain after stratification
+
+
+def compare_groups(
+    curves: Sequence[SurvivalCurve], local: Sequence[tuple[Floats, Mask]], *, is_rounded: bool
+) -> Program[tuple[LogRankTest | None, list[str]]]:
+    """Return the test, or None if there is no valid one, and the notes that explain it.
+
+    Args:
+        local: For each group, the times of this owner's rows and whether they are events.
+    """
+    events = np.array([curve.events for curve in curves], float)
+    at_risk = np.array([curve.at_risk for curve in curves])
+    score, covariance = _score(events, at_risk)
+    if not (rank := _rank(covariance)):
+        return None, []
+    variances, notes = np.diag(covariance), []
+    if _is_too_coarse(events, at_risk, np.array([curve.censored_inside for curve in curves]), variances):
+        totals = (yield from add(np.vstack(_score(*_exact_counts(local))))).astype(float)
+        score, covariance = totals[0], totals[1:]
+        if _rank(covariance) < rank or (np.diag(covariance) < _MIN_INFORMATION * variances).any():
+            return None, [
+                "There is no log-rank test, because the grid is too coarse and the groups are mostly at different "
+                "owners. Use more intervals."
+            ]
+        notes.append("The log-rank test is stratified by owner, because the grid is too coarse for a pooled test.")
+    statistic = float(score @ np.linalg.pinv(covariance, rcond=1e-10, hermitian=True) @ score)
+    p_value = float(special.chdtrc(rank, statistic))
+    if is_rounded:
+        statistic, p_value = round(statistic, 2), float(f"{p_value:.3g}")
+    return LogRankTest(statistic, rank, p_value), notes
+
+
+def _score(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:
+    """Return each group's observed minus expected events and their covariance, for counts of shape [groups, times]."""
+    all_events, all_at_risk = events.sum(axis=0).astype(float), np.maximum(at_risk.sum(axis=0), 1)
+    shares = at_risk / all_at_risk
+    weights = all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 1)
+    return events.sum(axis=1) - shares @ all_events, np.diag(shares @ weights) - shares * weights @ shares.T
+
+
+def _rank(covariance: Floats) -> int:
+    return int(np.linalg.matrix_rank(covariance, tol=1e-6, hermitian=True))
+
+
+def _is_too_coarse(events: Floats, at_risk: Floats, censored: Floats, variances: Floats) -> bool:
+    """Return whether the unknown order within the intervals could bias the test, or costs too much power."""
+    all_events, all_at_risk = events.sum(axis=0), np.maximum(at_risk.sum(axis=0), 1)
+    shares = at_risk / all_at_risk
+    # In the worst case, one group is censored after all events of each interval, and the others before them.
+    shifts = ((1 - shares) * censored + shares * (censored.sum(axis=0) - censored)) / 2 @ (all_events / all_at_risk)
+    tied = np.average(all_events / all_at_risk, weights=all_events)
+    return bool((shifts > _MAX_SHIFT * np.sqrt(variances)).any() or tied > _MAX_TIED)
+
+
+def _exact_counts(local: Sequence[tuple[Floats, Mask]]) -> tuple[Floats, Floats]:
+    """Return the events and the rows at risk of each group, at each of this owner's event times."""
+    times = np.unique(np.concatenate([time[is_event] for time, is_event in local]))
+    events = [np.bincount(np.searchsorted(times, time[is_event]), minlength=len(times)) for time, is_event in local]
+    at_risk = [len(time) - np.searchsorted(np.sort(time), times) for time, _ in local]
+    return np.array(events, float), np.array(at_risk, float)

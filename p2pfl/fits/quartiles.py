@@ -1,0 +1,83 @@
+"""Finds rounded quartiles from pooled counts, without pooling any value.
+
+A histogram around the mean locates the two order statistics on either side of each quartile. Its bins follow the
+standard deviation, which is too wide for skewed values, so further sums divide only the bins that contain them.
+"""
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from p2pfl.fits.request import Cell
+from p2pfl.fits.sums import Floats, Program, add
+
+QUARTILES = {"q1": 0.25, "median": 0.5, "q3": 0.75}
+_HALF_BINS = 50  # the order statistics are within 2 standard deviations of the mean (Cantelli); a bin is at least 1/25
+_MAX_HISTOGRAMS = 12
+_ZERO_EDGES = (0.0, float(np.finfo(float).tiny))  # no relative precision would ever be reached at 0
+
+
+class QuartileSearch:
+    """The search for the quartiles of one variable, given local values and the moments over all owners."""
+
+    def __init__(self, values: Floats, count: int, mean: float, std: float) -> None:
+        self._sorted, self._std = np.sort(values), std
+        self._positions = (count - 1) * np.array(list(QUARTILES.values()))
+        self._ranks = np.concatenate([np.floor(self._positions), np.ceil(self._positions)])
+        self._estimates = np.full(len(self._ranks), mean)
+        self._is_open = np.ones(len(self._ranks), dtype=bool)
+        self._width = _round_step(std / 10)
+        self._bins = self._bins_around_estimates(_HALF_BINS)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether all order statistics are known precisely enough."""
+        return not self._is_open.any()
+
+    def local_counts(self) -> list[int]:
+        """Return the numbers of local values below 0, up to 0, and below the upper edge of each bin."""
+        return list(np.searchsorted(self._sorted, [*_ZERO_EDGES, *(self._bins + 0.5) * self._width]))
+
+    def refine(self, totals: Sequence[int]) -> None:
+        """Update the estimates from the totals of `local_counts`, and choose ten times narrower bins."""
+        negative, not_positive, *cumulative = totals
+        found = np.searchsorted(cumulative[:-1], self._ranks[self._is_open], side="right")
+        self._estimates[self._is_open] = self._bins[found] * self._width
+        is_zero = (negative <= self._ranks) & (self._ranks < not_positive)
+        self._is_open &= ~is_zero & (self._width > self._tolerance(self._estimates))
+        self._width /= 10
+        self._bins = self._bins_around_estimates(6)
+
+    def result(self) -> dict[str, Cell]:
+        """Return the interpolated and rounded quartiles, and the largest of their rounding steps."""
+        below, above = self._estimates.reshape(2, -1)
+        values = below + self._positions % 1 * (above - below)
+        steps = [_round_step(max(tolerance, self._width)) for tolerance in self._tolerance(values)]
+        rounded = sorted(float(f"{round(value / step) * step:.15g}") for value, step in zip(values, steps, strict=True))
+        return {**dict(zip(QUARTILES, rounded, strict=True)), "precision": float(f"{max(steps):.1g}")}
+
+    def _tolerance(self, values: Floats) -> Floats:
+        """Return the largest rounding step for each value. The estimates span the interquartile range."""
+        return np.asarray(np.minimum(np.abs(values) / 25, min(self._std / 10, np.ptp(self._estimates) / 5)))
+
+    def _bins_around_estimates(self, half_bins: int) -> Floats:
+        """Return the centers of the bins, in multiples of their width."""
+        centers = np.round(self._estimates[self._is_open] / self._width)
+        return np.unique(np.add.outer(centers, np.arange(-half_bins, half_bins + 1)))
+
+
+def find_quartiles(searches: Sequence[QuartileSearch]) -> Program[list[dict[str, Cell]]]:
+    """Run several searches in the same sums, and return their results."""
+    for _ in range(_MAX_HISTOGRAMS):
+        if local := {search: search.local_counts() for search in searches if not search.is_finished}:
+            totals = iter((yield from add(np.concatenate(list(local.values())))).astype(int))
+            for search, counts in local.items():
+                search.refine([next(totals) for _ in counts])
+    return [search.result() for search in searches]
+
+
+def _round_step(limit: float) -> float:
+    """Return the largest of 1, 2 or 5 times a power of ten that does not exceed a limit."""
+    power = 10.0 ** math.floor(math.log10(limit))
+    return max(factor * power for factor in (1, 2, 5) if factor == 1 or factor * power <= limit)

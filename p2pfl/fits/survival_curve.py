@@ -1,0 +1,100 @@
+"""Estimates one group's survival curve from its counts on a time grid, and limits what is released of it.
+
+The estimate uses every interval of the grid. Disclosure control only selects times and rounds values afterwards.
+
+Counts do not show whether a row was censored before or after the events of its interval. The estimate counts such a
+row as half at risk, like a life table. The two extreme orders bound the Kaplan-Meier estimate of the exact times.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+from scipy import special
+
+from p2pfl.fits.disclosure import is_small
+from p2pfl.fits.request import Cell
+from p2pfl.fits.sums import Floats
+from p2pfl.privacy.aggregation.totals import MIN_ROWS
+
+Counts: TypeAlias = npt.NDArray[np.int64]
+
+MAX_ERROR = 0.03  # the largest possible difference between a released value and the estimate from exact times
+_VARIANCE_STEP = 1.1  # the factor by which censoring increases the variance is rounded to a power of this
+
+
+class SurvivalCurve:
+    """The curve of one group. Each array has one element per interval of the grid."""
+
+    def __init__(self, events: Counts, censored_inside: Counts, censored_at_end: Counts) -> None:
+        self.events, self.censored_inside = events, censored_inside
+        self._censored = censored_inside + censored_at_end
+        self._at_start = (events + self._censored)[::-1].cumsum()[::-1]
+        self._at_end = self._at_start - events - censored_inside
+        self.size = int(self._at_start[0])
+        self.at_risk: Floats = self._at_start - censored_inside / 2
+        lowest, self._survival, highest = (
+            np.cumprod(1 - events / np.maximum(self._at_start - share * censored_inside, 1)) for share in (1, 0.5, 0)
+        )
+        self._grid_error = np.maximum(highest - self._survival, self._survival - lowest)
+        self._greenwood = np.cumsum(events / np.maximum(self.at_risk * (self.at_risk - events), 0.5))
+        self._precision = _rounding_step(self.size)
+
+    def release_times(self, max_error: float = MAX_ERROR) -> list[int]:
+        """Return the intervals at whose ends values may be released: one after every `MIN_ROWS` or more events."""
+        events = self.events.cumsum()
+        is_defined = (self._at_end > 0) | (self._survival == 0)
+        is_accurate = self._grid_error + self._precision / 2 <= max_error
+        allowed = [int(i) for i in np.flatnonzero(is_defined & is_accurate) if not is_small(self.size - events[i])]
+        times: list[int] = []
+        for index in allowed:
+            if events[index] - (events[times[-1]] if times else 0) >= MIN_ROWS:
+                times.append(index)
+        # Survival at the end of follow-up is often the main result, so it replaces a value that is too close to it.
+        last = max((i for i in allowed if self._at_end[i] >= MIN_ROWS and not is_small(events[i])), default=-1)
+        if last > max(times, default=-1):
+            return [*(index for index in times if events[last] - events[index] >= MIN_ROWS), last]
+        return times
+
+    def table(self, ends: Floats, times: Sequence[int], *, is_rounded: bool) -> list[dict[str, Cell]]:
+        """Return one row for each released time, given the end of every interval."""
+        event_free = self.size - np.append(0, self.events.cumsum()[times])
+        censored = np.append(0, self._censored.cumsum()[times])
+        if is_rounded:  # rounding the numbers at risk themselves would narrow down the censored rows with every step
+            event_free, censored = ((total + MIN_ROWS // 2) // MIN_ROWS * MIN_ROWS for total in (event_free, censored))
+        return [
+            {
+                "start": float(ends[times[step - 1]]) if step else 0.0,
+                "time": float(ends[index]),
+                "at_risk": int(event_free[step] - censored[step]),
+                "events": int(event_free[step] - event_free[step + 1]),
+                "censored": int(censored[step + 1] - censored[step]),
+                **self._estimate(index, self._precision if is_rounded else None),
+            }
+            for step, index in enumerate(times)
+        ]
+
+    def _estimate(self, index: int, precision: float | None) -> dict[str, Cell]:
+        """Return survival, Greenwood's standard error, and a 95% interval that includes grid and rounding errors.
+
+        The error and the interval are computed from rounded values, because they would reveal the omitted digits.
+        """
+        survival, margin = float(self._survival[index]), float(self._grid_error[index])
+        inflation = self.size * self._greenwood[index] * survival / (1 - survival) if 0 < survival < 1 else 1.0
+        if precision:
+            survival = round(round(survival / precision) * precision, 12)
+            margin = (round(margin / precision) + 0.5) * precision
+            inflation = _VARIANCE_STEP ** round(math.log(inflation, _VARIANCE_STEP))
+        error = low = high = None
+        if 0 < survival < 1:
+            error = math.sqrt(inflation * survival * (1 - survival) / self.size)
+            power = math.exp(special.ndtri(0.975) * error / survival / -math.log(survival))  # on the log-log scale
+            low, high = max(survival**power - margin, 0.0), min(survival ** (1 / power) + margin, 1.0)
+        return {"survival": survival, "std_error": error, "low": low, "high": high, "precision": precision}
+
+
+def _rounding_step(size: int) -> float:
+    """Return the step to which survival is rounded. More digits would reveal the numbers at risk."""
+    return 0.02 if size < 100 else 10.0 ** -max(2, math.floor(math.log10(size / 2)))

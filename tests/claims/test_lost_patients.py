@@ -1,0 +1,59 @@
+"""Checks that the number of a few patients who were lost to follow-up cannot be solved for from a survival table.
+
+By definition, a number cannot be solved for if other rows with another number give exactly the same result.
+"""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl.fits.survival_curve import SurvivalCurve
+from tests.support.fits import fit_study
+
+INTERVALS = 12
+
+
+def released(counts):
+    """Return all that the scientist receives, for counts of shape [deaths, lost or followed to the end, intervals]."""
+    kind, interval = np.divmod(np.repeat(np.arange(counts.size), counts.ravel()), INTERVALS)
+    table = pd.DataFrame({"months": interval + np.where(kind == 2, 2, 0.5), "died": kind == 0})
+    return fit_study(table, "kaplan-meier", "Surv(months, died) ~ 1", (0, INTERVALS, INTERVALS)).to_json()
+
+
+def lookalikes(counts, rng):
+    """Yield the counts of a random walk that changes the fates of a few rows at a time, but never the table."""
+
+    def table(counts):
+        curve = SurvivalCurve(*counts)
+        return curve.table(np.arange(INTERVALS), curve.release_times(), is_rounded=True)
+
+    original, fates = table(counts), np.array([*range(2 * INTERVALS), counts.size - 1])
+    for _ in range(20_000):
+        other = counts.copy()
+        for _ in range(rng.integers(1, 4)):
+            other.flat[rng.choice(np.flatnonzero(other))] -= 1
+            other.flat[rng.choice(fates)] += 1
+        if table(other) == original:
+            yield (counts := other)
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("lost", range(1, 10))
+@pytest.mark.parametrize("rows", [40, 60, 100, 150, 450, 1000, 2000])
+def test_other_numbers_of_lost_patients_give_the_same_result(rows, lost):
+    rng, counts = np.random.default_rng([rows, lost]), np.zeros((3, INTERVALS), int)
+    deaths = np.minimum(rng.exponential(14, rows - lost), INTERVALS).astype(int)
+    *counts[0], counts[2, -1] = np.bincount(deaths, minlength=INTERVALS + 1)
+    counts[1] = rng.multinomial(lost, [1 / INTERVALS] * INTERVALS)
+    result = released(counts)
+    assert len(result["table"]) >= min(counts[0].sum() // 20, INTERVALS / 2)
+    # The number that was lost until each released time, and within each step.
+    periods = {(int(start), int(row["time"])) for row in result["table"] for start in (0, row["start"])}
+    solvable = {period for period in periods if counts[1, slice(*period)].any()}
+    for other in lookalikes(counts, rng):
+        differing = {period for period in solvable if (other - counts)[1, slice(*period)].sum()}
+        if differing and released(other) == result:
+            solvable -= differing
+        if not solvable:
+            break
+    assert not solvable

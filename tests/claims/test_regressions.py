@@ -1,0 +1,63 @@
+"""Checks the p-values and intervals of regressions against the coefficients that generated the data."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import special
+
+from tests.support.claims import assert_coverage, assert_valid_test, repeated
+from tests.support.fits import fit_study
+
+ROWS = 240
+TRUTH = {"intercept": -0.2, "treated": -0.5, "dose": 0.4, "placebo": 0.0, "noise": 0.0}
+TERMS = " + ".join(list(TRUTH)[1:])
+
+
+def simulate(method, seed, *, dispersion=1.0, time_step=1e-9):
+    """Fit one study. Linear residuals are skewed. Survival has staggered entry, unequal dropout and unequal sites."""
+    rng = np.random.default_rng(seed)
+    table = {name: rng.integers(2, size=ROWS) for name in ("treated", "placebo")}
+    table |= {name: rng.normal(size=ROWS) for name in ("dose", "noise")}
+    predictor = TRUTH["intercept"] + sum(TRUTH[name] * values for name, values in table.items())
+    if method == "linear":
+        table["y"] = predictor + rng.exponential(size=ROWS) - 1
+    elif method == "logistic":
+        table["y"] = rng.random(ROWS) < special.expit(predictor)
+    elif method == "poisson":
+        mean, excess = np.exp(predictor), dispersion - 1
+        table["y"] = rng.poisson(rng.gamma(mean / excess, excess) if excess else mean)
+    else:
+        table["hospital"] = rng.integers(2, size=ROWS)
+        death = rng.exponential(np.exp(-predictor - table["hospital"]))
+        leaves = np.minimum(rng.uniform(0.5, 4, ROWS), rng.exponential(10 / 5 ** table["placebo"]))
+        death, leaves = np.ceil(death / time_step), np.ceil(leaves / time_step)
+        table |= {"time": np.minimum(death, leaves), "y": death <= leaves}
+    return fit_study(pd.DataFrame(table), method, f"{'Surv(time, y)' if method == 'cox' else 'y'} ~ {TERMS}")
+
+
+@repeated(15)
+@pytest.mark.parametrize("method", ["linear", "logistic", "poisson", "cox"])
+def test_p_values_and_intervals(method, studies):
+    results = [simulate(method, seed) for seed in range(studies)]
+    assert not any("biased" in note for result in results for note in result.notes)
+    for term, rows in pd.concat(result.table for result in results).groupby("term"):
+        low, high = (rows[end] if method == "linear" else np.log(rows[f"ratio_{end}"]) for end in ("low", "high"))
+        assert_coverage((low <= TRUTH[term]) & (TRUTH[term] <= high), f"{method}, {term}")
+        if not TRUTH[term]:
+            assert_valid_test(rows["p_value"], f"{method}, {term}")
+
+
+@repeated(15)
+@pytest.mark.parametrize(
+    ("method", "violation", "warning"),
+    [("poisson", {"dispersion": 1.4}, "too narrow"), ("cox", {"time_step": 0.7}, "biased toward 1")],
+    ids=["overdispersion", "heavy ties"],
+)
+def test_known_limit_of_an_estimator_is_noted(method, violation, warning, studies):
+    results = [simulate(method, seed, **violation) for seed in range(studies)]
+    is_noted = np.array([warning in " ".join(result.notes) for result in results])
+    rows = pd.concat(result.table for result in results).query("term == 'dose'")
+    is_covered = (rows["low"] <= TRUTH["dose"]) & (TRUTH["dose"] <= rows["high"])
+    print(f"claim: {method}: {is_covered.mean():.1%} cover the truth, and {is_noted.mean():.1%} have the note")
+    assert is_noted.mean() >= 0.8
+    assert_coverage(is_covered | is_noted, f"{method}, or has the note")
