@@ -45,6 +45,9 @@ class Paired:
             differences are 0 or the runs are cross-validated.
         holm_p: `t_p` after Holm's correction for all comparisons made together (see `holm`).
         note: A caveat about the tests, or an empty string.
+        selection_factor: The number of pairs that could have been reported for each one that is, because the reference
+            was selected on the same results. `interval` includes this correction, and tables multiply `t_p` and
+            `wilcoxon_p` by it.
     """
 
     n: int
@@ -54,6 +57,7 @@ class Paired:
     wilcoxon_p: float | None
     holm_p: float | None
     note: str
+    selection_factor: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -74,7 +78,7 @@ def mean_std(values: npt.ArrayLike) -> MeanStd:
     return MeanStd(float(array.mean()), float(array.std(ddof=1)) if len(array) > 1 else None, len(array))
 
 
-def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1) -> Paired:
+def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1, selection_factor: float = 1.0) -> Paired:
     """Compare two configurations with paired significance tests over the seeds that they have in common.
 
     Args:
@@ -83,6 +87,7 @@ def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1) -> Pair
         folds: The number of cross-validation folds, if each pair was tested on one fold. The training sets then
             overlap, so the differences are not independent. The t-test and its interval are corrected for this, and the
             Wilcoxon test is skipped.
+        selection_factor: The factor by which the error rate of the interval is divided. See `Paired`.
 
     Raises:
         UsageError: If the configurations have no seed in common.
@@ -107,14 +112,14 @@ def paired(a: Mapping[_K, float], b: Mapping[_K, float], folds: int = 1) -> Pair
     if n > 1 and not all_equal:
         overlap_correction = 1 / (folds - 1) if folds > 1 else 0.0  # ratio of test samples to training samples
         standard_error = float(differences.std(ddof=1)) * math.sqrt(1 / n + overlap_correction)
-        half_width = float(stats.t.ppf(0.975, n - 1)) * standard_error
+        half_width = float(stats.t.ppf(1 - 0.025 / selection_factor, n - 1)) * standard_error
         interval = (mean - half_width, mean + half_width)
         t_p = float(2 * stats.t.sf(abs(mean) / standard_error, n - 1))
     if np.any(differences) and folds == 1:
         # The exact distribution requires that there are no ties or zeros. SciPy's "auto" method uses it when it
         # applies.
         wilcoxon_p = float(stats.wilcoxon(differences, method="auto").pvalue)
-    return Paired(n, mean, interval, t_p, wilcoxon_p, None, _test_caveat(n, all_equal, folds))
+    return Paired(n, mean, interval, t_p, wilcoxon_p, None, _test_caveat(n, all_equal, folds), selection_factor)
 
 
 def _test_caveat(n: int, all_equal: bool, folds: int) -> str:

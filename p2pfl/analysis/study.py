@@ -4,6 +4,7 @@ import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import combinations
 from typing import Any
 
 import msgspec
@@ -191,12 +192,17 @@ class Study:
         return [group for group, score in zip(eligible, scores, strict=True) if not score < max(scores)]
 
     def compare_pairs(self, pairs: Iterable[tuple[RunGroup, RunGroup]]) -> list[Comparison]:
-        """Test each (group, reference) pair that has seeds in common, and Holm-correct the tests as one family."""
-        tests = []
+        """Test each (group, reference) pair that has seeds in common, and Holm-correct the tests as one family.
+
+        Reports show only the k − 1 pairs with the best of a block's k groups, out of k (k − 1) / 2. Dividing the error
+        rate of each pair by k / 2 therefore limits the rate among the reported pairs to 5 %.
+        """
+        tests, blocks = [], self.blocks
         for group, reference in pairs:
             values, reference_values = group.ended_with(self.ranking_metric), reference.ended_with(self.ranking_metric)
             if values.keys() & reference_values.keys():
-                tests.append((group, reference, paired(values, reference_values, max(group.folds, reference.folds))))
+                folds, factor = max(group.folds, reference.folds), max(1.0, len(blocks.get(group.within, ())) / 2)
+                tests.append((group, reference, paired(values, reference_values, folds, factor)))
         return [
             Comparison(group.label, reference.label, group.within, replace(test, holm_p=p))
             for (group, reference, test), p in zip(tests, holm([test.t_p for *_, test in tests]), strict=True)
@@ -205,13 +211,14 @@ class Study:
     def comparisons(self) -> list[Comparison]:
         """Compare every group with the best group in its block, using paired tests over their common seeds.
 
-        The p-values are Holm-corrected within each block. The best group is selected on the same results, so its lead
-        is slightly overestimated.
+        The best group is selected on the same results, so Holm's correction covers all pairs within the block.
         """
-        results = []
+        results: list[Comparison] = []
         for within, groups in self.blocks.items():
             best = self.best_groups(within)[0]
-            results += self.compare_pairs((group, best) for group in groups if group is not best)
+            others = [group for group in groups if group is not best]
+            family = self.compare_pairs([*((group, best) for group in others), *combinations(others, 2)])
+            results += (comparison for comparison in family if comparison.against == best.label)
         return results
 
     def agreements(self) -> list[Agreement]:

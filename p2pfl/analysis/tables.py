@@ -100,7 +100,7 @@ BRIEF = (
 _CAPTIONS = {  # text that follows the study's title in the caption of each LaTeX table
     "comparison": ". ± is the sample standard deviation over seeds",
     "tests": ": difference from the best group, with two-sided tests that are paired by seed. Holm's correction covers "
-    "the t-tests against the same group",
+    "the t-tests of all pairs. The intervals and the other p-values are corrected for the selection of the best group",
     "prediction": ": rank correlation (Spearman's ρ) between the predicted noise floor and the measured results",
 }
 
@@ -225,9 +225,9 @@ def tests_table(comparisons: Sequence["Comparison"], study: "Study") -> "pd.Data
                 "seeds": str(test.n),
                 difference_column: format_signed(unit * test.difference, digits),
                 "95 % interval": interval,
-                "p, paired t": format_p_value(test.t_p),
+                "p, paired t": format_p_value(test.t_p and test.t_p * test.selection_factor),
                 "p, Holm": format_p_value(test.holm_p),
-                "p, Wilcoxon": format_p_value(test.wilcoxon_p),
+                "p, Wilcoxon": format_p_value(test.wilcoxon_p and test.wilcoxon_p * test.selection_factor),
             }
         )
     return pd.DataFrame(rows)
@@ -235,7 +235,13 @@ def tests_table(comparisons: Sequence["Comparison"], study: "Study") -> "pd.Data
 
 def notes(comparisons: Sequence["Comparison"]) -> list[str]:
     """Return the distinct caveats of the given significance tests, in sorted order."""
-    return sorted({comparison.test.note for comparison in comparisons} - {""})
+    selections = {
+        f"the best of {2 * factor:g} groups was selected on the same results, so the paired t and Wilcoxon p-values "
+        f"are multiplied by {factor:g}, and the intervals are widened to match"
+        for comparison in comparisons
+        if (factor := comparison.test.selection_factor) > 1 and comparison.test.n > 1
+    }
+    return sorted({comparison.test.note for comparison in comparisons} - {""} | selections)
 
 
 def agreements_table(agreements: Sequence["Agreement"], study: "Study") -> "pd.DataFrame":

@@ -31,6 +31,7 @@ class CanarySet:
         mean: Mean of all inputs of the peer.
         span: Minimum and maximum possible input values.
         units: Decoder from model inputs to table cells, or None if the dataset is not a table.
+        rows: All inputs of the peer if they are flat, with shape [n, d], or else None.
     """
 
     problem: Problem
@@ -42,6 +43,7 @@ class CanarySet:
     mean: torch.Tensor
     span: tuple[float, float]
     units: TableRowDecoder | None
+    rows: torch.Tensor | None = None
 
     @classmethod
     def select(
@@ -53,7 +55,8 @@ class CanarySet:
         all_inputs, _ = samples.batch(torch.arange(len(samples)))
         span = (0.0, 1.0) if samples.inputs.dtype == torch.uint8 else (float(all_inputs.min()), float(all_inputs.max()))
         units = TableRowDecoder.of(problem.data, samples)
-        return cls(problem, loop, plan, indices, *samples.batch(indices), all_inputs.mean(0), span, units)
+        rows = all_inputs if all_inputs.ndim == 2 else None
+        return cls(problem, loop, plan, indices, *samples.batch(indices), all_inputs.mean(0), span, units, rows)
 
     def __len__(self) -> int:
         return len(self.dataset_indices)
@@ -105,7 +108,16 @@ class CanarySet:
             }
             if units is not None
             else {},
+            p_value=self._p_value(index, reconstructions),
         )
+
+    def _p_value(self, index: int, reconstructions: Mapping[str, torch.Tensor]) -> float | None:
+        """Rank a canary among all samples by its distance to a reconstruction, relative to its distance to the mean."""
+        if self.rows is None or not reconstructions:
+            return None
+        errors = torch.stack([(self.rows - each).square().sum(1) for each in reconstructions.values()])
+        ratios = errors.nan_to_num(torch.inf).amin(0) / ((self.rows - self.mean).square().sum(1) + 1e-12)
+        return float((ratios <= ratios[self.dataset_indices[index]]).double().mean())
 
     def _similarity(self, index: int, reconstruction: torch.Tensor) -> Similarity:
         return measure_similarity(reconstruction, self.inputs[index], self.span[1] - self.span[0])

@@ -12,6 +12,11 @@ def summarize_audit(report: Report, attacker: str = "a neighbor") -> str:
     Args:
         attacker: Description of the party that receives the updates, used as the subject of the sentence.
     """
+    if report.may_fail_by_chance:
+        return (
+            "a reconstruction resembles its sample, but the noise alone could cause such a match by chance. To find "
+            "out, attack more samples with p2pfl audit --canaries"
+        )
     if report.units is not None:
         return _summarize_table_audit(report, attacker)
     noun = "images" if report.has_images else "samples"

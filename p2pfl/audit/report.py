@@ -29,6 +29,7 @@ class Canary:
         rebuilt: Reconstruction of the sample, by attack name.
         alike: Similarity between the sample and each reconstruction, by attack name.
         cells: For tables, the cell-by-cell comparison of the row with each reconstruction, by attack name.
+        p_value: For flat inputs, the fraction of the peer's samples that the reconstructions match at least as well.
     """
 
     position: int
@@ -39,6 +40,7 @@ class Canary:
     rebuilt: Mapping[str, torch.Tensor]
     alike: Mapping[str, Similarity]
     cells: Mapping[str, tuple[CellComparison, ...]] = field(default_factory=dict)
+    p_value: float | None = None
 
     @property
     def exposed(self) -> tuple[str, ...]:
@@ -97,6 +99,16 @@ class Report:
     def verdict(self) -> Literal["pass", "fail"]:
         """The outcome of the audit: `fail` if any attacked sample is exposed, and `pass` otherwise."""
         return "fail" if any(canary.exposed for canary in self.canaries) else "pass"
+
+    @property
+    def may_fail_by_chance(self) -> bool:
+        """Whether the audit fails although the noise alone explains the matches, as is common with few columns."""
+        from scipy.stats import combine_pvalues
+
+        p_values = [canary.p_value for canary in self.canaries if canary.p_value is not None]
+        if self.verdict == "pass" or self.plan is None or not self.plan.noise or not p_values:
+            return False
+        return bool(combine_pvalues(p_values).pvalue >= 0.05)
 
     @property
     def has_images(self) -> bool:

@@ -60,6 +60,14 @@ class Spend:
     rate: float
     steps: int
 
+    def per_sample(self, unit: Unit) -> "Spend":
+        """Return the cost for each sample of releases whose noise protects `unit`.
+
+        Peer-level noise hides the peer's participation, which changes the sum by at most the clipping norm C. A single
+        sample can reverse the update from C to -C, so the effective noise multiplier for a sample is halved.
+        """
+        return Spend(self.noise / 2, self.rate, self.steps) if unit == "peer" else self
+
     def __str__(self) -> str:
         sampled = f" at sampling rate {self.rate:.4g}" if self.rate < 1 else ""
         return f"noise multiplier {self.noise:g}{sampled}, {pluralize(self.steps, 'step')}"

@@ -54,12 +54,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def spend(self) -> Spend:
-        """The privacy cost of this release for each sample.
-
-        Peer-level noise hides the peer's participation, which changes the sum by at most the clipping norm C. A single
-        sample can reverse the update from C to -C, so the effective noise multiplier for a sample is halved.
-        """
-        return Spend(self.noise / 2 if self.unit == "peer" else self.noise, self.rate, self.steps)
+        """The privacy cost of this release for each sample."""
+        return Spend(self.noise, self.rate, self.steps).per_sample(self.unit)
 
     @property
     def digest(self) -> bytes:

@@ -83,7 +83,7 @@ def test_auc_matches_scikit_learn():
 
 def test_wilson_interval_matches_reference_values():
     assert wilson_interval(5, 10) == pytest.approx((0.2366, 0.7634), abs=1e-4)
-    assert wilson_interval(0, 10) == pytest.approx((0, 0.2775), abs=1e-4)
+    assert wilson_interval(0, 10) == pytest.approx((0, 1 - 0.025**0.1), abs=1e-4)
     assert wilson_interval(0, 0) is None
 
 

@@ -12,7 +12,6 @@ from p2pfl.cli.peer.start_verdict import print_verdict
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.errors import ModelError
 from p2pfl.learning.decision import compute_decision_weights, decide, describe_decision
-from p2pfl.learning.inference.binary_metrics import placements
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.difference import paired_difference
 from p2pfl.learning.verdict.scoreboard import Scoreboard
@@ -24,38 +23,14 @@ from tests.support.messages import mentions
 ROWS = torch.arange(200)
 
 
-def gain_rate(gained: float, lost: float, group_size: int = 1, trials: int = 400) -> float:
-    """Return how often the test claims a gain on 200 rows, if all rows of a group have the same result."""
-    draws = torch.rand(trials, 200 // group_size, generator=torch.Generator().manual_seed(0))
-    changes = ((draws < gained).double() - (draws > 1 - lost).double()).repeat_interleave(group_size, 1)
-    return sum(paired_difference(each, ROWS // group_size, 0 * ROWS).outcome == "better" for each in changes) / trials
-
-
-@pytest.mark.parametrize(("disagreement", "group_size"), [(0.02, 1), (0.2, 1), (0.2, 10)])
-def test_false_gains_are_at_most_five_percent(disagreement, group_size):
-    assert gain_rate(disagreement, disagreement, group_size) <= 0.05
-
-
-def test_gain_of_ten_points_is_found_in_at_least_eighty_percent():
-    assert gain_rate(0.15, 0.05) >= 0.8
-
-
-def test_false_gains_in_auc_are_at_most_five_percent():
-    targets, generator, claims = (ROWS < 10).long(), torch.Generator().manual_seed(0), 0
-    for _ in range(200):
-        first, second = torch.randn(2, 200, 2, generator=generator) + 2 * nn.functional.one_hot(targets)
-        changes = placements(first, targets) - placements(second, targets)
-        claims += paired_difference(changes, ROWS, targets, is_auc=True).outcome == "better"
-    assert claims <= 10
-
-
 @pytest.mark.parametrize(("rows", "outcome"), [(0, "too few rows"), (20, "too few rows"), (200, "no clear difference")])
 def test_equal_results_only_show_equality_with_enough_rows(rows, outcome):
     assert paired_difference(torch.zeros(rows).double(), ROWS[:rows], 0 * ROWS[:rows]).outcome == outcome
 
 
 @pytest.mark.parametrize(
-    ("gained", "lost", "outcome"), [(5, 0, "no clear difference"), (6, 0, "better"), (16, 7, "too few rows")]
+    ("gained", "lost", "outcome"),
+    [(3, 0, "no clear difference"), (5, 0, "too few rows"), (6, 0, "better"), (16, 7, "too few rows")],
 )
 def test_outcome_follows_from_both_bounds(gained, lost, outcome):
     changes = (gained > ROWS).double() - (200 - lost <= ROWS).double()

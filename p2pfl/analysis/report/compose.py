@@ -45,7 +45,8 @@ _GLOSSARY: Mapping[str, str] = {
     "all models are averaged exactly in every round.",
     "±": "The sample standard deviation over seeds.",
     "p, paired t": "The p-value of a two-sided paired t-test (scipy.stats.ttest_rel) over seeds that both groups "
-    "have in common. The Holm column corrects it for multiple comparisons.",
+    "have in common. Like Wilcoxon's, it is multiplied by half the number of groups, because the best group is "
+    "selected on the same results. The Holm column instead corrects the test for all pairs of groups together.",
     "p, Wilcoxon": "The p-value of a two-sided Wilcoxon signed-rank test (scipy.stats.wilcoxon). With n seeds, it is "
     "at least 2/2ⁿ.",
     "Spearman's ρ": "The rank correlation. It is 1 if the predicted ranking equals the measured ranking.",

@@ -8,7 +8,7 @@ from torch import nn
 from p2pfl.learning.dp.dp_sgd import make_per_sample_loss
 from p2pfl.learning.learner import Loss
 
-FALSE_POSITIVE_RATE = 0.01  # false positive rate at which the true positive rate is reported
+FALSE_POSITIVE_RATE = 0.01  # target of the false positive rate at which the true positive rate is reported
 _BATCH_SIZE = 1000
 
 
@@ -17,7 +17,8 @@ class MembershipInferenceScores:
     """The success metrics of a membership inference attack. Random guessing has an AUC of 0.5."""
 
     auc: float  # probability that a training sample has a lower loss than a held-out sample
-    tpr: float  # fraction of training samples detected at a false positive rate of `FALSE_POSITIVE_RATE`
+    tpr: float  # fraction of training samples detected at a false positive rate of `fpr`
+    fpr: float = FALSE_POSITIVE_RATE  # expected rate on new samples, which few held-out samples put above the target
 
 
 def membership_inference_attack(train_losses: torch.Tensor, held_out_losses: torch.Tensor) -> MembershipInferenceScores:
@@ -31,8 +32,9 @@ def membership_inference_attack(train_losses: torch.Tensor, held_out_losses: tor
     held_out_losses = held_out_losses.sort().values
     num_below, num_at_most = (torch.searchsorted(held_out_losses, train_losses, right=right) for right in (False, True))
     auc = 1 - (num_below + num_at_most).double().mean() / (2 * len(held_out_losses))  # ties count as one half
-    threshold = held_out_losses[int(FALSE_POSITIVE_RATE * len(held_out_losses))]
-    return MembershipInferenceScores(float(auc), float((train_losses < threshold).double().mean()))
+    rank = int(FALSE_POSITIVE_RATE * len(held_out_losses))
+    tpr = (train_losses < held_out_losses[rank]).double().mean()
+    return MembershipInferenceScores(float(auc), float(tpr), (rank + 1) / (len(held_out_losses) + 1))
 
 
 def sample_losses(model: nn.Module, loss: Loss | None, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

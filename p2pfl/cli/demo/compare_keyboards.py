@@ -9,6 +9,7 @@ from p2pfl.data.sources.load import load_data
 from p2pfl.learning.inference.keyboard import Keyboard, WordCounts
 from p2pfl.learning.models.load import load_model
 from p2pfl.learning.models.next_word import is_in_top3
+from p2pfl.learning.verdict.difference import sample_groups
 
 
 def compare_keyboards(data: str | Data, holder: str, together: Path, alone: Path | None = None) -> dict[str, Any]:
@@ -40,5 +41,5 @@ def compare_keyboards(data: str | Data, holder: str, together: Path, alone: Path
     result: dict[str, Any] = {"trained_on": len(writer_data.train), "tested_on": len(test)}
     result |= {name: {"accuracy": float(hits.double().mean())} for name, hits in correct.items()}
     if "alone" in correct:
-        result["verdict"] = verdict(correct["together"], correct["alone"])
+        result["verdict"] = verdict(correct["together"], correct["alone"], sample_groups(test, dataset.preparation))
     return result

@@ -4,20 +4,31 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypeAlias
 
 import msgspec
+import numpy as np
 import torch
-from scipy.special import bdtr
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.learning.inference.binary_metrics import compute_binary_metrics
+from p2pfl.learning.verdict.difference import sample_groups
 
 Verdict: TypeAlias = Literal["gains", "loses", "no clear difference"]
 Outputs: TypeAlias = Callable[[Examples], torch.Tensor]  # maps a batch of samples to a model's outputs
 
 
-def verdict(together: torch.Tensor, alone: torch.Tensor) -> Verdict:
-    """Decide by McNemar's exact test whether training together is better or worse, given the correct predictions."""
-    gained, lost = int((together & ~alone).sum()), int((alone & ~together).sum())
-    if gained == lost or 2 * bdtr(min(gained, lost), gained + lost, 0.5) >= 0.05:
+def verdict(together: torch.Tensor, alone: torch.Tensor, groups: torch.Tensor | None = None) -> Verdict:
+    """Decide whether training together is better or worse, given the correct predictions.
+
+    The exact test swaps the two models within whole groups, such as messages. Without groups, it is McNemar's test.
+    """
+    changes = together.double() - alone.double()
+    if groups is not None:
+        changes = torch.unique(groups, return_inverse=True)[1].bincount(changes)
+    gained, lost = int(changes.clamp(min=0).sum()), -int(changes.clamp(max=0).sum())
+    chances = np.eye(1, min(gained, lost) + 1)[0]  # of each total up to the observed one, under random swaps
+    for size in changes[changes != 0].abs().long().tolist():
+        chances[size:] += chances[:-size]
+        chances /= 2
+    if 2 * chances.sum() >= 0.05:
         return "no clear difference"
     return "gains" if gained > lost else "loses"
 
@@ -45,19 +56,20 @@ def compare_members(
     assert data.train.held_by is not None  # a dataset with holders assigns every sample to one
     assert data.test.held_by is not None
     train_counts = data.train.held_by.bincount(minlength=len(data.holders)).tolist()
-    results = []
+    results, groups = [], sample_groups(data.test, data.preparation)
     for name, holder in holders.items():
         holder_index = data.holders.index(holder)
         is_local = data.test.held_by == holder_index
         together_outputs, alone_model = together(name)(data.test), alone(name)
         alone_outputs = None if alone_model is None else alone_model(data.test)
-        own = None if alone_outputs is None else alone_outputs[is_local], data.test.targets[is_local]
+        own = None if alone_outputs is None else alone_outputs[is_local], data.test.targets[is_local], groups[is_local]
         result = {"name": name, "holder": holder, "trained_on": train_counts[holder_index]}
         result |= _compare_outputs(together_outputs[is_local], *own)
         if (tuned_model := personalized(name)) is not None:
             tuned = _compare_outputs(tuned_model(data.test)[is_local], *own)
             result |= {"personalized": tuned["together"], "personalized_verdict": tuned.get("verdict", "")}
-        results.append(result | {"everyone": _compare_outputs(together_outputs, alone_outputs, data.test.targets)})
+        everyone = _compare_outputs(together_outputs, alone_outputs, data.test.targets, groups)
+        results.append(result | {"everyone": everyone})
     return results
 
 
@@ -76,12 +88,13 @@ def figures(outputs: torch.Tensor, targets: torch.Tensor) -> dict[str, float | i
 
 
 def _compare_outputs(
-    together_outputs: torch.Tensor, alone_outputs: torch.Tensor | None, targets: torch.Tensor
+    together_outputs: torch.Tensor, alone_outputs: torch.Tensor | None, targets: torch.Tensor, groups: torch.Tensor
 ) -> dict[str, Any]:
     result: dict[str, Any] = {"tested_on": len(targets), "together": figures(together_outputs, targets)}
     if alone_outputs is not None:
         result["alone"] = figures(alone_outputs, targets)
-        result["verdict"] = verdict(_is_correct(together_outputs, targets), _is_correct(alone_outputs, targets))
+        units = groups[(targets != NO_CLASS).nonzero()[:, 0]]
+        result["verdict"] = verdict(_is_correct(together_outputs, targets), _is_correct(alone_outputs, targets), units)
     return result
 
 

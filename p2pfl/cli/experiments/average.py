@@ -132,11 +132,11 @@ def _print_result(result: "Averaging", console: Console) -> None:
         if not rounds["reached"]:
             console.print(f"variance below {threshold}: not reached within {pluralize(result.rounds, 'round')}")
             continue
-        error_text = "" if rounds["standard_error"] is None else f" ± {rounds['standard_error']:.2g}"
-        reached_text = (
-            ""
-            if rounds["reached"] == 1
-            else f" (reached in {printing.format_percent(rounds['reached'])} of the restarts)"
-        )
-        console.print(f"variance below {threshold}: after {rounds['mean']:.4g}{error_text} rounds{reached_text}")
+        if rounds["reached"] < 1:  # the other restarts count as the round limit, so the mean is only a lower bound
+            reached = printing.format_percent(rounds["reached"])
+            text = f"more than {rounds['mean']:.4g} rounds on average (reached in {reached} of the restarts)"
+        else:
+            error_text = "" if rounds["standard_error"] is None else f" ± {rounds['standard_error']:.2g}"
+            text = f"{rounds['mean']:.4g}{error_text} rounds"
+        console.print(f"variance below {threshold}: after {text}")
     console.print(f"Finished in {result.wall_s:.2f} s.")

@@ -81,6 +81,7 @@ def command(
     from p2pfl.learning.decision import describe_decision
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
+    from p2pfl.learning.verdict.difference import sample_groups
     from p2pfl.storage.models.model_files import read_model_metadata
 
     metadata = read_model_metadata(file)
@@ -131,7 +132,8 @@ def command(
         true = dataset.test.targets.new_tensor(positions)[dataset.test.targets]
         report |= _classification_metrics(file, outputs, true, metadata, len(labels))
         if len(labels) == 2:
-            report["two_classes"] = _binary_metrics(outputs, true, metadata, labels, chosen_case)
+            groups = sample_groups(dataset.test, dataset.preparation)
+            report["two_classes"] = _binary_metrics(outputs, true, groups, metadata, labels, chosen_case)
     else:
         report |= _regression_metrics(file, outputs, dataset.test.targets, dataset.preparation)
     if json:
@@ -345,23 +347,32 @@ def _check_case(name: str | None, labels: Sequence[str]) -> int | None:
 
 
 def _binary_metrics(
-    outputs: "torch.Tensor", true: "torch.Tensor", metadata: "ModelMetadata", labels: Sequence[str], case: int | None
+    outputs: "torch.Tensor",
+    true: "torch.Tensor",
+    groups: "torch.Tensor",
+    metadata: "ModelMetadata",
+    labels: Sequence[str],
+    case: int | None,
 ) -> dict[str, Any]:
     """Return a binary classifier's metrics. The positive class is inferred unless `case` is its index.
 
-    Sensitivity and specificity come with 95 % confidence intervals.
+    Sensitivity and specificity come with 95 % confidence intervals, in which each of the `groups` is one unit.
     """
     import msgspec
 
     from p2pfl.learning.decision import positive_class
     from p2pfl.learning.inference import binary_metrics as binary
+    from p2pfl.learning.verdict.difference import effective_size
 
     index, reason = positive_class(labels) if case is None else (case, "")
     target, label = metadata.preparation.get("target"), labels[index]
     metrics = binary.compute_binary_metrics(outputs, true, index, metadata.decision_weights)
-    sample_counts = {"sensitivity": metrics.cases, "specificity": metrics.others}
+    sample_counts = {
+        "sensitivity": effective_size(groups[true == index]),
+        "specificity": effective_size(groups[true != index]),
+    }
     intervals = {
-        f"{name}_range": binary.wilson_interval(round((getattr(metrics, name) or 0) * count), count)
+        f"{name}_range": binary.wilson_interval(min(count, round((getattr(metrics, name) or 0) * count, 6)), count)
         for name, count in sample_counts.items()
     }
     case_label = f"{printable(str(target))} = {label}" if target else label

@@ -1,5 +1,6 @@
 """Prints the results of `p2pfl evaluate`."""
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -68,7 +69,7 @@ def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
 
 
 def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:
-    """Format the 95 % confidence intervals of sensitivity and specificity.
+    """Format the 95 % confidence intervals of sensitivity and specificity, rounded outward to keep their coverage.
 
     Return an empty string if the test data lacks one of the two classes.
     """
@@ -76,7 +77,7 @@ def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:
     if any(metrics[f"{name}_range"] is None for name in names):
         return ""
     intervals = (
-        f"{name} {printing.format_percent(low, 0).removesuffix(' %')} to {printing.format_percent(high, 0)}"
+        f"{name} {math.floor(100 * low)} to {math.ceil(100 * high)} %"
         for name in names
         for low, high in [metrics[f"{name}_range"]]
     )

@@ -71,7 +71,7 @@ def select_evaluation_rows(
     if data.test.rows is not None and (groups := data.test.rows.groups) is not None and len({*groups}) < len(groups):
         _warn(
             f"the {len(groups)} {noun}s belong to {pluralize(len({*groups}), 'group')}. The scores are less certain "
-            f"than the number of {noun}s and any confidence intervals suggest."
+            f"than the number of {noun}s suggests. Confidence intervals count each group as one unit."
         )
     return data, {**entries, "left_out_by_group": by_group}
 

@@ -138,7 +138,6 @@ def _as_live_recipe(recipe: "Recipe") -> "Recipe":
 def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
     from dataclasses import asdict
 
-    from p2pfl.audit.attacks.membership import FALSE_POSITIVE_RATE
     from p2pfl.audit.report import MARGIN_DB, MARGIN_SSIM
     from p2pfl.privacy.accounting import max_attack_accuracy
 
@@ -147,7 +146,7 @@ def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
         privacy = {
             **asdict(guarantee),
             "noise": report.plan.noise,
-            "guess_accuracy": max_attack_accuracy(guarantee.spends),
+            "guess_accuracy": max_attack_accuracy(spend.per_sample(guarantee.unit) for spend in guarantee.spends),
         }
     membership = report.membership
     return {
@@ -175,7 +174,7 @@ def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
         "labels": None if report.chance is None else {"hits": report.correct_label_count, "chance": report.chance},
         "membership": None
         if membership is None
-        else {**asdict(membership), "floor": {"auc": 0.5, "tpr": FALSE_POSITIVE_RATE}},
+        else {**asdict(membership), "floor": {"auc": 0.5, "tpr": membership.fpr}},
         "near": report.units.near if report.units is not None else {},
         "ran_out": report.ran_out,
     }
@@ -284,15 +283,16 @@ def _summary_lines(result: dict[str, Any], report: "Report") -> list[str]:
         )
     if result["membership"]:
         auc, tpr = result["membership"]["auc"], result["membership"]["tpr"]
+        fpr = printing.format_percent(result["membership"]["fpr"])
         lines.append(
             f"membership inference: AUC {auc:.3f} (chance level: 0.5), true positive rate "
-            f"{printing.format_percent(tpr)} at 1 % false positives (chance level: 1 %)"
+            f"{printing.format_percent(tpr)} at {fpr} false positives (chance level: {fpr})"
         )
     privacy, ledger, request = result["privacy"], result["ledger"], result.get("request")
     epsilon_text = (
         ("unbounded (no noise is added)")
         if privacy is None
-        else (f"{privacy['epsilon']:.2f} at delta {privacy['delta']:g}")
+        else (f"{privacy['epsilon']:.2f} at delta {privacy['delta']:g} for each {privacy['unit']}")
     )
     subject = "recipe" if request is None else "request"
     lines.append(

@@ -89,7 +89,7 @@ def explain_membership_risk(spends: Sequence[Spend], proposer_name: str, sample_
     """Explain how often a recipient of some releases could correctly guess whether a sample is in the dataset."""
     accuracy_text = format_accuracy_bound(max_attack_accuracy(spends))
     subject = "person's row" if sample_noun == "row" else sample_noun
-    caveat = " A person with several rows is less well protected." if sample_noun == "row" else ""
+    caveat = f" A person with several {sample_noun}s is less well protected."
     return (
         f"Even with knowledge of all your other data, {proposer_name} could correctly guess whether a given {subject} "
         f"is in the dataset in {accuracy_text} cases, starting from even odds. A coin flip is correct in 50 of "
@@ -112,5 +112,5 @@ def describe_budget(budget: BudgetUsage, proposer_name: str) -> BudgetBar:
 
 
 def format_number(value: float) -> str:
-    """Format a number with one decimal at most, or one significant digit if it is below 1: 12, 3.5, 0.04."""
-    return f"{value:.1f}".removesuffix(".0") if value >= 1 or not value else f"{value:.1g}"
+    """Format a number with one decimal at most, or two significant digits if it is below 1: 12, 3.5, 0.14."""
+    return f"{value:.1f}".removesuffix(".0") if value >= 1 or not value else f"{value:.2g}"

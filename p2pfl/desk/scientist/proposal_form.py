@@ -49,7 +49,7 @@ _IMAGE_MODELS = (
 )
 _BUDGET_OPTIONS = (
     FormOption(1.0, "Strong protection", "Adds a lot of noise, so the model learns only the strongest patterns."),
-    FormOption(2.0, "Good protection", "The model learns more, and individuals are still well protected."),
+    FormOption(2.0, "Good protection", "The model learns more, and each row or picture is still well protected."),
     FormOption(4.0, "Fair protection", "A common choice for training runs."),
     FormOption(8.0, "Weak protection", "Adds little noise, so the model learns the most. Some owners do not allow it."),
 )

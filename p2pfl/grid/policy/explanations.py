@@ -137,8 +137,8 @@ def explain_epsilon(epsilon: float, delta: float = _DEFAULT_DELTA, spends: "Iter
     return (
         f"{prefix}an attacker who starts from even odds can correctly guess whether a given row is in your data in "
         f"{format_accuracy_bound(accuracy)} cases, compared with 50 for a coin flip. This holds even if the attacker "
-        f"knows all other rows, and is considered {protection_strength(epsilon)} protection. Audit a request to see "
-        "what real attacks recover"
+        f"knows all other rows, and is considered {protection_strength(epsilon)} protection. A person with several "
+        "rows is less well protected. Audit a request to see what real attacks recover"
     )
 
 

@@ -7,6 +7,8 @@ import torch
 
 from p2pfl.learning.decision import Weights, decide
 
+_MIN_WILSON_COUNT = 5  # fewest samples of each outcome for the normal approximation
+
 
 class BinaryMetrics(msgspec.Struct, frozen=True):
     """The metrics of a binary classifier on one dataset.
@@ -44,13 +46,21 @@ def compute_binary_metrics(
     )
 
 
-def wilson_interval(count: int, total: int) -> tuple[float, float] | None:
+def wilson_interval(count: float, total: float) -> tuple[float, float] | None:
     """Return the 95 % Wilson confidence interval of the proportion `count / total`, or None if `total` is 0.
+
+    Wilson's interval covers as little as 84 % near 0 and 1. If either outcome is rare, the result is the exact
+    Clopper-Pearson interval instead.
 
     Source: Wilson, "Probable inference, the law of succession, and statistical inference", 1927.
     """
+    from scipy.special import betaincinv  # imported here, because SciPy would add 15 MB to every idle peer
+
     if not total:
         return None
+    if min(count, total - count) < _MIN_WILSON_COUNT:
+        low = float(betaincinv(count, total - count + 1, 0.025)) if count else 0.0
+        return low, float(betaincinv(count + 1, total - count, 0.975)) if count < total else 1.0
     z = 1.96
     proportion, scale = count / total, 1 + z**2 / total
     center = (proportion + z**2 / (2 * total)) / scale

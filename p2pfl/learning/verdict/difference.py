@@ -1,13 +1,38 @@
 """Tests whether one model is better than another on the same samples."""
 
+import math
+from collections.abc import Mapping
+
 import torch
 from torch import Tensor
 
+from p2pfl.data.examples import Examples
+from p2pfl.data.text.vocabulary import PADDING
 from p2pfl.learning.verdict.record import Difference, Outcome
 
 _MIN_GROUPS = 5  # with fewer independent units in a stratum, the variance cannot be estimated
 _MIN_DIFFERING = 6  # fewer units that all favor one model do so by chance in more than 5 % of cases
+_UNSEEN_UNITS = 3  # the rule of three: 5 % of all test sets lack an outcome that is expected in three of their units
+_UNSEEN_ERROR = 4  # the size of an unseen change of the error, as a multiple of the root mean square change
+# A margin grows by exp(stretch · skewness of the estimate). The Edgeworth expansion of Student's t gives a stretch of
+# 0.74. A sample underestimates the skewness of unbounded errors. Their constants are calibrated on log-normal errors.
+_BOUNDED_STRETCH, _UNBOUNDED_STRETCH = 0.74, 2.5
 _NARROW = 0.05  # an interval within this fraction of the metric's scale shows that any difference is small
+
+
+def sample_groups(examples: Examples, preparation: Mapping[str, object]) -> Tensor:
+    """Return each sample's independent unit: its declared group, its chat message, or else the sample itself."""
+    if examples.rows is not None and examples.rows.groups is not None:
+        return torch.from_numpy(examples.rows.groups)
+    if preparation.get("kind") == "next word":
+        return (examples.inputs == PADDING).all(1).cumsum(0)
+    return torch.arange(len(examples))
+
+
+def effective_size(groups: Tensor) -> float:
+    """Return how many independent samples give a mean as precise as these do if each group has only one outcome."""
+    sizes = torch.unique(groups, return_counts=True)[1]
+    return len(groups) ** 2 / max(1, int(sizes.square().sum()))
 
 
 def paired_difference(
@@ -15,8 +40,10 @@ def paired_difference(
 ) -> Difference:
     """Estimate the difference in a metric that averages a per-sample score within each stratum and then over strata.
 
-    The interval is Student's, with a cluster-robust variance. The variance includes one extra disagreement per
-    stratum, so that a few samples that happen to agree prove nothing.
+    The interval is Student's, with a jackknife variance over groups. Groups of unequal size count as fewer units. The
+    variance includes one extra disagreeing unit per stratum, so that a few units that happen to agree prove nothing.
+    A test set that lacks the rare large changes underestimates both their mean and their variance, so the interval is
+    extended on the side of the longer tail.
 
     Args:
         changes: The score of the first model minus that of the second for each sample, shape [n].
@@ -33,18 +60,39 @@ def paired_difference(
     groups = torch.unique(groups, return_inverse=True)[1]
     means = strata.bincount(changes) / sizes
     value = float(means.mean())
-    units = min((len(torch.unique(groups[strata == index])) for index in range(len(sizes))), default=0)
-    if units < _MIN_GROUPS:
+    counts = [groups[strata == index].bincount().double() for index in range(len(sizes))]
+    if min((int(count.count_nonzero()) for count in counts), default=0) < _MIN_GROUPS:
         return Difference(value, None, None, "too few rows")
-    weights = (1.0 if is_auc else 1 / len(sizes)) / sizes
-    variance = groups.bincount(weights[strata] * (changes - means[strata])).square().sum() * units / (units - 1)
+    weight = 1.0 if is_auc else 1 / len(sizes)
+    residuals, units, unit_variance = torch.zeros(int(groups.max()) + 1).double(), math.inf, 0.0
+    for index, count in enumerate(counts):
+        own_changes, own_groups, size = changes[strata == index], groups[strata == index], int(sizes[index])
+        totals = own_groups.bincount(own_changes - means[index])
+        residuals[: len(count)] += weight * totals / (size - count)  # the effect of leaving out each group
+        group_size = size / effective_size(own_groups)
+        units = max(2.0, min(units, size / group_size))
+        unit_variance += (weight * (1 + (group_size - 1) * _agreement(own_changes, own_groups)) / size) ** 2
     # The difference of two unrelated placement values has a variance of 1/6.
-    variance += weights.square().sum() * (changes.square().mean() if error is not None else 1 / 6 if is_auc else 1.0)
-    margin = float(stdtrit(units - 1, 0.975)) * float(variance.sqrt())
+    unit_variance *= float(changes.square().mean()) if error is not None else 1 / 6 if is_auc else 1.0
+    variance = float(residuals.square().sum()) * (1 - 1 / units) + unit_variance
+    unseen = _UNSEEN_UNITS * math.sqrt(unit_variance) * (1 if error is None else _UNSEEN_ERROR)
+    margin = float(stdtrit(units - 1, 0.975)) * math.sqrt(variance)
+    skewness = float(residuals.pow(3).sum() / (residuals.square().sum() + unit_variance) ** 1.5) if variance else 0.0
+    stretch = skewness * (_BOUNDED_STRETCH if error is None else _UNBOUNDED_STRETCH)
+    low, high = (value + side * max(unseen, margin * math.exp(max(side * stretch, 0))) for side in (-1, 1))
+    if error is None:
+        low, high = max(low, -1.0), min(high, 1.0)
     if groups.bincount(changes).count_nonzero() < _MIN_DIFFERING:
-        margin = max(margin, abs(value))
-    is_narrow = abs(value) + margin <= _NARROW * (1.0 if error is None else error)
+        low, high = min(low, 0.0), max(high, 0.0)
+    is_narrow = max(-low, high) <= _NARROW * (1.0 if error is None else error)
     outcome: Outcome = "no clear difference" if is_narrow else "too few rows"
-    if abs(value) > margin:
+    if low > 0 or high < 0:
         outcome = "better" if (value > 0 if error is None else value < 0) else "worse"
-    return Difference(value, value - margin, value + margin, outcome)
+    return Difference(value, low, high, outcome)
+
+
+def _agreement(changes: Tensor, groups: Tensor) -> float:
+    """Return the uncentered correlation of changes within groups, from 0 to 1, or 1 if the samples cannot show it."""
+    squares = changes.square()
+    most = float((squares * (groups.bincount()[groups] - 1)).sum())
+    return max(0.0, float(groups.bincount(changes).square().sum() - squares.sum()) / most) if most else 1.0

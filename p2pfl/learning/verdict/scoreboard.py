@@ -8,13 +8,14 @@ from p2pfl.learning.inference import binary_metrics as binary
 from p2pfl.learning.models.next_word import is_in_top3, next_word_probabilities
 from p2pfl.learning.training.peer_metrics import outputs_and_targets
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.learning.verdict.difference import paired_difference
+from p2pfl.learning.verdict.difference import effective_size, paired_difference, sample_groups
 from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Difference, Verdict, conclude
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
 
 _CHUNK = 256  # samples whose outputs are in memory at once, since a language model has thousands per sample
 _MIN_CLASS_ROWS = 5  # with fewer test samples of a class, a metric that weights all classes equally is mostly noise
+_MIN_ERROR_UNITS = 50  # with fewer independent test samples, very skewed errors make the interval too narrow
 _MIN_AUC_ROWS = 3  # with fewer test samples of a class, no AUC is reported
 
 
@@ -93,8 +94,7 @@ class Scoreboard:
         names = sorted(self._results, key=["together", "personalized", "alone", "trivial"].index)
         scored = {name: self._score(name, metric, positive, has_auc) for name in names}
         scores = {name: metrics for name, (_, metrics) in scored.items()}
-        known_groups = None if test.rows is None else test.rows.groups
-        groups = torch.arange(len(test)) if known_groups is None else torch.from_numpy(known_groups)
+        groups = sample_groups(test, self._metadata.preparation)
         units = groups if self._is_regression else groups[(test.targets != NO_CLASS).nonzero()[:, 0]]
         strata = test.targets if is_balanced else torch.zeros_like(units)
 
@@ -108,6 +108,8 @@ class Scoreboard:
             notes.append(f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}.")
             notes.append("To choose the other one, use p2pfl evaluate --case CLASS." * (reason == "order"))
             notes.append("The ideal Brier score is 0, and the ideal ratio of observed to expected cases (O/E) is 1.")
+        if self._is_regression and effective_size(groups) < _MIN_ERROR_UNITS:
+            notes.append("A test set this small can miss rare, very large errors. The interval is then too narrow.")
         if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
             notes.append(MAJORITY_NOTE)
         return conclude(

@@ -107,7 +107,8 @@ class Recommendation:
             if self.measure == "loss"
             else (f"validation accuracy {100 * self.score:.1f}{error_text} %")
         )
-        method = "measured on held-out training samples"
+        method = "measured on held-out training samples that also chose the settings, so slightly optimistic"
+        method += " (± is one standard error)" * bool(error_text)
         return f"{score_text} after {format_rounds(self.tried_rounds)}, {method}", *cost
 
     @property
@@ -367,7 +368,9 @@ def _build_recommendation(
 def _standard_error(best: Trial, num_validation_samples: int) -> float:
     fold_scores = best.fold_scores
     fold_error = float(np.std(fold_scores, ddof=1)) / math.sqrt(len(fold_scores)) if len(fold_scores) > 1 else 0.0
-    return max(fold_error, math.sqrt(best.score * (1 - best.score) / num_validation_samples))
+    # Two extra samples of each outcome (Agresti and Coull) keep the error above 0 if all samples are correct.
+    accuracy = (best.score * num_validation_samples + 2) / (num_validation_samples + 4)
+    return max(fold_error, math.sqrt(accuracy * (1 - accuracy) / num_validation_samples))
 
 
 def _trial_row(trial: Trial, measure: str) -> Mapping[str, Any]:

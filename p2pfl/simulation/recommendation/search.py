@@ -12,7 +12,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+from p2pfl.data.examples import Examples
 from p2pfl.errors import RecipeError, UsageError
+from p2pfl.learning.verdict.difference import effective_size, sample_groups
 from p2pfl.simulation.recommendation.timing import MIN_TRIAL_ROUNDS, measure_trial_timing, subsample_problem
 from p2pfl.simulation.recommendation.topologies import TopologyCandidate
 from p2pfl.simulation.recommendation.trials import NUM_FOLDS, Trial, TrialConfig, apply_trial_config, hold_out_fold
@@ -72,7 +74,7 @@ class SearchResult:
         trials: All trials, in the order in which they started.
         needed_s: The estimated duration of a minimal search on this machine, in seconds.
         sample_fraction: The fraction of the samples that the trials trained on.
-        num_validation_samples: The total number of validation samples in all folds.
+        num_validation_samples: The total number of validation samples in all folds. A group counts as one.
         complete: Whether the search finished.
     """
 
@@ -163,7 +165,7 @@ class SettingsSearch:
         first_fold = hold_out_fold(self._problem, 0)
         if first_fold is None or first_fold.test is None:
             return False
-        self._folds, self.result.num_validation_samples = [first_fold], len(first_fold.test)
+        self._folds, self.result.num_validation_samples = [first_fold], _count_units(first_fold.test)
         choice, rounds = self._choices[0], self._space.rounds(self._choices[0])
         self._space.log(f"measuring the speed of a trial: {choice}")
         timing = measure_trial_timing(
@@ -185,7 +187,7 @@ class SettingsSearch:
             fold_problem = hold_out_fold(self._problem, fold)
             if fold_problem is not None and fold_problem.test is not None:
                 self._folds.append(fold_problem)
-                self.result.num_validation_samples += len(fold_problem.test)
+                self.result.num_validation_samples += _count_units(fold_problem.test)
         if affordable < 1:  # drop the algorithms with the most traffic, which are also the least likely to win
             algorithms = self._space.algorithms[:2]
             self._choices = [config for config in self._choices if config.algorithm in algorithms]
@@ -307,3 +309,7 @@ class SettingsSearch:
     def _is_within_tolerance(self, trial: Trial, score: float) -> bool:
         """Return whether a trial's score is at most the allowed tolerance below `score`."""
         return trial.score >= score - self._space.tolerance * (1.0 if score >= 0 else abs(score))
+
+
+def _count_units(validation: Examples) -> int:
+    return round(effective_size(sample_groups(validation, {})))

@@ -41,7 +41,7 @@ def hold_out_fold(problem: Problem, fold: int) -> Problem | None:
     """Return a copy of the problem whose test set is one fifth of each peer's training samples.
 
     If the original test set comes from data owners that are absent from the training set, a fifth of the owners is held
-    out instead. Returns None if the peers have too few samples.
+    out instead. The same applies to the groups of a table. Returns None if the peers have too few samples.
 
     Args:
         fold: The zero-based index of the fifth to hold out.
@@ -67,7 +67,10 @@ def hold_out_fold(problem: Problem, fold: int) -> Problem | None:
 
 
 def _owners_if_disjoint_from_test(problem: Problem) -> Indices | None:
-    """Return the owner of each training sample if the test set comes from different owners, or None otherwise."""
+    """Return the group or owner of each training sample if the test set comes from different ones, or else None."""
+    rows = problem.data.train.rows
+    if rows is not None and rows.groups is not None and len(np.unique(rows.groups)) > 1:
+        return rows.groups
     train, test = problem.data.train.held_by, problem.data.test.held_by
     if train is None or test is None or not len(test) or torch.isin(test, train).any():
         return None

@@ -102,7 +102,7 @@ export function Propose({ group, act, back, follow, before }) {
           `}
           <${RadioGroup} legend="Kind of model" name="model" choices=${choices.models} value=${proposal.model}
             set=${(model) => change({ model })} />
-          <${RadioGroup} legend="Privacy protection for individuals" name="epsilon" choices=${choices.budgets}
+          <${RadioGroup} legend="Privacy protection for each row or picture" name="epsilon" choices=${choices.budgets}
             value=${proposal.epsilon} set=${(epsilon) => change({ epsilon })}
             small=${({ value }) => (value ? `Privacy budget (epsilon): ${value}.` : "")} />
           <details>

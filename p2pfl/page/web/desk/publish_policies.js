@@ -46,7 +46,7 @@ function Budget({ budgets: { usual, choices }, now, choose }) {
     <details class="fields">
       <summary>Limit how much all training runs combined may reveal</summary>
       <label>
-        How much may they reveal about one person?
+        How much may they reveal about one row or picture?
         <span class="ends">
           <span>less</span>
           <input
