@@ -2,7 +2,7 @@
 
 python examples/privacy/hospitals.py [ROUNDS]
 
-Noise protects each patient, masks hide each hospital's model, and a ledger records the privacy budget spent. Each
+Noise protects each row, masks hide each hospital's model, and a ledger records the privacy budget spent. Each
 hospital averages with four others and sees only the sum of their models. At least four hospitals are required. With
 three, each would receive the sum of two models, so knowing one of them would reveal the other.
 """

@@ -14,7 +14,7 @@ _DEVICES_WITHOUT_FLOAT64 = frozenset({"mps"})  # Apple's GPUs
 _SINGLE_THREADED_DEVICES = frozenset({"mps"})  # these crash if two threads of a process use them at once
 
 # The (get_state, set_state, manual_seed) functions of a default random number generator.
-_GeneratorFunctions: TypeAlias = tuple[
+GeneratorFunctions: TypeAlias = tuple[
     Callable[[], torch.Tensor], Callable[[torch.Tensor], object], Callable[[int], object]
 ]
 
@@ -95,7 +95,7 @@ def fork_default_rng(device: torch.device, seed: int | None = None) -> Iterator[
 
     If `seed` is provided, the generators are seeded with it on entry.
     """
-    generators = [_cpu_generator(), *_device_generators(device)]
+    generators = default_generators(device)
     states = [get_state() for get_state, _, _ in generators]
     try:
         if seed is not None:
@@ -107,12 +107,13 @@ def fork_default_rng(device: torch.device, seed: int | None = None) -> Iterator[
             set_state(state)
 
 
-def _cpu_generator() -> _GeneratorFunctions:
+def default_generators(device: torch.device) -> list[GeneratorFunctions]:
+    """Return the default random number generators of the CPU and the device."""
     generator = torch.default_generator
-    return generator.get_state, generator.set_state, generator.manual_seed
+    return [(generator.get_state, generator.set_state, generator.manual_seed), *_device_generators(device)]
 
 
-def _device_generators(device: torch.device) -> list[_GeneratorFunctions]:
+def _device_generators(device: torch.device) -> list[GeneratorFunctions]:
     if device.type == "cpu":
         return []
     module = torch.get_device_module(device)

@@ -148,7 +148,7 @@ def preview_for_owners(form: ProposalForm, schema: Schema, proposer: str) -> lis
         *([f"{features_text} to predict {schema.target}."] if features_text else []),
         f"The model ({model.lower()}) is trained for {pluralize(form.rounds, 'round')} on the owners' machines. No "
         "rows leave these machines.",
-        f"Added noise protects each individual, with a privacy budget (epsilon) of {form.epsilon:g}."
+        f"Added noise protects each row, with a privacy budget (epsilon) of {form.epsilon:g}."
         if form.epsilon
         else "No noise is added, so the model could reveal information about individuals.",
         f"The participating owners and {proposer} receive the model.",

@@ -17,7 +17,7 @@ _DENIAL_EXPLANATIONS = (
     ),
     _DenialExplanation("only the owner can allow more", "the privacy budget is exhausted", _DESELECT_OWNER_FIX),
     _DenialExplanation(
-        "set epsilon, or noise", "the policy requires noise to protect individuals", "choose a privacy budget"
+        "set epsilon, or noise", "the policy requires noise to protect each row", "choose a privacy budget"
     ),
     _DenialExplanation(
         "set rounds lower", "the request has more rounds than the policy allows", "request fewer rounds"

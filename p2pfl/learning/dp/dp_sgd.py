@@ -15,6 +15,7 @@ These checks run with randomly perturbed weights, because a zero-initialized las
 """
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import torch
@@ -90,6 +91,7 @@ class DPSGDTrainer:
             "loss_reduction": "mean",
         }
         self.before_update: Callable[[], None] = lambda: None  # called between the backward pass and the update
+        self.isolates_samples = bool(getattr(model, "bare_parameters", False))  # rules out ghost clipping
         self._clipping: _Clipping | None = None  # selected on the first non-empty batch
 
     def check_sample_independence(self, inputs: torch.Tensor) -> None:
@@ -109,7 +111,7 @@ class DPSGDTrainer:
         was_training = self._model.training
         self._model.eval()  # dropout would also change the outputs
         with perturbed_weights(self._model), torch.no_grad():
-            batched_output, single_output = self._model(inputs)[:1], self._model(inputs[:1])
+            batched_output, single_output = self._model(inputs)[:1].clone(), self._model(inputs[:1]).clone()
         self._model.train(was_training)
         if not torch.allclose(
             batched_output,
@@ -140,8 +142,10 @@ class DPSGDTrainer:
             self._clipping.close()
             self._clipping = None
 
-    def step(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
-        """Take one DP-SGD step on a batch, which may be empty."""
+    def step(
+        self, inputs: torch.Tensor, targets: torch.Tensor, context: AbstractContextManager[object] | None = None
+    ) -> None:
+        """Take one DP-SGD step on a batch, which may be empty. The gradients are computed inside `context`."""
         # The inputs do not require gradients. A GPU's autograd thread would not suppress the warning about that.
         with suppress_warnings("Full backward hook is firing"), torch.autograd.set_multithreading_enabled(False):
             if self._clipping is None and len(inputs):
@@ -150,7 +154,8 @@ class DPSGDTrainer:
             # The clipping method is selected on the first non-empty batch. On an empty batch, both only add noise.
             clipping = self._clipping or self._create_clipping(PerSampleClipping)
             if len(inputs):
-                clipping.backward(inputs, targets)
+                with context or nullcontext():
+                    clipping.backward(inputs, targets)
             else:
                 clipping.fill_zero_gradients()
         clipping.step()
@@ -159,13 +164,16 @@ class DPSGDTrainer:
 
     def _select_clipping(self, inputs: torch.Tensor, targets: torch.Tensor) -> _Clipping:
         """Return the fastest gradient clipping method that is correct for the module."""
-        if getattr(self._model, "bare_parameters", False):
+        if self.isolates_samples:
             return self._create_clipping(PerSampleClipping)
         exact_norms = [
             self._gradient_norm(inputs[i : i + 1], targets[i : i + 1])
             for i in range(min(NUM_CHECK_SAMPLES, len(inputs)))
         ]
-        ghost = self._create_clipping(_GhostClipping)
+        try:
+            ghost = self._create_clipping(_GhostClipping)
+        except NotImplementedError:  # a trainable layer has buffers
+            return self._create_clipping(PerSampleClipping)
         try:
             ghost_norms = ghost.gradient_norms(inputs[:NUM_CHECK_SAMPLES], targets[:NUM_CHECK_SAMPLES])
             if torch.allclose(ghost_norms, torch.stack(exact_norms), rtol=_RELATIVE_TOLERANCE, atol=1e-6):

@@ -9,8 +9,10 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import Examples
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import concatenate, map_tensors, tensors_in
-from p2pfl.errors import ModelError
+from p2pfl.data.scanning import read_arrays
+from p2pfl.errors import DataError, ModelError
 from p2pfl.learning.learner import Loss
 from p2pfl.learning.modules import copy_module, preserve_rng_state
 from p2pfl.learning.step.class_scores import score_classes
@@ -77,6 +79,19 @@ def _loss_and_count(step: BatchLoss, outputs: Any, inputs: Any, targets: Any) ->
         ) from error
     classes = score_classes(step, outputs, targets, loss)
     return loss, sum(int((t == t).sum()) for t in tensors_in(targets)) if classes is None else classes.scored
+
+
+def check_stored_targets(examples: Examples) -> None:
+    """Raise `DataError` if training would use random targets that were read in advance, under a public seed."""
+    if not isinstance(examples, LazyExamples) or not examples.replaces_targets or examples.given is None:
+        return
+    for index in range(0, len(examples), -(-len(examples) // _CHECKED_SAMPLES)):
+        first, second = (read_arrays([examples[index]], examples.given.loader.collate)[1] for _ in range(2))
+        if first is not None and second is not None and first.tobytes() != second.tobytes():
+            raise DataError(
+                "the Dataset draws its classes at random, but they are read only once, so differential privacy cannot "
+                "keep these draws secret. Return fixed classes, or pass a module as the model."
+            )
 
 
 def join_samples(samples: list[tuple[Any, Any]]) -> tuple[torch.Tensor, torch.Tensor] | None:

@@ -1,21 +1,24 @@
 """Applies differential privacy to a learner: calibrates the noise, adds it, and tracks the privacy budget."""
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
+from torch.utils.data import TensorDataset
 
 from p2pfl.averaging.mixing.kernel import is_finite
 from p2pfl.averaging.optimizers.losses import LOSSES, NamedLoss
 from p2pfl.data.examples import Examples
-from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.lazy_examples import LazyExamples, TensorSamples
 from p2pfl.errors import DataError, ModelError, TrainingError
 from p2pfl.learning.dp.dp_sgd import NUM_CHECK_SAMPLES, DPSGDTrainer
 from p2pfl.learning.dp.loss_checks import (
     StateGuard,
     check_loss_decomposes,
     check_state_ignores_data,
+    check_stored_targets,
     join_samples,
     keeping_class_weights,
 )
@@ -23,6 +26,7 @@ from p2pfl.learning.modules import has_only_known_layers, perturbed_weights, pre
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
+from p2pfl.learning.step.secret_draws import DrawInBatch, DrawMonitor, SecretDraws
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy, privatize_update
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.seeds import derive_seed
@@ -70,8 +74,11 @@ class PrivateTraining:
             )
         self._examples, num_samples = examples, len(examples)
         self._loss = BatchLoss(loss.model, keeping_class_weights(loss.loss))
-        self._maps_tensor_to_tensor = True
+        self._maps_tensor_to_tensor, self._optimizer = True, optimizer
         self._guard: StateGuard | None = None  # for a model with custom code
+        self._draws: SecretDraws | None = None  # set inside `secret_draws`
+        self._has_probed = self._runs_samples_alone = False
+        self._may_draw = True  # whether the model or the loss may use random numbers
         self._batch_size = min(batch_size, num_samples)
         self.plan = plan_privacy(settings, samples=num_samples, batch_size=self._batch_size, steps=steps, rounds=rounds)
         self._rng = SecureGenerator(secrets.token_bytes(KEY_BYTES))
@@ -94,6 +101,49 @@ class PrivateTraining:
         Use this only in simulations, because anyone who knows the seed can subtract the noise.
         """
         self._rng.reseed(derive_seed(seed, "noise", seat, round).to_bytes(KEY_BYTES, "big"))
+
+    @contextmanager
+    def secret_draws(self) -> Iterator[None]:
+        """Make every random draw of the model, the loss, the optimizer and the dataset secret in the `with` block."""
+        if self.dp_sgd is not None and not self._has_probed:
+            self._probe_draws(self.dp_sgd)
+        self._draws = self._find_draws()
+        try:
+            with self._draws.forked():
+                yield
+        finally:
+            self._draws = None
+
+    def _find_draws(self) -> SecretDraws:
+        return SecretDraws(self._loss.device, [self._loss, self._examples, self._optimizer])
+
+    def _probe_draws(self, dp_sgd: DPSGDTrainer) -> None:
+        """Run one sample in training mode, and choose a method that gives each sample its own draws.
+
+        In a batch, a random model may mix samples, as mixup does. `vmap` prevents that, but shares a draw of NumPy
+        between the samples, and hands out those of a newly seeded generator by position.
+        """
+        model, loss = self._loss.model, self._loss.loss
+        if getattr(model, "mixes", "") == "":  # otherwise it may come from another peer, and can only use dropout
+            monitor = DrawMonitor(draws := self._find_draws())
+            with draws.forked(), perturbed_weights(model):
+                check_stored_targets(self._examples)
+                sample = self._loss.prepare(*self._examples.batch(torch.arange(1)))
+                draws.renew()
+                states = draws.other_states()
+                with monitor:
+                    self._loss(*sample)
+                self._runs_samples_alone = monitor.has_own_generator or states != self._find_draws().other_states()
+            dp_sgd.isolates_samples |= monitor.has_drawn
+            self._may_draw = monitor.has_drawn or loss is not None or not has_only_known_layers(model)
+        self._has_probed = True
+
+    def _renew_draws(self) -> None:
+        if self._draws is not None:
+            self._draws.renew()
+
+    def _monitor_draws(self, *, interrupts: bool = False) -> AbstractContextManager[DrawMonitor | None]:
+        return DrawMonitor(self._draws, interrupts=interrupts) if self._draws and self._may_draw else nullcontext()
 
     def record_steps(self, round: int, steps: int) -> None:
         """Record the training steps of a round in the privacy accounting."""
@@ -124,18 +174,36 @@ class PrivateTraining:
         """Draw a batch by Poisson sampling and take one DP-SGD step. `prepare` moves a batch to the module."""
         assert self.dp_sgd is not None
         indices = self.dp_sgd.poisson_sample(len(self._examples))
-        if self._maps_tensor_to_tensor and not isinstance(self._examples, LazyExamples):
+        is_batched = self._maps_tensor_to_tensor and not self._runs_samples_alone
+        if is_batched and not isinstance(self._examples, LazyExamples):
             samples = [prepare(*self._examples.batch(indices))]
             batch: Any = samples[0]
         else:  # collate each sample on its own, because a collate function may mix samples or pad them to each other
-            samples = [prepare(*self._examples.batch(index[None])) for index in indices]
+            samples = [prepare(*self._read_sample(index)) for index in indices]
             batch = join_samples(samples) if samples else (torch.empty(0), torch.empty(0))
         if self._guard is not None and len(indices):
             self._guard.watch(*samples[0])
-        if self._maps_tensor_to_tensor and batch is not None:
-            self.dp_sgd.step(*batch)
-        else:
-            self.dp_sgd.step_on_losses(self._loss(*sample) for sample in samples)
+        self._renew_draws()
+        if is_batched and batch is not None and not self.dp_sgd.isolates_samples:
+            try:
+                self.dp_sgd.step(*batch, self._monitor_draws(interrupts=True))
+                return
+            except DrawInBatch:  # the model has become random, for example after a warm-up
+                self.dp_sgd.close()
+                self.dp_sgd.isolates_samples = True
+        with self._monitor_draws() as monitor:
+            if is_batched and batch is not None:
+                self.dp_sgd.step(*batch)
+            else:
+                self.dp_sgd.step_on_losses(self._loss(*sample) for sample in samples)
+        if monitor is not None and len(indices) and getattr(self._loss.model, "mixes", "") is None:
+            self._may_draw = monitor.has_drawn  # a safe graph runs the same operations in every step
+
+    def _read_sample(self, index: torch.Tensor) -> tuple[Any, Any]:
+        samples = self._examples.samples if isinstance(self._examples, LazyExamples) else None
+        if samples is not None and type(samples) not in (TensorDataset, TensorSamples):
+            self._renew_draws()  # the dataset may have seeded a generator for the previous sample
+        return self._examples.batch(index[None])
 
     def close(self) -> None:
         """Remove any hooks that DP-SGD has added to the module."""

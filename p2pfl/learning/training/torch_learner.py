@@ -60,7 +60,7 @@ class TorchLearner:
 
     The module's parameters become views of one flat vector, so loading or reading them takes a single copy. During
     training, PyTorch's default generator is seeded from (seed, seat, round) and restored afterwards. Dropout and the
-    order of samples are therefore the same on every machine.
+    order of samples are therefore the same on every machine. With privacy noise, all draws are secret instead.
 
     The optimizer lives as long as the learner. Its state, such as momentum, is local to the peer and is neither
     averaged nor sent. The state is retained when the peer loads another peer's model.
@@ -128,7 +128,8 @@ class TorchLearner:
                 epoch.
             epochs: The number of passes over the training data per round.
             steps: The number of gradient steps per round. If provided, it overrides `epochs`.
-            seed: The random seed. Together with `seat` and the round number, it determines all random draws.
+            seed: The random seed. Together with `seat` and the round number, it determines all random draws, unless
+                training adds privacy noise and `noise_seed` is not set.
             seat: The peer's position in the run, which gives each peer different random draws.
             device: The device to train on.
             privacy: The differential privacy settings. If they specify neither epsilon nor noise, per-sample gradients
@@ -394,8 +395,11 @@ class TorchLearner:
         key = derive_seed(self._seed, "training", self._seat, round)
         fork_rngs = preserve_rng_state if isinstance(self._train, LazyExamples) else fork_default_rng
         correction_context = step_corrector(self._step_correction, self._flat.vector, self.model, self.layout.frozen)
-        with fork_rngs(self._device, key), correction_context as correct_step:
-            for step_loss in islice(self._take_steps(round, drop_last), self._planned_steps):
+        private = self._private_training
+        is_secret = private is not None and bool(private.plan.noise) and self.noise_seed is None
+        draws = private.secret_draws() if private is not None and is_secret else fork_rngs(self._device, key)
+        with draws, correction_context as correct_step:
+            for step_loss in islice(self._take_steps(round, drop_last, is_secret), self._planned_steps):
                 loss_sum += step_loss
                 if correct_step is not None:
                     self._flat.sync()
@@ -420,7 +424,7 @@ class TorchLearner:
             )
         return Training(steps, self._planned_steps, loss, time.perf_counter() - start_time)
 
-    def _take_steps(self, round: int, drop_last: bool) -> Iterator[torch.Tensor | float]:
+    def _take_steps(self, round: int, drop_last: bool, is_secret: bool) -> Iterator[torch.Tensor | float]:
         """Take one training step for each value that is requested, and yield its loss, or 0 with DP-SGD."""
         assert self._batches is not None
         while self._private_training is not None and self._private_training.dp_sgd is not None:
@@ -429,7 +433,7 @@ class TorchLearner:
         # BatchNorm raises an error on a batch with one sample. Whatever the batch size, the last batch of some peer may
         # have only one sample, so such a batch is skipped.
         min_size = self._batch_size if drop_last else 2 if self._flat.buffers else 1
-        for inputs, targets, _ in self._batches.of_round(round, min_size):
+        for inputs, targets, _ in self._batches.of_round(round, min_size, is_secret=is_secret):
             yield self._optimizer.minimize(partial(self._training_loss, *self._prepare(inputs, targets)))
 
     def evaluate(self) -> Evaluation:

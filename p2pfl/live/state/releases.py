@@ -75,8 +75,8 @@ def open_release_gate(
     if peer.earlier is not None and not _accounts_for_earlier_model(peer, gate, ledger):
         gate.model_privacy = UNACCOUNTED
         warn(
-            f"the privacy ledger cannot confirm an epsilon for {peer.earlier.file}, which was trained on the same "
-            "data, so the models of this run state no epsilon. To get one, start a new run without that file."
+            f"the privacy ledger cannot confirm an epsilon for {peer.earlier.file}, which may have been trained on "
+            "the same data, so this run's models state no epsilon. To get one, start a new run without that file."
         )
     if plan.rounds and (warning := account.warning(max(1, plan.rounds - prepared.round))):
         warn(warning)

@@ -1,0 +1,155 @@
+"""Tests that only the ledger issues a model's epsilon, and that no exact statistic leaves with a private model."""
+
+import json
+import re
+import shutil
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.grid.catalog.published_models import model_cards, read_published_models
+from p2pfl.live.access.discovery import no_discovery
+from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.recipe import to_toml
+from p2pfl.storage.budget.ledger import Ledger, Limit, name_of, set_limit
+from p2pfl.storage.models.model_files import read_layout, read_model_metadata, read_vector, save_model
+from tests.support.commands import run_command
+
+ROWS, BATCH, NOISE = 237, 32, 2.0
+INPUTS, TARGETS = np.random.default_rng(0).normal(size=(ROWS, 2)).astype("f4"), np.arange(ROWS) % 2
+
+
+@pytest.fixture
+def run(monkeypatch, capsys):
+    return partial(run_command, monkeypatch, capsys)
+
+
+@pytest.fixture(autouse=True)
+def rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    p2pfl.create_network("lab")
+    lines = (f"{a + 7654},{b},{('no', 'secret')[y]}\n" for (a, b), y in zip(INPUTS, TARGETS, strict=True))
+    Path("rows.csv").write_text("a,b,label\n" + "".join(lines))
+
+
+def train(out, rounds=1, model="logistic", noise=NOISE, **options):
+    """Train a live peer, and complete its run folder with exact results."""
+    settings = {"min_peers": 1, "steps": 2, "batch_size": BATCH, "classes": "0,1"} | ({"noise": noise} if noise else {})
+    options |= {"interface": "127.0.0.1", "discovery": no_discovery, "dataset": name_of("rows.csv")}
+    peer = p2pfl.Peer("a", model, (INPUTS, TARGETS), (INPUTS, TARGETS), out=out, **settings, **options)
+    peer.run_sync(rounds)
+    Path(out, "recipe.toml").write_text(to_toml(build_network_recipe(settings)))
+    Path(out, "summary.json").write_text(json.dumps({"peer": "a", "accuracy": 0.875, "metrics": {"epsilon": 0.01}}))
+    Path(out, "partition.csv").write_text(f"peer,label,count\na,0,{ROWS}\n")
+    return peer.model_path
+
+
+def simulate(run):
+    words = "--data rows.csv --target label --model logistic --peers 2 --rounds 1 --epsilon 1 --out simulated"
+    assert run("simulate", *words.split())[0] == 0
+    return Path("simulated/models/0.safetensors")
+
+
+def card(run, file):
+    status, _, err = run("export", file, "--card-only", "--out", "out.onnx")
+    assert status == 0, err
+    return Path("out.card.md").read_text()
+
+
+def publish(run, file, *options):
+    status, out, err = run("model", "publish", "risk", file, *options)
+    assert status == 0, err
+    return " ".join(out.split())
+
+
+def stated(text):
+    return [float(number) for number in re.findall(r"epsilon\D{0,10}(\d+\.?\d*)", text)]
+
+
+def spent():
+    return Ledger().epsilon(name_of("rows.csv"), 1e-5)
+
+
+def as_earlier_release(file):
+    metadata, layout = msgspec.structs.replace(read_model_metadata(file), privacy=msgspec.UNSET), read_layout(file)
+    save_model(file, read_vector(file, layout), layout, metadata)
+    return file
+
+
+def test_simulated_model_states_that_it_has_no_protection(run):
+    file = simulate(run)
+    texts = [card(run, file), publish(run, file), card(run, shutil.copy(file, "copy.safetensors"))]
+    for text in (*texts, card(run, as_earlier_release(file))):
+        assert "no protection" in text
+        assert not stated(text)
+    assert "epsilon" in Path("simulated/summary.json").read_text()
+
+
+def test_private_model_leaves_with_the_epsilon_of_the_ledger_and_without_totals(run, home, monkeypatch):
+    file, epsilon = train("run"), spent()
+    text, listing = card(run, file), publish(run, file, "--data", "rows.csv")
+    assert not re.search(rf"{ROWS}|87\.5|0\.8[78]|secret", text + listing)
+    published = home / "models/risk/model.safetensors"
+    assert not re.search("765[34]|secret", str(read_model_metadata(published)))
+    monkeypatch.setenv("P2PFL_HOME", str(Path("other machine").absolute()))
+    assert stated(text) == stated(card(run, shutil.copy(file, "copy.safetensors"))) == [pytest.approx(epsilon, 0.01)]
+    assert stated(listing) == stated(card(run, published))
+    assert epsilon <= stated(listing)[0] < 2 * epsilon
+
+
+@pytest.mark.exhaustive
+def test_private_module_is_published_without_the_classes_of_its_rows(run, home):
+    file = train("run", model=nn.Sequential(nn.Flatten(), nn.Linear(2, 2)))
+    np.savez("rows.npz", x=INPUTS, y=np.array(["no", "secret"])[TARGETS])
+    assert stated(publish(run, file, "--model", "logistic", "--data", "rows.npz"))
+    assert "secret" not in str(read_model_metadata(home / "models/risk/model.safetensors"))
+    assert p2pfl.load_model(home / "models/risk/model.safetensors")(torch.zeros(3, 2)).shape == (3, 2)
+
+
+@pytest.mark.exhaustive
+def test_epsilon_includes_the_rounds_before_resuming_and_the_initial_model(run):
+    train("run")
+    file = train("run", 3, resume=True)
+    for each in (file, "run/checkpoints/a.safetensors"):
+        assert stated(card(run, each)) == [pytest.approx(spent(), 0.01)]
+    assert stated(card(run, train("next", init=file))) == [pytest.approx(spent(), 0.01)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("cause", ["no ledger", "lost ledger", "earlier release", "initial model without noise"])
+def test_training_that_the_ledger_cannot_confirm_has_no_epsilon(run, home, cause):
+    if cause == "no ledger":
+        file = train("run", counted=False)
+    elif cause == "earlier release":
+        file = as_earlier_release(train("run"))
+    else:
+        train("run", init=None if cause == "lost ledger" else train("plain", noise=0))
+        if cause == "lost ledger":
+            shutil.rmtree(home / "ledger")
+        file = train("run", 2, resume=True)
+    for text in (card(run, file), publish(run, file)):
+        assert "no guarantee" in text
+        assert not stated(text)
+        assert not re.search(rf"{ROWS}|87\.5|0\.8[78]", text)
+
+
+@pytest.mark.exhaustive
+def test_simulated_model_does_not_pass_as_a_run_of_the_ledger(run):
+    train("run")
+    set_limit(name_of("rows.csv"), Limit())
+    assert "privacy budget" in run("model", "publish", "risk", simulate(run))[2]
+
+
+@pytest.mark.exhaustive
+def test_catalog_drops_the_epsilon_that_an_earlier_release_published(run):
+    publish(run, simulate(run))
+    model = read_published_models()["risk"]
+    earlier = msgspec.structs.replace(model.card, epsilon=1.0, privacy="", recipe={"epsilon": 1.0})
+    msgspec.structs.replace(model, card=earlier).save()
+    assert [(each.epsilon, each.recipe) for each in model_cards("a")] == [(0, {})]
