@@ -159,7 +159,8 @@ def test_every_group_is_tested_against_best_group(runs: list[object]) -> None:
     ]
     assert all(comparison.test.n == 3 and comparison.test.difference < 0 for comparison in comparisons)
     assert all(comparison.test.holm_p >= comparison.test.t_p for comparison in comparisons)
-    assert tables.notes(comparisons) == [comparisons[0].test.note]
+    assert tables.notes(comparisons)[1:] == [comparisons[0].test.note]
+    assert "multiplied by 2" in tables.notes(comparisons)[0]
 
 
 @pytest.mark.exhaustive
@@ -229,7 +230,7 @@ def test_agreement_and_significance_tables_contain_strings(runs: list[object]) -
     assert ranks.to_dict("records")[0]["ρ, Ξ²"] == "1.000"
     tests = tables.tests_table(result.comparisons(), result)
     assert list(tests.columns)[:4] == ["topology", "against", "seeds", "points"]
-    assert set(tests["p, Wilcoxon"]) == {".250"}
+    assert set(tests["p, Wilcoxon"]) == {".500"}  # 2 / 2³, doubled for the best of four groups
 
 
 def test_overview_has_predictions_and_measurements() -> None:
