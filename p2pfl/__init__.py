@@ -16,6 +16,8 @@ The same code can also simulate many peers on one machine:
 The public modules are `analysis`, `audit`, `demo`, `plots`, `presets` and `schedules`. All other paths are internal.
 """
 
+import importlib
+import random
 from typing import TYPE_CHECKING
 
 from p2pfl.old_names import install_import_hook, lazy_getattr
@@ -146,6 +148,12 @@ __all__ = [
     "sweep",
     "workers",
 ]
+
+# Importing rich draws a random number, which would shift the sequence of a program that has already set its seed.
+_random_state = random.getstate()
+importlib.import_module("rich.style")
+random.setstate(_random_state)
+del importlib, random, _random_state
 
 install_import_hook()
 __getattr__ = lazy_getattr(__name__, _HOMES | {name: f"{__name__}.{name}" for name in _MODULES})

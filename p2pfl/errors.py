@@ -198,27 +198,48 @@ def suppress_warnings(message: str = "") -> Iterator[None]:
         message: A regular expression that matches the start of the warnings to suppress. By default, all warnings are
             suppressed.
     """
-    # a filter added later, such as `simplefilter("error")`, would take precedence
-    if warnings.filters[0] is not _SUPPRESSION_FILTER:
-        # Replace the list in a single assignment, because another thread may be reading it.
-        warnings.filters = [
-            _SUPPRESSION_FILTER,
-            *(entry for entry in warnings.filters if entry is not _SUPPRESSION_FILTER),
-        ]
-    token = _suppressed_patterns.set((*_suppressed_patterns.get(), re.compile(message, re.IGNORECASE)))
+    entry = ("ignore", re.compile(message, re.IGNORECASE), _SuppressedWarning, None, 0)
+    token = _is_suppressing.set(True)
+    _active_filters.append(entry)
     try:
+        _install_active_filters()
         yield
     finally:
-        _suppressed_patterns.reset(token)
+        _is_suppressing.reset(token)
+        _active_filters.remove(entry)
+        _install_active_filters()
 
 
-class _Silenced:
-    """A pattern for `warnings.filters` that matches the warnings suppressed in the thread that issues them."""
+@contextmanager
+def quiet_import() -> Iterator[None]:
+    """Keep a library imported in the block from warning, and from configuring the root logger as Opacus does."""
+    import logging
 
-    def match(self, text: str) -> bool:
-        """Return whether a warning with this text is suppressed in the current thread."""
-        return any(pattern.match(text) for pattern in _suppressed_patterns.get())
+    logging.root.addHandler(placeholder := logging.NullHandler())  # `logging.basicConfig` then does nothing
+    try:
+        with suppress_warnings():
+            yield
+    finally:
+        logging.root.removeHandler(placeholder)
 
 
-_suppressed_patterns: ContextVar[tuple[re.Pattern[str], ...]] = ContextVar("silenced", default=())
-_SUPPRESSION_FILTER: Any = ("ignore", _Silenced(), Warning, None, 0)
+def _install_active_filters() -> None:
+    """Put the filters of the open `suppress_warnings` blocks first, and remove those of closed blocks."""
+    others = [entry for entry in warnings.filters if entry[2] is not _SuppressedWarning]
+    warnings.filters = _active_filters + others  # a single assignment, because other threads use both lists
+
+
+class _MatchesWhileSuppressing(type):
+    def __subclasscheck__(cls, subclass: type) -> bool:
+        return _is_suppressing.get()
+
+
+class _SuppressedWarning(Warning, metaclass=_MatchesWhileSuppressing):
+    """A category that matches every warning of a thread inside `suppress_warnings`, and none of other threads.
+
+    Its filters have the standard types, so libraries such as scikit-learn can copy and pickle them.
+    """
+
+
+_is_suppressing: ContextVar[bool] = ContextVar("is_suppressing", default=False)
+_active_filters: list[Any] = []

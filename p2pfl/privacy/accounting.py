@@ -25,7 +25,7 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.errors import MissingExtra, UsageError, suppress_warnings
+from p2pfl.errors import MissingExtra, UsageError, quiet_import, suppress_warnings
 from p2pfl.printable import pluralize
 from p2pfl.types import Unit
 
@@ -341,13 +341,15 @@ def _load_rdp_module() -> Any:
     try:
         spec.loader.exec_module(module)
     except FileNotFoundError:  # the file may have a different path in other Opacus versions
-        return import_module("opacus.accountants.analysis.rdp")
+        with quiet_import():
+            return import_module("opacus.accountants.analysis.rdp")
     return module
 
 
 def _prv_epsilon(spends: tuple[tuple[float, float, int], ...], delta: float) -> float:
     try:
-        from opacus.accountants import PRVAccountant
+        with quiet_import():
+            from opacus.accountants import PRVAccountant
     except ImportError as error:
         raise MissingExtra("privacy", "the packages for differential privacy accounting") from error
     accountant = PRVAccountant()

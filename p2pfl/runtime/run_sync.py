@@ -125,7 +125,7 @@ class LoopThread:
 
 def _run_in_current_thread(work: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
     """Run a coroutine in the current thread like `asyncio.run`, but stop waiting for it after a second Ctrl-C."""
-    runner = asyncio.Runner()
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)  # with a factory, the thread keeps its current loop
     loop, tasks = runner.get_loop(), list[asyncio.Task[_T]]()
     # if True, the runner cancels the task on the first Ctrl-C
     runner_cancels = signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -160,7 +160,6 @@ def _force_close_loop(loop: asyncio.AbstractEventLoop) -> None:
     for task in tasks:
         task.cancel()
     loop.run_until_complete(asyncio.wait(tasks, timeout=_CLEANUP_TIMEOUT_S))
-    asyncio.set_event_loop(None)
     loop.close()
 
 

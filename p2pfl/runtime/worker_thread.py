@@ -3,9 +3,9 @@
 import asyncio
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import ParamSpec, TypeVar
@@ -15,6 +15,8 @@ _T = TypeVar("_T")
 
 # In a process with many peers, every system call of a thread would wait 5 ms for the GIL, which is Python's default.
 _MANY_THREADS, _SWITCH_INTERVAL_S = 12, 0.0005
+_saved_intervals: list[float] = []
+_interval_lock = threading.Lock()
 
 _compute_lock: AbstractContextManager[object] = nullcontext()  # held by the worker that is currently computing
 
@@ -27,6 +29,19 @@ def serialize_computation() -> None:
     """
     global _compute_lock
     _compute_lock = threading.Lock()
+
+
+@contextmanager
+def _short_switch_interval() -> Iterator[None]:
+    """Shorten the interpreter's switch interval until the last thread leaves this block."""
+    with _interval_lock:
+        _saved_intervals.append(sys.getswitchinterval())
+        sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
+    try:
+        yield
+    finally:
+        with _interval_lock:
+            sys.setswitchinterval(_saved_intervals.pop())
 
 
 class DaemonExecutor(Executor):
@@ -69,8 +84,6 @@ class DaemonExecutor(Executor):
         if not self._is_started:
             self._is_started = True
             self._thread.start()
-            if self._uses_compute_lock and threading.active_count() > _MANY_THREADS:
-                sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -80,9 +93,11 @@ class DaemonExecutor(Executor):
             self._thread.join()
 
     def _run(self) -> None:
-        while (work := self._queue.get()) is not None:
-            work()
-            del work  # free the models that the task references
+        is_crowded = self._uses_compute_lock and threading.active_count() > _MANY_THREADS
+        with _short_switch_interval() if is_crowded else nullcontext():
+            while (work := self._queue.get()) is not None:
+                work()
+                del work  # free the models that the task references
 
 
 async def run_in_daemon_thread(function: Callable[[], _T]) -> _T:

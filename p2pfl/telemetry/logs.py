@@ -237,7 +237,7 @@ def configure_logging(
         logger.addHandler(handler)
     if handlers:
         logger.setLevel(logging.INFO)
-        logger.propagate = False  # importing Opacus configures the root logger, which would print each line again
+        logger.propagate = False  # a handler of the root logger would print each line again
     try:
         yield tuple(sinks)
     finally:

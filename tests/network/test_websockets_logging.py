@@ -54,13 +54,9 @@ async def write_after_tls_shutdown() -> None:
 def test_write_to_lost_connection_logs_nothing(
     scenario: Scenario, warning: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert logged_messages(scenario, caplog) == []
-    logger = logging.getLogger("asyncio")
-    logger.removeFilter(websockets._should_log_record)
-    try:
-        assert warning in logged_messages(scenario, caplog)  # control: logged without the filter
-    finally:
-        logger.addFilter(websockets._should_log_record)
+    with websockets.hide_lost_connection_warnings():
+        assert logged_messages(scenario, caplog) == []
+    assert warning in logged_messages(scenario, caplog)
 
 
 def logged_messages(scenario: Scenario, caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -21,7 +21,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import torch
 from torch import nn
 
-from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
+from p2pfl.errors import MissingExtra, ModelError, quiet_import, suppress_warnings
 from p2pfl.learning.dp.per_sample_gradients import PerSampleClipping
 from p2pfl.learning.learner import Loss, as_class_indices, is_classification
 from p2pfl.learning.modules import perturbed_weights
@@ -212,7 +212,7 @@ def _validate_with_opacus(model: nn.Module) -> None:
         MissingExtra: Opacus is not installed.
     """
     try:
-        with suppress_warnings():  # packages imported by Opacus emit warnings
+        with quiet_import():
             from opacus.validators import ModuleValidator
     except ImportError as error:
         raise MissingExtra("privacy", "the packages for differentially private training") from error

@@ -364,6 +364,8 @@ class ComputeWorker:
     def shutdown(self) -> None:
         """Shut down the worker thread without waiting for its current task."""
         self._worker.shutdown(wait=False)
+        if self._hooks.threads():
+            torch.set_num_threads(torch.get_num_threads())  # the worker's count has become the default of new threads
 
     def _copy_learner_state(self, learner: Learner) -> State | None:
         """Copy the learner's state for the next checkpoint, or return None if no state is saved.

@@ -125,16 +125,14 @@ class MdnsDiscovery:
         Raises:
             UsageError: The selected interface does not exist.
         """
-        logger = logging.getLogger("zeroconf")
-        if logger.level == logging.WARNING:  # the library's default; a level set by the user is preserved
-            logger.setLevel(logging.CRITICAL)
         with suppress(OSError):
             # Reject an unknown interface name now. Later, a missing interface may simply have been unplugged.
             list_interfaces(self._interface)
+        logging.getLogger("zeroconf").addFilter(self._should_log)
         try:
             await self._refresh()
         except BaseException:
-            await self._multicast.close()
+            await self._close()
             raise
         self._refresh_task = asyncio.create_task(self._refresh_loop(), name="mdns")
         return self
@@ -149,9 +147,19 @@ class MdnsDiscovery:
                 refresh_task.cancel()
                 await asyncio.wait([refresh_task])
         finally:
-            await self._multicast.close()
+            await self._close()
         if refresh_task is not None and not refresh_task.cancelled():
             refresh_task.result()
+
+    def _should_log(self, record: logging.LogRecord) -> bool:
+        """Hide zeroconf's reports of network trouble, unless the user has changed the library's default level."""
+        return logging.getLogger("zeroconf").level != logging.WARNING or record.levelno >= logging.CRITICAL
+
+    async def _close(self) -> None:
+        try:
+            await self._multicast.close()
+        finally:
+            logging.getLogger("zeroconf").removeFilter(self._should_log)
 
     async def announce(self, announcement: Announcement) -> None:
         """Announce the local peer on the LAN, or update its announcement.

@@ -1,12 +1,14 @@
 """Runs aiohttp applications for untrusted clients, without reading a request body before its headers are checked."""
 
 import logging
+from collections.abc import AsyncIterator
 from typing import Any
 
 from aiohttp import web
 from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import HttpProcessingError
 
+from p2pfl.network.http.websockets import hide_lost_connection_warnings
 from p2pfl.network.limits import TransportLimits
 
 SHUTDOWN_TIMEOUT_S = 0.25  # time allowed for open requests to finish when the server shuts down
@@ -43,6 +45,12 @@ def create_runner(
         logger_name: Name of the logger for server errors. Malformed requests are not logged.
         keep_s: Time for which a connection stays open between requests, if longer than `limits.idle_s`.
     """
+
+    async def while_serving(_: web.Application) -> AsyncIterator[None]:
+        with hide_lost_connection_warnings():
+            yield
+
+    app.cleanup_ctx.append(while_serving)
     logger = logging.getLogger(logger_name)
     logger.addFilter(should_log_record)
     return WebRunner(

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
@@ -91,13 +91,21 @@ class WebSocketLink:
 _LOST_CONNECTION_WARNINGS = ("socket.send() raised exception.", "SSL connection is closed")
 
 
-def _should_log_record(record: logging.LogRecord) -> bool:
-    """Return False for asyncio's log warnings about sending on a lost connection, which this module handles."""
-    return record.msg not in _LOST_CONNECTION_WARNINGS
+@contextmanager
+def hide_lost_connection_warnings() -> Iterator[None]:
+    """Hide asyncio's log warnings about sending on a lost connection, which this module handles.
 
+    In Python 3.11, a TLS transport detects a lost connection late and logs a warning when data is sent on it.
+    """
 
-# In Python 3.11, a TLS transport detects a lost connection late and logs a warning when data is sent on it.
-logging.getLogger("asyncio").addFilter(_should_log_record)
+    def should_log(record: logging.LogRecord) -> bool:
+        return record.msg not in _LOST_CONNECTION_WARNINGS
+
+    logging.getLogger("asyncio").addFilter(should_log)
+    try:
+        yield
+    finally:
+        logging.getLogger("asyncio").removeFilter(should_log)
 
 
 def _describe_close(message: aiohttp.WSMessage) -> str:

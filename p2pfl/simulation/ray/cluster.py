@@ -5,6 +5,7 @@ trusted machines and users, behind a firewall. A cluster that this module starts
 disabled.
 """
 
+import logging
 import os
 import signal
 import socket
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import without_period
+from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.simulation.ray.ship_code import pickle_user_code_by_value
 
 if TYPE_CHECKING:
@@ -53,13 +55,14 @@ def connect_to_cluster(address: str | None = None, cpus: int = 0) -> Iterator["M
     message = missing_ray_message()
     if message:
         raise UsageError(message)
-    import ray
+    with _preserve_process_settings():
+        import ray
 
     if ray.is_initialized():
         with _convert_errors(ray), pickle_user_code_by_value(ray):
             yield ray
         return
-    with _preserve_signal_handlers():
+    with _preserve_process_settings(), _preserve_signal_handlers():
         try:
             with _convert_errors(ray), pickle_user_code_by_value(ray):
                 _connect(ray, address, cpus)
@@ -84,17 +87,8 @@ def _connect(ray: Any, address: str | None, cpus: int) -> None:
                 "--head`, or omit the address to use a local cluster."
             ) from error
         return
-    saved_env = {name: os.environ.get(name) for name in _NO_USAGE_STATS_ENV}
     os.environ |= _NO_USAGE_STATS_ENV
-    try:
-        count = cpus or os.cpu_count() or 1
-        ray.init("local", num_cpus=count, include_dashboard=False, **options)
-    finally:
-        for name, value in saved_env.items():
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value
+    ray.init("local", num_cpus=cpus or os.cpu_count() or 1, include_dashboard=False, **options)
 
 
 def _probe_address(address: str) -> None:
@@ -130,6 +124,21 @@ def _convert_errors(ray: Any) -> Iterator[None]:
         raise NetworkError(
             f"the Ray cluster failed: {message.rstrip('.')}. Check its nodes with `ray status`."
         ) from error
+
+
+@contextmanager
+def _preserve_process_settings() -> Iterator[None]:
+    """Restore the environment, hooks and random generator, which Ray changes when it is imported and connects."""
+    environment, excepthook, record_factory = dict(os.environ), sys.excepthook, logging.getLogRecordFactory()
+    try:
+        with keep_python_rng():
+            yield
+    finally:
+        for name in os.environ.keys() - environment.keys():
+            del os.environ[name]
+        os.environ.update(environment)
+        sys.excepthook = excepthook
+        logging.setLogRecordFactory(record_factory)
 
 
 @contextmanager
