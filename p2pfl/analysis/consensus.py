@@ -9,6 +9,7 @@ import numpy.typing as npt
 from p2pfl.analysis.loading.interface import Measured, schedule_of
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.schedule import Schedule
+from p2pfl.old_names import renamed_getattr
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -170,3 +171,7 @@ def _expected_neighbor_distance(matrix: Floats, covariance: Floats) -> float:
 
 most_kept = max_contraction  # name in release 0.1.0
 predicted_for = predicted_distance_for_run  # name in release 0.1.0
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

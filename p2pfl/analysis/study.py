@@ -5,7 +5,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import combinations
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -26,6 +26,7 @@ from p2pfl.analysis.numeric_settings import parse_numeric_setting
 from p2pfl.analysis.statistics import Paired, RankCorrelation, holm, paired, spearman
 from p2pfl.averaging.algorithms.named import make_algorithm
 from p2pfl.errors import DataError, UsageError
+from p2pfl.old_names import renamed_getattr
 from p2pfl.recipe.from_settings import ATTACK_SETTINGS
 from p2pfl.recipe.recipe import AVERAGING_SETTINGS, Recipe
 from p2pfl.specs import did_you_mean_suffix, plugins
@@ -244,6 +245,8 @@ class Study:
     references = block_baselines  # name in release 0.1.0
     figure = property(lambda self: self.ranking_metric, doc=ranking_metric.__doc__)  # name in release 0.1.0
 
+    beside = property(lambda self: self.reference_runs)  # name in release 0.1.0
+
 
 def study(
     runs: Sequence[Measured], failed: Sequence[Measured] = (), best: str = "", *, color: str = "", panel: str = ""
@@ -420,3 +423,7 @@ def _block_sort_key(values: tuple[Any, ...]) -> tuple[tuple[int, float, str], ..
 
 def _run_name(run: Measured) -> str:
     return str(getattr(run, "folder", "an in-memory run"))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

@@ -15,6 +15,7 @@ from p2pfl.analysis.formats.numbers import is_number as is_number
 from p2pfl.analysis.loading.interface import Measured
 from p2pfl.analysis.statistics import mean_std
 from p2pfl.errors import DataError
+from p2pfl.old_names import renamed_getattr
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -331,3 +332,7 @@ run_figures = final_metrics  # name in release 0.1.0
 readable = format_comparison  # name in release 0.1.0
 without_repeated = drop_constant_columns  # name in release 0.1.0
 references_line = format_baselines  # name in release 0.1.0
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

@@ -9,12 +9,13 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.errors import RecipeError, TopologyError
 from p2pfl.graphs import builders, expander, random_graphs, schedules
 from p2pfl.graphs.schedule import Schedule, cache_schedules
 from p2pfl.graphs.topology import Topology, check_node_limit
+from p2pfl.old_names import renamed_getattr
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
 
 _TopologyOrSchedule = TypeVar("_TopologyOrSchedule", Topology, Schedule)
@@ -236,3 +237,7 @@ def _builder_options(name: str) -> dict[str, inspect.Parameter]:
     if name not in _BUILDERS:
         raise unknown_topology_error(name, NAMES)
     return dict(list(inspect.signature(_BUILDERS[name]).parameters.items())[1:])  # skip the `nodes` parameter
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

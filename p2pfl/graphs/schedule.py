@@ -3,13 +3,14 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import ParamSpec, TypeVar
+from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 import numpy as np
 
 from p2pfl.errors import TopologyError
 from p2pfl.graphs.mixing import mixing_csr, mixing_values
 from p2pfl.graphs.topology import Topology
+from p2pfl.old_names import renamed_getattr
 from p2pfl.types import Seat
 
 _RANDOM_ROUND_CACHE_SIZE = 8  # cache size for resampled topologies, since peers can be a few rounds apart
@@ -146,3 +147,7 @@ def cache_per_topology(schedule: Schedule, make: Callable[[Topology], _Result]) 
     """
     cached = lru_cache(schedule.period or 1)(lambda round: make(schedule.at(round)))
     return lambda round: cached(round % schedule.period if schedule.period else round)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

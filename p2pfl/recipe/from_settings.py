@@ -94,6 +94,8 @@ class RequestedSettings:
         # With `auto`, an explicit default prevents a choice. Earlier releases cannot take part in such a run anyway.
         return RequestedSettings(requested if is_auto(recipe.model) else drop_new_defaults(requested))
 
+    of = from_arguments  # name in release 0.1.0
+
 
 def build_network_recipe(settings: Mapping[str, Any]) -> NetworkRecipe:
     """Build a network's recipe from settings, using defaults for the rest.

@@ -16,6 +16,7 @@ from p2pfl.graphs.sample_weighting import fedavg_weights, sample_weighted_row
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
+from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import html_table, pluralize
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.checks import NON_AVERAGING_ALGORITHMS
@@ -297,3 +298,7 @@ def learning_rate_increase_warning(old_recipe: NetworkRecipe, new_recipe: Networ
         f"computed for {pluralize(old_recipe.rounds, 'round')} and now spans {new_recipe.rounds}. The model may "
         f"temporarily get worse. To avoid this, start a new run with rounds = {new_recipe.rounds}."
     )
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

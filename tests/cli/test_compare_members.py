@@ -6,7 +6,7 @@ import pytest
 import torch
 from rich.console import Console
 
-from p2pfl.cli.demo.compare_members import compare_members, figures, verdict
+from p2pfl.cli.demo.compare_members import compare_members, figures, paired_verdict
 from p2pfl.cli.demo.gains_table import print_gains
 from p2pfl.cli.demo.scenarios import SCENARIOS
 from p2pfl.data.examples import NO_CLASS, Data, Examples
@@ -28,7 +28,7 @@ from p2pfl.data.examples import NO_CLASS, Data, Examples
 )
 def test_verdict_requires_statistical_significance(gained, lost, expected):
     together = torch.tensor([True] * gained + [False] * lost + [True] * 100)
-    assert verdict(together, torch.cat([~together[:-100], together[-100:]])) == expected
+    assert paired_verdict(together, torch.cat([~together[:-100], together[-100:]])) == expected
 
 
 def test_binary_metrics_include_auc_sensitivity_and_specificity():

@@ -24,6 +24,7 @@ from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
 from p2pfl.errors import DataError
+from p2pfl.old_names import renamed_getattr
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -346,3 +347,7 @@ def _add_legend(fig: Figure, panel: Axes, always: bool = False) -> None:
 
 against = plot_curves  # name in release 0.1.0
 one_run = plot_peer_accuracy  # name in release 0.1.0
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

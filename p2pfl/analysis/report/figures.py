@@ -14,6 +14,7 @@ from p2pfl.analysis.plots.label_counts import plot_label_counts
 from p2pfl.analysis.plots.style import CaptionedFigure
 from p2pfl.analysis.study import Study
 from p2pfl.errors import DataError
+from p2pfl.old_names import renamed_getattr
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -179,3 +180,7 @@ def _peer_coverage_note(curve: "pd.DataFrame") -> str:
 
 of_run = plot_run  # name in release 0.1.0
 of_study = plot_study  # name in release 0.1.0
+
+
+if not TYPE_CHECKING:
+    __getattr__ = renamed_getattr(__name__)

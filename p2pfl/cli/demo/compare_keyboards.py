@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from p2pfl.cli.demo.compare_members import verdict
+from p2pfl.cli.demo.compare_members import paired_verdict
 from p2pfl.data.examples import Data
 from p2pfl.data.sources.load import load_data
 from p2pfl.learning.inference.keyboard import Keyboard, WordCounts
@@ -41,5 +41,7 @@ def compare_keyboards(data: str | Data, holder: str, together: Path, alone: Path
     result: dict[str, Any] = {"trained_on": len(writer_data.train), "tested_on": len(test)}
     result |= {name: {"accuracy": float(hits.double().mean())} for name, hits in correct.items()}
     if "alone" in correct:
-        result["verdict"] = verdict(correct["together"], correct["alone"], sample_groups(test, dataset.preparation))
+        result["verdict"] = paired_verdict(
+            correct["together"], correct["alone"], sample_groups(test, dataset.preparation)
+        )
     return result
