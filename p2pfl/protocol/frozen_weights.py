@@ -3,22 +3,27 @@
 Frozen parameters are omitted if all members train the same parameters. Their digest is then compared once, and a peer
 with different values receives the network's values with its first model. They are included if a member trains different
 parameters, may unfreeze them later, or runs release 0.1.0, which does not distinguish frozen parameters.
+
+The buffers of frozen layers are never sent, so a peer whose buffers differ cannot take part.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from p2pfl.printable import printable
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
 
 
 @dataclass(frozen=True)
 class FrozenWeights:
-    """The digests and size that describe a model's frozen parameters. All fields are empty if there are none."""
+    """The digests and size that describe a model's frozen parameters and buffers. Fields are empty without them."""
 
     trained: str = ""  # layout digest of the parameters that may be trained in the run
     complete: str = ""  # layout digest of all parameters
     bytes: int = 0  # serialized size of the model, including its frozen parameters
     digest: str = ""  # digest of the frozen values; empty if they are sent with every model
+    buffers: str = ""  # digest of the buffers of frozen layers, as "names:values"
+    revision: str = ""  # the hub's `repository@commit` from which the weights were loaded, if it is known
 
     def must_be_sent(self, ready_messages: Iterable[ModelReady], *, has_old_release: bool) -> bool:
         """Return whether frozen parameters must be sent with every model in a run with the given peers.
@@ -39,6 +44,22 @@ class FrozenWeights:
     def matches_run(self, running: RunDescriptor) -> bool:
         """Return whether this model and the run agree on whether frozen parameters are sent with every model."""
         return not self.complete or bool(self.digest) == bool(running.frozen)
+
+    def buffers_error(self, running: RunDescriptor) -> str:
+        """Return an error message if the run's weights would be combined with buffers that do not belong to them."""
+        if running.buffers:  # peers that freeze different layers have digests that cannot be compared
+            has_same_names = self.buffers.partition(":")[0] == running.buffers.partition(":")[0]
+            differs = has_same_names and self.buffers != running.buffers
+        else:  # earlier releases send no digest, but other frozen parameters reveal another revision
+            differs = bool(self.buffers and self.revision) and not running.init_from and self.digest != running.frozen
+        if not differs:
+            return ""
+        local, remote = (f" ({printable(text)})" if text else "" for text in (self.revision, running.revision))
+        fix = "Give every peer the same --init file" if running.init_from else "Load the same revision on every peer"
+        return (
+            f"this peer's pretrained weights{local} differ from the network's{remote}, and the buffers of frozen "
+            f"layers, such as BatchNorm statistics, are not sent. {fix}, or start all peers with --buffers mix."
+        )
 
 
 NO_FROZEN_WEIGHTS = FrozenWeights()

@@ -38,6 +38,7 @@ class InitialWeights:
     frozen: str  # digest of the frozen parameters, as in `FrozenWeights.digest`
     may_send: bool
     load: Callable[[bool], Vector] | None  # for the driver, and None after the call; see `LoadInitialWeights`
+    buffers: str = ""  # as in `FrozenWeights.buffers`
 
     def proof(self, peer: PeerId) -> bytes:
         """Return the value with which `peer` shows that it has these weights. Other peers cannot reuse the value."""
@@ -64,12 +65,20 @@ def select_initial_weights(
     """
     if running.start > 0:  # the checkpoints take precedence, and this peer may have none
         resumed = (ready.frozen for ready in members.values() if ready.round == running.start and ready.frozen)
-        return structs.replace(running, frozen=next(resumed, local.frozen if local else running.frozen))
+        frozen = next(resumed, local.frozen if local else running.frozen)
+        buffers = (
+            ready.buffers for ready in members.values() if (ready.round, ready.frozen) == (running.start, frozen)
+        )
+        return structs.replace(running, frozen=frozen, buffers=next(buffers, ""), revision="")
     for peer, ready in members.items():
         if ready.init:
-            return structs.replace(running, init=ready.init, frozen=ready.frozen, init_from=peer)
+            return structs.replace(
+                running, init=ready.init, frozen=ready.frozen, buffers=ready.buffers, revision="", init_from=peer
+            )
     if local is not None and not local.lacking(members):
-        return structs.replace(running, init=local.digest, frozen=local.frozen, init_private=True)
+        return structs.replace(
+            running, init=local.digest, frozen=local.frozen, buffers=local.buffers, revision="", init_private=True
+        )
     return running
 
 

@@ -172,6 +172,8 @@ class RunDescriptor(msgspec.Struct, frozen=True):
         init_private: Whether the run starts from weights that all initial members have but none may send. A peer can
             then only join if it has them too.
         opener: ID of the member that held and started the run, and may end it, or empty.
+        buffers: Digest of the buffers of frozen layers, which all members must have. Empty for earlier releases.
+        revision: The hub's `repository@commit` of the pretrained weights, or empty. It is reported, but not compared.
     """
 
     settings: Settings
@@ -190,6 +192,8 @@ class RunDescriptor(msgspec.Struct, frozen=True):
     init_from: ShortText = ""
     init_private: bool = False
     opener: ShortText = ""
+    buffers: ShortText = ""
+    revision: Text = ""
 
 
 class Hello(msgspec.Struct, frozen=True, tag=1):
@@ -267,6 +271,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
             verify it.
         frozen: Digest of the frozen parameters that belong to `init` or to the sender's checkpoint, or empty.
         sums_in_groups: Whether the sender's release divides a secure sum of many members into groups.
+        buffers: Digest of the buffers of frozen layers that belong to `init` or to the sender's checkpoint, or empty.
     """
 
     fingerprint: ShortText
@@ -285,6 +290,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
     init_proof: Digest = b""
     frozen: ShortText = ""
     sums_in_groups: bool = False
+    buffers: ShortText = ""
 
 
 class Start(msgspec.Struct, frozen=True, tag=4, omit_defaults=True):

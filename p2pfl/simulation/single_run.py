@@ -16,6 +16,7 @@ from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
 from p2pfl.errors import TrainingError, UsageError
+from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.printable import pluralize
 from p2pfl.recipe.from_settings import build_recorded_recipe
 from p2pfl.recipe.recipe import learning_rate_increase_warning
@@ -33,13 +34,13 @@ from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialS
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
-from p2pfl.storage.models.model_files import read_checkpoint_metadata
+from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import SimulationSummary, describe_personalization
 from p2pfl.telemetry.trackers.tracker import Tracker
-from p2pfl.vectors.layout import ModelLayout
+from p2pfl.vectors.layout import ModelLayout, load_constants
 
 _MAX_LOGGED_PEER_ROUNDS = (
     50_000  # maximum peers × rounds for which events.jsonl records every event (100 bytes or more each)
@@ -74,10 +75,13 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         UsageError: The engine cannot run the problem, the folder is not writable, or there is nothing to resume.
         TrainingError: The training loss is not finite.
     """
-    layout = problem.recipe.model_layout(problem.build())
+    layout = problem.recipe.model_layout(module := problem.build())
     if options.engine is not None and not is_built_in_engine(options.engine):
         layout = layout.whole or layout  # the layout that custom engines written for release 0.1.0 expect
     begin, steps, previous_summary = _load_starting_state(problem, options, layout)
+    if revision := hub_revision(module):
+        problem = replace(problem, revision=revision)
+    del module
     if begin.round:
         problem = _with_frozen_parameters(problem, layout)
     problem, record_warnings = _with_training_record(problem, options)
@@ -253,9 +257,12 @@ def _summary_without_new_rounds(
 
 
 def _with_frozen_parameters(problem: Problem, layout: ModelLayout) -> Problem:
-    """Return a copy of the problem whose models are built with the layout's frozen parameter values."""
+    """Return a copy of the problem whose models are built with the layout's frozen parameters and buffers."""
     return (
-        replace(problem, build=partial(_build_with_frozen_parameters, problem.build, layout.frozen))
+        replace(
+            problem,
+            build=partial(_build_with_frozen_parameters, problem.build, {**layout.frozen, **constant_buffers(layout)}),
+        )
         if layout.frozen
         else problem
     )
@@ -264,8 +271,10 @@ def _with_frozen_parameters(problem: Problem, layout: ModelLayout) -> Problem:
 def _build_with_frozen_parameters(build: Callable[[], nn.Module], frozen: Mapping[str, torch.Tensor]) -> nn.Module:
     module = build()
     with torch.no_grad():
-        for name, tensor in frozen.items():
-            module.get_parameter(name).copy_(tensor)
+        for name, tensor in module.named_parameters():
+            if name in frozen:
+                tensor.copy_(frozen[name])
+    load_constants(module, frozen)
     return module
 
 

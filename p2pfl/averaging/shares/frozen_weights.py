@@ -8,6 +8,7 @@ import hashlib
 from collections.abc import Mapping
 
 import torch
+from torch import nn
 
 from p2pfl.vectors.layout import ModelLayout, Vector
 
@@ -98,3 +99,33 @@ def frozen_parameters_digest(tensors: Mapping[str, torch.Tensor]) -> str:
         digest.update(f"{name} {list(tensor.shape)} {tensor.dtype}\n".encode())
         digest.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
     return digest.hexdigest()
+
+
+def frozen_buffers(model: nn.Module, shared: ModelLayout, model_layout: ModelLayout) -> dict[str, torch.Tensor]:
+    """Return the buffers that are never sent but belong to weights that all peers have in common, without copying.
+
+    These are the constant buffers of frozen layers, and fixed BatchNorm statistics. A layer without parameters counts
+    as part of its parent. Other buffers, such as a site's input scales or a step counter, may differ between peers.
+    """
+    sent, in_vector, saved = dict(shared.tensors), dict(model_layout.tensors), model.state_dict(keep_vars=True)
+    local = {id(saved[name]) for name in in_vector if name not in sent and name in saved}
+    found = {}
+    for name, buffer in model.named_buffers():
+        is_counter = not buffer.is_floating_point() and buffer.numel() == 1
+        if name in sent or name not in saved or is_counter or buffer.layout != torch.strided:
+            continue
+        layer = model.get_submodule(path := name.rpartition(".")[0])
+        if name in in_vector and getattr(layer, "track_running_stats", True):
+            continue  # a local buffer that training may change
+        while not (parameters := list(model.get_submodule(path).parameters())):
+            path = path.rpartition(".")[0]
+        is_fixed = hasattr(layer, "running_var") or not any(parameter.requires_grad for parameter in parameters)
+        if is_fixed and local.isdisjoint(map(id, parameters)):
+            found[name] = buffer.detach()
+    return found
+
+
+def frozen_buffers_digest(buffers: Mapping[str, torch.Tensor]) -> str:
+    """Return a hash of the buffers' names and a hash of their contents, joined by a colon, or "" if there are none."""
+    names = hashlib.blake2b(" ".join(buffers).encode(), digest_size=8).hexdigest()
+    return f"{names}:{frozen_parameters_digest(buffers)}" if buffers else ""

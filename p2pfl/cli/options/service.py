@@ -2,6 +2,7 @@
 
 import getpass
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -22,8 +23,11 @@ from p2pfl.errors import DataError, P2pflError, UsageError
 from p2pfl.printable import shell_join, shell_quote, without_period
 
 SERVICE_ENV_VAR = "P2PFL_SERVICE"  # environment variable that holds the service manager's name inside a service
-# Copied to the service, so that it finds its modules and GPU, and dials the same hosts directly.
-_INHERITED_ENV_VARS = ("PYTHONPATH", "CUDA_VISIBLE_DEVICES", "NO_PROXY", "no_proxy")
+# Copied to the service, so that it finds its modules, caches and GPU, and dials the same hosts directly.
+_INHERITED_ENV_VARS = ("PYTHONPATH", "CUDA_VISIBLE_DEVICES", "NO_PROXY", "no_proxy", "XDG_CACHE_HOME")
+# Hugging Face's HF_* variables are copied too, except for secrets. A path to a token and a switch are not secret.
+_SECRET_NAME = re.compile(r"(?<!DISABLE_IMPLICIT)_(TOKEN|SECRET|PASSWORD|KEY)(?!IZER|S?_PATH$)")
+_URL_LOGIN = re.compile(r"://[^/]*@")
 _SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")  # exists if the machine was booted with systemd, see sd_booted(3)
 _COMMAND_TIMEOUT_S = STOP_TIMEOUT_S + 30  # timeout per command; a restart waits until the old peer has saved its model
 
@@ -78,6 +82,8 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
     from p2pfl.storage.files.home import home
 
     proxy = configured_proxy()
+    hub = {name: value for name, value in sorted(os.environ.items()) if name.startswith("HF_") and value}
+    secrets = [name for name, value in hub.items() if _SECRET_NAME.search(name) or _URL_LOGIN.search(value)]
     manager = "launchd" if sys.platform == "darwin" and shutil.which("launchctl") else "systemd"
     manual_hint = f"configure this machine's service manager to run  {shell_join([*_p2pfl_command(), *arguments])}"
     if manager == "systemd" and not shutil.which("systemctl"):
@@ -93,6 +99,7 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
             "P2PFL_HOME": str(home().absolute()),
             SERVICE_ENV_VAR: manager,
             **{name: os.environ[name] for name in _INHERITED_ENV_VARS if os.environ.get(name)},
+            **{name: value for name, value in hub.items() if name not in secrets},
             **({"HTTPS_PROXY": f"http://{proxy.address}"} if proxy is not None and proxy.address else {}),
         },
     )
@@ -105,6 +112,11 @@ def install_service(network: str, peer: str, arguments: Sequence[str]) -> tuple[
         raise UsageError(f"{without_period(error)}. {hint}") from error
     if proxy is not None and proxy.login:  # other users can read a service file
         commands["proxy"] = "the password was not saved. Add it to HTTPS_PROXY in the service's environment."
+    if secrets:
+        commands["secrets"] = (
+            f"other users can read a service's environment, so it lacks {', '.join(secrets)}. If the model needs a "
+            "token, run  hf auth login"
+        )
     return service.name, commands
 
 

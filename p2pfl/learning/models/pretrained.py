@@ -1,9 +1,10 @@
 """Builds image models from the pretrained backbones of timm, with augmentation and a cache of frozen features."""
 
 import hashlib
-import warnings
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -11,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from p2pfl.errors import MissingExtra, ModelError
+from p2pfl.errors import MissingExtra, ModelError, quiet_import, suppress_warnings
 from p2pfl.recipe.size_limits import parse_model_width, require_memory
 
 OPTIONS = ("unfreeze", "size", "augment")
@@ -42,6 +43,7 @@ class PretrainedModel(nn.Module):
 
     mean: torch.Tensor
     std: torch.Tensor
+    source = ("", 0)  # the hub revision, and the checksum of the frozen weights as they were loaded from it
 
     def __init__(self, backbone: Any, size: int, outputs: int, augment: str) -> None:
         super().__init__()
@@ -119,7 +121,7 @@ def is_pretrained_name(name: str) -> bool:
         MissingExtra: The name is that of a ResNet, and timm is not installed.
     """
     try:
-        with warnings.catch_warnings(action="ignore"):  # older versions of timm use deprecated parts of torch
+        with quiet_import():  # older versions of timm use deprecated parts of torch
             import timm
     except ImportError as error:
         if name.startswith("resnet"):
@@ -150,10 +152,63 @@ def build_pretrained(
     if size != default and (config.fixed_input_size or not 32 <= size <= _MAX_SIZE):
         sizes = native if config.fixed_input_size else f"32 to {_MAX_SIZE}"
         raise ModelError(f"model {name} does not support size={size}. Use a size of {sizes}.")
-    source = {"file": _fetch_weights(name, config.hf_hub_id or ""), "custom_load": False} if downloads else {}
+    file = _fetch_weights(name, config.hf_hub_id or "") if downloads else ""
+    supported = size if size == native else _next_supported_size(name, size)
+    if supported != size and "size" in options:
+        raise ModelError(
+            f"model {name} does not support size={size}, which is too small or does not divide into its patches. Use "
+            f"size={supported}."
+        )
+    source = {"file": file, "custom_load": False} if downloads else {}
     backbone: Any = timm.create_model(name, downloads, pretrained_cfg_overlay=source, num_classes=0)
     _freeze(backbone, unfreeze)
-    return PretrainedModel(backbone, size, outputs, augment)
+    model = PretrainedModel(backbone, supported, outputs, augment)
+    if file:  # the cache keeps each revision in a folder that is named after its commit
+        model.source = f"{config.hf_hub_id}@{Path(file).parent.name}", _frozen_checksum(backbone)
+    return model
+
+
+@lru_cache
+def _next_supported_size(name: str, size: int) -> int:
+    """Return `size` if a backbone accepts it, or else the next size that suits its minimum size and its patches.
+
+    Most models declare neither, so sizes are tried on a copy without weights.
+    """
+    import timm
+
+    def accepts(side: int) -> bool:
+        with suppress(Exception):  # each architecture fails in its own way
+            backbone(torch.empty(1, 3, side, side))
+            return True
+        return False
+
+    config: Any = timm.get_pretrained_cfg(name)
+    native, smallest = int(config.input_size[-1]), max(size, *(config.min_input_size or (0,)))
+    # Only the first call gets here, so it must not use up random numbers of the model that is being built.
+    with torch.random.fork_rng(devices=[]), torch.no_grad(), suppress_warnings():
+        for device in ("meta", "cpu"):  # a few models need real values
+            with torch.device(device), suppress(RuntimeError):
+                backbone = timm.create_model(name, num_classes=0).eval()
+                if accepts(size):
+                    return size
+                if accepts(native):
+                    sides = range(smallest, _MAX_SIZE + 1)
+                    return next((s for s in sides if (s % 14 == 0 or s % 16 == 0) and accepts(s)), native)
+    return native
+
+
+def hub_revision(model: nn.Module) -> str:
+    """Return the `repository@commit` from which `build_pretrained` loaded the backbone of a model, or ""."""
+    for module in model.modules():
+        if isinstance(module, PretrainedModel):
+            revision, checksum = module.source  # a checkpoint, an --init file or a peer may have replaced the weights
+            return revision if checksum == _frozen_checksum(module.backbone) else ""
+    return ""
+
+
+def _frozen_checksum(backbone: nn.Module) -> int:
+    frozen = (parameter for parameter in backbone.parameters() if not parameter.requires_grad)
+    return sum(int(parameter.float().view(torch.int32).sum(dtype=torch.int32)) for parameter in frozen)
 
 
 def _freeze(backbone: Any, unfreeze: str) -> None:

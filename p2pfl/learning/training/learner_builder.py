@@ -46,6 +46,7 @@ from p2pfl.learning.decision import compute_decision_weights
 from p2pfl.learning.learner import Loss, Metric
 from p2pfl.learning.models.named import adapt_model_spec, build_model, data_profile
 from p2pfl.learning.models.next_word import top3_accuracy
+from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.model_data import with_input_form
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
@@ -82,6 +83,7 @@ class LearnerBuilder:
     mixed_precision: str = ""  # see `TorchLearner`
     reports_file_notes: bool = False  # whether `notes` includes those from reading the data
     loaded: Data | None = field(default=None, init=False)
+    _revision: Callable[[], str] = field(default=str, init=False)  # of the last model, whose weights may be replaced
     local_schema: LocalSchema | None = field(default=None, init=False)  # the schema of the local data
     kept: Mapping[str, Scale] = field(default_factory=dict, init=False)  # scales that the network agreed on earlier
     notes: tuple[str, ...] = field(default=(), init=False)  # notes about the last conversion of the data
@@ -386,6 +388,7 @@ class LearnerBuilder:
             mixed_precision=self.mixed_precision,
         )
         self.loaded, self.plan = with_input_form(data, learner.training_examples), learner.plan
+        self._revision = partial(hub_revision, learner.model) if hub_revision(learner.model) else str
         attach_metrics(learner, self.metrics, validation_set or None)
         return learner
 
@@ -422,7 +425,7 @@ class LearnerBuilder:
         metadata = self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
         counted = self.loaded if self.part is None else self.read()  # partitions share the test set of the whole
         weights = compute_decision_weights(counted, metadata.labels, self.recipe)
-        return msgspec.structs.replace(metadata, decision_weights=weights)
+        return msgspec.structs.replace(metadata, decision_weights=weights, revision=self._revision() or msgspec.UNSET)
 
     def label_counts(self) -> dict[str, int]:
         """Return the number of training samples per class name.

@@ -1,12 +1,12 @@
 """Reads a peer's `--init` file, and loads its weights into the learner once the run has selected them."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import torch
 
 from p2pfl.averaging.peer_averaging import PeerAverager
-from p2pfl.averaging.shares.frozen_weights import frozen_parameters_digest, replace_frozen
+from p2pfl.averaging.shares.frozen_weights import frozen_buffers_digest, frozen_parameters_digest, replace_frozen
 from p2pfl.learning.learner import Learner
 from p2pfl.printable import format_names
 from p2pfl.protocol.initial_weights import InitialWeights
@@ -16,11 +16,20 @@ from p2pfl.vectors.layout import Vector, vector_digest
 
 
 def read_initial_weights(
-    path: Path, learner: Learner, averaging: PeerAverager, warn: Callable[[str], None], *, may_send: bool
+    path: Path,
+    learner: Learner,
+    averaging: PeerAverager,
+    frozen_buffers: Mapping[str, torch.Tensor],
+    warn: Callable[[str], None],
+    *,
+    may_send: bool,
 ) -> InitialWeights:
     """Read and check a weights file without changing the learner, or raise `ModelError` if it does not fit."""
     layout, shared = learner.layout, averaging.shared
     weights = read_weights(path, layout)
+    buffers_digest = frozen_buffers_digest(
+        {name: weights.get(name, own).to(own.dtype) for name, own in frozen_buffers.items()}
+    )
     initial = torch.cat([weights.pop(name).reshape(-1) for name, _ in layout.tensors])
 
     def load(is_used: bool) -> Vector:
@@ -44,4 +53,4 @@ def read_initial_weights(
         return vector
 
     frozen_digest = frozen_parameters_digest({name: weights[name] for name in layout.frozen})
-    return InitialWeights(vector_digest(shared.extract(initial)), frozen_digest, may_send, load)
+    return InitialWeights(vector_digest(shared.extract(initial)), frozen_digest, may_send, load, buffers_digest)

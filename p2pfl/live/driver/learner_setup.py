@@ -12,7 +12,13 @@ from torch import nn
 
 from p2pfl.averaging.optimizers.losses import AUTO
 from p2pfl.averaging.peer_averaging import PeerAverager
-from p2pfl.averaging.shares.frozen_weights import complete_layout, frozen_parameters_digest, without_frozen
+from p2pfl.averaging.shares.frozen_weights import (
+    complete_layout,
+    frozen_buffers,
+    frozen_buffers_digest,
+    frozen_parameters_digest,
+    without_frozen,
+)
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
 from p2pfl.data.from_python import to_learner_datasets
@@ -32,6 +38,7 @@ from p2pfl.learning.learner import (
     ScheduleFactory,
     SupportsExcludingFrozen,
 )
+from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step_correction import SupportsStepCorrection
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
@@ -311,10 +318,15 @@ class LearnerSetup:
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
+        buffers = {}
+        if isinstance(learner, TorchLearner):
+            buffers = frozen_buffers(learner.model, shared.layout, learner.layout)
+            revision = hub_revision(learner.model)
+            frozen = replace(frozen, buffers=frozen_buffers_digest(buffers), revision=revision)
         initial = None
         if self.init is not None and self.resumed is None and self.check_initial_model(recipe)[0]:
             may_send = self.share_init or not (recipe.secure or recipe.privacy)
-            initial = read_initial_weights(self.init, learner, averaging, self.warn, may_send=may_send)
+            initial = read_initial_weights(self.init, learner, averaging, buffers, self.warn, may_send=may_send)
         return Prepared(
             settings=settings,
             fingerprint=recipe.fingerprint,

@@ -17,6 +17,7 @@ from contextlib import suppress
 
 from p2pfl.errors import ProtocolError
 from p2pfl.events import INCOMPATIBLE, Finished, Started, StateChanged, Told, Warned
+from p2pfl.printable import printable
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
 from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, unused_weights_warning
 from p2pfl.protocol.membership.membership import MembershipLayer
@@ -367,6 +368,8 @@ class Lifecycle:
             return [load]
         if running.init_private and not (same_init or prepared.round):
             return self.fail(NEEDS_SAME_FILE_ERROR, "run differs")
+        if text := prepared.frozen.buffers_error(running):
+            return self.fail(text, "run differs")
         report = self._report_initial_weights(prepared, running, is_late=not is_initial_member)
         can_start = is_initial_member and same_init and prepared.vector is not None
         effects = report + self._create_rounds(prepared, running, now, can_start=can_start)
@@ -377,6 +380,9 @@ class Lifecycle:
         """Report whose initial weights the run starts from, and warn if this peer's weights are not used."""
         owner = self._disseminator.display_name(running.init_from) if running.init_from else ""
         effects: list[Effect] = []
+        if running.revision:
+            text = f"the run uses the pretrained weights {printable(running.revision)}"
+            effects.append(Emit(Told(peer=self._id, text=text)))
         if owner and not is_late:
             event = Warned if self._lobby.has_competing_weights() else Told
             effects.append(Emit(event(peer=self._id, text=f"the run starts from the initial weights of {owner}")))

@@ -315,6 +315,8 @@ class Lobby:
             prepared.frozen.digest,
             dict(prepared.code),
             opener=self.opener,
+            buffers=prepared.frozen.buffers,
+            revision=prepared.frozen.revision,
         )
         initial = prepared.initial
         running = select_initial_weights(running, initial, {peer: ready_by_peer[peer] for peer in chosen})
@@ -339,7 +341,8 @@ class Lobby:
         self.prepared, prepared = None, replace(prepared, initial=replace(initial, load=None))
         if not initial.matches_run(running):
             return LoadInitialWeights(prepared, initial.load, False, ())
-        prepared = replace(prepared, init=initial.digest, frozen=replace(prepared.frozen, digest=initial.frozen))
+        frozen = replace(prepared.frozen, digest=initial.frozen, buffers=initial.buffers, revision="")
+        prepared = replace(prepared, init=initial.digest, frozen=frozen)
         recipients = initial.lacking({peer: self._ready_messages.get(peer) for peer in members})
         is_sent = running.start == 0 and initial.may_send  # otherwise all members have them, or another one sends them
         return LoadInitialWeights(prepared, initial.load, True, recipients if is_sent else ())
@@ -497,6 +500,7 @@ class Lobby:
             init=offered.digest if offered else "",
             init_proof=initial.proof(self._me) if initial else b"",
             frozen=offered.frozen if offered else prepared.frozen.digest if prepared.round else "",
+            buffers=offered.buffers if offered else prepared.frozen.buffers if prepared.round else "",
         )
         model_fields = prepared.lobby_fingerprint, prepared.layout, prepared.tensors, prepared.data, prepared.round
         layouts = prepared.frozen.trained, prepared.frozen.complete, dict(prepared.code)

@@ -61,6 +61,7 @@ class Problem:
         legacy: Whether the data was loaded as an earlier release did, because that release started the run.
         record_ids: The IDs of the run's `TrainingRecord`.
         validation_parts: The indices into `data.train` of each peer's validation samples, if there are any.
+        revision: The hub revision of the pretrained weights, if it is known.
     """
 
     recipe: Recipe
@@ -80,13 +81,16 @@ class Problem:
     legacy: bool = False
     record_ids: frozenset[str] = frozenset()
     validation_parts: tuple[Indices, ...] = ()
+    revision: str = ""
 
     def save_model(self, path: Path, vector: torch.Tensor, layout: ModelLayout, round: int, peer: str = "") -> None:
         """Save a model of the run, and link the file to the training record. May raise `OSError`."""
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
         split = "legacy" if self.legacy else "current"
         weights = compute_decision_weights(self.data, metadata.labels, self.recipe)
-        metadata = msgspec.structs.replace(metadata, peer=peer, split=split, decision_weights=weights)
+        metadata = msgspec.structs.replace(
+            metadata, peer=peer, split=split, decision_weights=weights, revision=self.revision or msgspec.UNSET
+        )
         if self.recipe.privacy is not None:
             metadata = msgspec.structs.replace(metadata, privacy=SIMULATED)
         save_model(path, vector, layout, metadata)

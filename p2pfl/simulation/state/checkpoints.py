@@ -27,6 +27,7 @@ from p2pfl.specs import parse_name, plugins
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.models.model_files import (
     CheckpointMetadata,
+    constant_buffers,
     read_checkpoint_metadata,
     read_extra_tensors,
     read_layout,
@@ -78,6 +79,7 @@ def write(
     extra_tensors = dict(memory or {})
     if layout.frozen:
         extra_tensors[_FROZEN_PARAMETERS_KEY] = torch.cat([tensor.reshape(-1) for tensor in layout.frozen.values()])
+        extra_tensors |= {key: buffer.cpu().contiguous() for key, buffer in _frozen_buffers(layout).items()}
     save_model(
         checkpoint_path(folder),
         vectors.contiguous().view(-1),
@@ -158,7 +160,15 @@ def read(
         parts = torch.split(frozen, [tensor.numel() for tensor in layout.frozen.values()])
         for tensor, values in zip(layout.frozen.values(), parts, strict=True):
             tensor.copy_(values.view_as(tensor))
+    for key, buffer in _frozen_buffers(layout).items():
+        buffer.copy_(memory.pop(key, buffer))
     return InitialState(checkpoint.round, vectors, memory)
+
+
+def _frozen_buffers(layout: ModelLayout) -> dict[str, torch.Tensor]:
+    """Return the buffers that are saved with the frozen parameters, by checkpoint key. Engines save integer buffers."""
+    buffers = constant_buffers(layout) if layout.frozen else {}
+    return {f"{_FROZEN_PARAMETERS_KEY} {name}": each for name, each in buffers.items() if each.is_floating_point()}
 
 
 def write_digests(folder: Path, digests: Mapping[str, str]) -> None:

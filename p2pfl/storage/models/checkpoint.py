@@ -211,7 +211,8 @@ def _read_contents(path: Path, layout: ModelLayout) -> CheckpointContents:
         metadata = file.framing.metadata
         checkpoint = decode_metadata(path, metadata, CheckpointMetadata)
         for name, values in constants.items():
-            if checkpoint.pretrained and values.shape == buffers[name].shape:  # they came from the --init file
+            # They came from the --init file, or belong to frozen weights whose source may have changed since.
+            if (checkpoint.pretrained or layout.frozen) and values.shape == buffers[name].shape:
                 buffers[name].copy_(values)
         return CheckpointContents(
             checkpoint,

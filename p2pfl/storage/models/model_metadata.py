@@ -80,6 +80,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         decision_weights: A factor for each class's probability, applied to choose the predicted class (see
             `learning.decision`). Unset if the most likely class is predicted.
         privacy: The protection by privacy noise. Unset without noise, and in the files of earlier releases.
+        revision: The hub's `repository@commit` from which the pretrained weights were loaded, if it is known.
     """
 
     model: str = ""
@@ -96,6 +97,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     split: str | msgspec.UnsetType = msgspec.UNSET
     decision_weights: tuple[Annotated[float, msgspec.Meta(ge=1)], ...] | msgspec.UnsetType = msgspec.UNSET
     privacy: ModelPrivacy | msgspec.UnsetType = msgspec.UNSET
+    revision: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def protection(self) -> ModelPrivacy | None:
