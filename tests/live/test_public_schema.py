@@ -160,6 +160,8 @@ def messages_until_first_model(messages: list[Message], public: set[str]) -> set
     for message in messages[: first + 1]:
         if isinstance(message, Hello | ModelReady | Start | ModelOffer):
             fields = {key: value for key, value in msgspec.structs.asdict(message).items() if key not in public}
+            if isinstance(message, Hello):
+                fields.pop("digest")  # of the membership table, whose ids are random
             transcript.add(msgspec.json.encode([type(message).__name__, fields]))
         else:  # these depend on timing, and carry only ids, addresses and round numbers
             is_connectivity_check = isinstance(message, Extension) and message.kind in (

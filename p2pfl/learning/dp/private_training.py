@@ -186,7 +186,7 @@ class PrivateTraining:
         self._renew_draws()
         if is_batched and batch is not None and not self.dp_sgd.isolates_samples:
             try:
-                self.dp_sgd.step(*batch, self._monitor_draws(interrupts=True))
+                self.dp_sgd.step(batch[0], batch[1], self._monitor_draws(interrupts=True))
                 return
             except DrawInBatch:  # the model has become random, for example after a warm-up
                 self.dp_sgd.close()
