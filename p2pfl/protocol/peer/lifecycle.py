@@ -292,6 +292,11 @@ class Lifecycle:
         ]
         if self._lobby.running is not None:
             return effects + self._enter_run(now)
+        linked = self._messenger.connected_members() if prepared.frozen.digest else ()
+        if any(self._messenger.is_release_0_1_0(member.peer) for member in linked):
+            effects += self.update_lobby(now)
+            if self._lobby.prepared is None:
+                return effects  # it is rebuilt with its frozen parameters, and that release would report a mismatch
         return [*effects, *self._messenger.broadcast(self._lobby.ready_message(prepared)), *self.update_lobby(now)]
 
     def broadcast_masked_scales(self, contribution: ScalesMasked, now: float) -> list[Effect]:
