@@ -124,11 +124,8 @@ def _on_three_peers(call):
 
 def peers(p2pfl):
     p2pfl.create_network("study")
-    _on_three_peers(
-        lambda name: p2pfl.Peer(name, "mlp", "rows.csv", target="ill", min_peers=3, interface="127.0.0.1").run_sync(
-            rounds=2
-        )
-    )
+    options = {"target": "ill", "min_peers": 3, "interface": "127.0.0.1", "share_cores": True}
+    _on_three_peers(lambda name: p2pfl.Peer(name, "mlp", "rows.csv", **options).run_sync(rounds=2))
 
 
 def fit(p2pfl):
