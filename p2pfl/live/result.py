@@ -50,6 +50,8 @@ class Result:
             None without test samples, after an error, and for a custom module without `alone=True`.
         undelivered: Whether no other peer downloaded the models that the peer offered in its last rounds, or in any
             round.
+        budget: `epsilon` and `epsilon_left` at the end of the run, including a round that was sent but not completed.
+            Empty without differential privacy or a privacy ledger.
     """
 
     name: str
@@ -74,6 +76,7 @@ class Result:
     personalization: str = ""
     verdict: Verdict | None = None
     undelivered: bool = False
+    budget: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def accuracy(self) -> float | None:
@@ -93,8 +96,8 @@ class Result:
     def metrics(self) -> Mapping[str, float]:
         """The additional metrics that the learner computed for the final model, by name."""
         if self.tuned is not None:
-            return self.tuned.metrics
-        return self.history[-1].metrics if self.history else {}
+            return {**self.tuned.metrics, **self.budget}
+        return {**(self.history[-1].metrics if self.history else {}), **self.budget}
 
     def __repr__(self) -> str:
         """Return a one-line summary of the main metrics, without the history and the model."""

@@ -667,7 +667,14 @@ class LivePeerRun:
             undelivered=self._isolation.is_undelivered(
                 tally.sent, self.recipe is not None and len(self._history) == self.recipe.rounds
             ),
+            budget=self._final_budget(),
         )
+
+    def _final_budget(self) -> dict[str, float]:
+        if self._gate is None or not self._gate.has_noise:
+            return {}
+        metrics = self._gate.update_metrics(self._history[-1].metrics if self._history else {})
+        return {name: metrics[name] for name in ("epsilon", "epsilon_left") if name in metrics}
 
 
 def deduplicate_messages(callback: Callable[[str, str], None]) -> Callable[..., None]:

@@ -130,10 +130,11 @@ class ReleaseGate:
         self.model_privacy = self._issue_epsilon()
 
     def _issue_epsilon(self) -> ModelPrivacy:
-        """Return the ledger's epsilon for the run. Initial weights may contain all earlier runs on the dataset."""
+        """Return the ledger's epsilon for the run, or for the dataset if the model may contain its other runs."""
         if self._account is None:
             return UNACCOUNTED
-        spent = self._account.spent if self.source.pretrained else self._account.spent_by_run
+        may_contain_other_runs = self.source.pretrained or self._account.has_missed_rounds
+        spent = self._account.spent if may_contain_other_runs else self._account.spent_by_run
         digits = 3 if self._policy is None else 1  # the peer that requested the run receives the file
         return ModelPrivacy("ledger", round_up_epsilon(spent, digits), self._account.delta)
 
@@ -198,6 +199,13 @@ class ReleaseGate:
     def figures(self) -> Mapping[str, float]:
         """Return metrics on the remaining privacy budget for the local report of each round."""
         return self._budget.figures() if self._budget is not None else {}
+
+    def update_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Return a learner's metrics with the remaining budget, and with an epsilon that is at least the ledger's."""
+        updated = {**metrics, **self.figures()}
+        if self._account is not None and (spent := self._account.reported_epsilon) > updated.get("epsilon", 0.0):
+            updated["epsilon"] = spent
+        return updated
 
     def close(self) -> None:
         """Log the exact numbers of models sent in the run, replacing the upper bounds logged earlier.

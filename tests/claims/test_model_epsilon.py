@@ -1,10 +1,12 @@
 """Tests that only the ledger issues a model's epsilon, and that no exact statistic leaves with a private model."""
 
+import asyncio
 import json
 import re
 import shutil
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -13,15 +15,23 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.cli.peer.relay import _save_average
+from p2pfl.errors import RecipeError
+from p2pfl.events import Listening, RoundFinished
 from p2pfl.grid.catalog.published_models import model_cards, read_published_models
+from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.access.discovery import no_discovery
+from p2pfl.privacy.aggregation.homomorphic import DecryptedAverage
+from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import to_toml
+from p2pfl.release.model_files import resolve_model_source
 from p2pfl.storage.budget.ledger import Ledger, Limit, name_of, set_limit
 from p2pfl.storage.models.model_files import read_layout, read_model_metadata, read_vector, save_model
 from tests.support.commands import run_command
 
 ROWS, BATCH, NOISE = 237, 32, 2.0
+SETTINGS = {"min_peers": 1, "steps": 2, "batch_size": BATCH, "classes": "0,1"}
 INPUTS, TARGETS = np.random.default_rng(0).normal(size=(ROWS, 2)).astype("f4"), np.arange(ROWS) % 2
 
 
@@ -40,14 +50,32 @@ def rows(tmp_path, monkeypatch):
 
 def train(out, rounds=1, model="logistic", noise=NOISE, **options):
     """Train a live peer, and complete its run folder with exact results."""
-    settings = {"min_peers": 1, "steps": 2, "batch_size": BATCH, "classes": "0,1"} | ({"noise": noise} if noise else {})
-    options |= {"interface": "127.0.0.1", "discovery": no_discovery, "dataset": name_of("rows.csv")}
-    peer = p2pfl.Peer("a", model, (INPUTS, TARGETS), (INPUTS, TARGETS), out=out, **settings, **options)
+    peer = live_peer("a", model, out=out, noise=noise, **options)
     peer.run_sync(rounds)
-    Path(out, "recipe.toml").write_text(to_toml(build_network_recipe(settings)))
+    Path(out, "recipe.toml").write_text(to_toml(build_network_recipe(SETTINGS | ({"noise": noise} if noise else {}))))
     Path(out, "summary.json").write_text(json.dumps({"peer": "a", "accuracy": 0.875, "metrics": {"epsilon": 0.01}}))
     Path(out, "partition.csv").write_text(f"peer,label,count\na,0,{ROWS}\n")
     return peer.model_path
+
+
+def live_peer(name="a", model="logistic", noise=NOISE, **options):
+    options |= {"noise": noise} if noise else {}
+    defaults = SETTINGS | {
+        "out": "run",
+        "interface": "127.0.0.1",
+        "discovery": no_discovery,
+        "dataset": name_of("rows.csv"),
+    }
+    data = (INPUTS if name == "a" else INPUTS + 9, TARGETS)
+    return p2pfl.Peer(name, model, *(data, data) * isinstance(model, str | nn.Module), **defaults | options)
+
+
+def opacus_epsilon(steps, rate=BATCH / ROWS, delta=1e-5):
+    from opacus.accountants import RDPAccountant
+
+    accountant = RDPAccountant()
+    accountant.history = [(NOISE, rate, steps)]
+    return pytest.approx(accountant.get_epsilon(delta), 0.02)
 
 
 def simulate(run):
@@ -153,3 +181,93 @@ def test_catalog_drops_the_epsilon_that_an_earlier_release_published(run):
     earlier = msgspec.structs.replace(model.card, epsilon=1.0, privacy="", recipe={"epsilon": 1.0})
     msgspec.structs.replace(model, card=earlier).save()
     assert [(each.epsilon, each.recipe) for each in model_cards("a")] == [(0, {})]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("unit", "steps", "rate"), [("sample", 2, BATCH / ROWS), ("peer", 1, 1)])
+def test_reported_epsilon_counts_rounds_that_were_released_twice(unit, steps, rate):
+    peer = partial(live_peer, dp_unit=unit, delta=1e-4)
+    set_limit(name_of("rows.csv"), Limit(epsilon=50))
+    peer().run_sync(1)
+    shutil.copytree("run", "backup")
+    peer(resume=True).run_sync(3)
+    result = peer(resume=True, out="backup").run_sync(3)
+    assert result.metrics["epsilon"] == result.history[-1].metrics["epsilon"] == opacus_epsilon(5 * steps, rate, 1e-4)
+
+
+@pytest.mark.exhaustive
+def test_reported_epsilon_counts_a_round_that_was_released_but_not_finished():
+    class FailsInSecondRound(TorchLearner):
+        def evaluate(self):
+            if len(Ledger().releases) == 2:
+                raise RuntimeError("out of memory")
+            return super().evaluate()
+
+    results = []
+    peer = live_peer(
+        model=lambda recipe: FailsInSecondRound(nn.Linear(2, 2), (INPUTS, TARGETS), **recipe.learner_kwargs)
+    )
+    with pytest.raises(Exception, match="out of memory"):
+        asyncio.run(peer.run(3, results.append))
+    assert (results[0].round, results[0].metrics["epsilon"]) == (1, opacus_epsilon(4))
+
+
+@pytest.mark.exhaustive
+def test_peer_that_joins_again_without_its_checkpoint_counts_its_earlier_rounds(run):
+    async def take_part(address, out, rounds):
+        def stop_when_done(event):
+            if isinstance(event, RoundFinished):
+                finished.append(event)
+                if len(finished) == rounds:
+                    peer.stop()
+
+        finished, peer = [], live_peer(out=out, peers=[address], sinks=(stop_when_done,), min_peers=2)
+        return await peer.run(0)
+
+    async def join_twice():
+        events = asyncio.Queue()
+        other = live_peer("b", out=None, counted=False, sinks=(events.put_nowait,), min_peers=2)
+        task = asyncio.create_task(other.run(0))
+        while not isinstance(event := await events.get(), Listening):
+            pass
+        await take_part(event.addresses[0], "first", 6)
+        result = await take_part(event.addresses[0], "second", 1)
+        other.stop()
+        await task
+        return result
+
+    result = asyncio.run(asyncio.wait_for(join_twice(), 40))
+    assert stated(card(run, result.file)) == [opacus_epsilon(sum(each.steps for each in Ledger().releases))]
+
+
+@pytest.mark.exhaustive
+def test_ledger_issues_no_epsilon_for_seeded_noise_that_the_recipe_does_not_mention():
+    privacy = PrivacySettings(epsilon=0, delta=1e-5, clip=1, noise=NOISE, unit="sample")
+    learner = TorchLearner(nn.Linear(2, 2), (INPUTS, TARGETS), privacy=privacy, noise_seed=0)
+    with pytest.raises(RecipeError, match="noise_seed"):
+        live_peer(model=lambda recipe: learner, noise=0).run_sync(1)
+
+
+@pytest.mark.exhaustive
+def test_onnx_file_states_the_protection_of_its_model(run):
+    onnx = pytest.importorskip("onnx")
+    words = "--data rows.csv --target label --classes no,secret --column b=-3:3 --model logistic --noise 2 --rounds 1"
+    words += " --name a --interface 127.0.0.1 --min-peers 1 --out run"
+    assert run("start", *words.split())[0] == 0
+    assert json.loads(Path("run/summary.json").read_text())["metrics"]["epsilon"] == pytest.approx(spent())
+    for file, expected in (("run/models/a.safetensors", [pytest.approx(spent(), 0.01)]), (simulate(run), [])):
+        status, _, err = run("export", file, "--out", "out.onnx")
+        assert status == 0, err
+        text = {each.key: each.value for each in onnx.load("out.onnx").metadata_props}["privacy"]
+        assert (stated(text), "no protection" in text) == (expected, not expected)
+
+
+@pytest.mark.exhaustive
+def test_average_from_a_relay_counts_all_runs_on_the_dataset(run):
+    train("earlier", 2)
+    file = train("run")
+    metadata, layout = read_model_metadata(file), read_layout(file)
+    group = SimpleNamespace(network=SimpleNamespace(name="lab"))
+    round = SimpleNamespace(source=resolve_model_source(file, metadata), group=group, number=1)
+    _save_average(DecryptedAverage(np.zeros(layout.size), 3), Path("mean.safetensors"), metadata, layout, round)
+    assert stated(card(run, file) + card(run, "mean.safetensors")) == [opacus_epsilon(2), opacus_epsilon(6)]

@@ -151,6 +151,18 @@ def test_mixup_inside_a_model_never_sees_another_row(warm_up_steps):
     assert set(sizes) == {1}
 
 
+@pytest.mark.parametrize("draw", [random.random, np.random.rand], ids=["random", "numpy"])
+def test_mixup_that_starts_late_and_draws_outside_pytorch_moves_the_sum_by_one_norm(draw):
+    sums, inputs = [], make("mlp")[1]
+    for rows in (inputs, inputs[1:]):
+        learner = learner_for(Custom(torch.clone, dropout=0), (rows, torch.zeros(len(rows)).long()))
+        clipped_sum(learner)
+        learner.model.augment = lambda x: x + 5 * x[:1] if len(x) > 1 and draw() < 1 else x
+        sums.append(clipped_sum(learner))
+        assert (clipped_sum(learner) - sums[-1]).norm() < 1e-3
+    assert 0.9 < (sums[0] - sums[1]).norm() < 1.001
+
+
 class Sources:
     """Draws from every kind of generator, and appends the values to a file, which also works in a loader worker."""
 

@@ -26,7 +26,7 @@ from p2pfl.learning.modules import has_only_known_layers, perturbed_weights, pre
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
-from p2pfl.learning.step.secret_draws import DrawInBatch, DrawMonitor, SecretDraws
+from p2pfl.learning.step.secret_draws import DrawInBatch, DrawMonitor, PossibleDrawInBatch, SecretDraws
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy, privatize_update
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.seeds import derive_seed
@@ -142,8 +142,8 @@ class PrivateTraining:
         if self._draws is not None:
             self._draws.renew()
 
-    def _monitor_draws(self, *, interrupts: bool = False) -> AbstractContextManager[DrawMonitor | None]:
-        return DrawMonitor(self._draws, interrupts=interrupts) if self._draws and self._may_draw else nullcontext()
+    def _monitor_draws(self) -> AbstractContextManager[DrawMonitor | None]:
+        return DrawMonitor(self._draws) if self._draws and self._may_draw else nullcontext()
 
     def record_steps(self, round: int, steps: int) -> None:
         """Record the training steps of a round in the privacy accounting."""
@@ -184,18 +184,24 @@ class PrivateTraining:
         if self._guard is not None and len(indices):
             self._guard.watch(*samples[0])
         self._renew_draws()
+        isolates_once = False
         if is_batched and batch is not None and not self.dp_sgd.isolates_samples:
             try:
-                self.dp_sgd.step(batch[0], batch[1], self._monitor_draws(interrupts=True))
+                self.dp_sgd.step(
+                    batch[0], batch[1], self._draws.forbidden() if self._draws and self._may_draw else None
+                )
                 return
-            except DrawInBatch:  # the model has become random, for example after a warm-up
+            except DrawInBatch as draw:  # the model has become random, for example after a warm-up
                 self.dp_sgd.close()
-                self.dp_sgd.isolates_samples = True
+                self.dp_sgd.isolates_samples, isolates_once = True, isinstance(draw, PossibleDrawInBatch)
         with self._monitor_draws() as monitor:
             if is_batched and batch is not None:
                 self.dp_sgd.step(*batch)
             else:
                 self.dp_sgd.step_on_losses(self._loss(*sample) for sample in samples)
+        if isolates_once:
+            self.dp_sgd.close()
+            self.dp_sgd.isolates_samples = False
         if monitor is not None and len(indices) and getattr(self._loss.model, "mixes", "") is None:
             self._may_draw = monitor.has_drawn  # a safe graph runs the same operations in every step
 

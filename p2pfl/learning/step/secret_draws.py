@@ -68,15 +68,26 @@ class SecretDraws:
         if torch.initial_seed() != self._seed:
             self.renew()
 
-    def other_states(self) -> str:
+    def other_states(self) -> list[object]:
         """Return a value that changes when a generator other than PyTorch's default ones is used."""
-        states = (get_state() for get_state, _, _ in self._others)
-        with np.printoptions(threshold=sys.maxsize):
-            return repr([state.tolist() if isinstance(state, torch.Tensor) else state for state in states])
+        return [_comparable(get_state()) for get_state, _, _ in self._others]
+
+    @contextmanager
+    def forbidden(self) -> Iterator[None]:
+        """Raise `DrawInBatch` if the `with` block uses any of the generators."""
+        states = self.other_states()
+        with DrawMonitor(self, interrupts=True):
+            yield
+        if states != self.other_states():
+            raise PossibleDrawInBatch
 
 
 class DrawInBatch(Exception):
     """Interrupts a model that draws random numbers while it runs on a whole batch."""
+
+
+class PossibleDrawInBatch(DrawInBatch):
+    """Reports a draw outside PyTorch, which may also come from another thread, such as that of the network."""
 
 
 class DrawMonitor(TorchDispatchMode):
@@ -131,6 +142,12 @@ def _initialize_worker(examples: Examples, user_function: Callable[[int], None] 
     if user_function is not None:
         user_function(worker)  # it usually seeds the generators
     SecretDraws(torch.device("cpu"), [examples]).renew()
+
+
+def _comparable(state: Any) -> object:
+    if isinstance(state, dict):
+        return [_comparable(value) for value in state.values()]
+    return np.asarray(state).tobytes() if isinstance(state, torch.Tensor | np.ndarray) else state
 
 
 def _secret_words() -> Any:

@@ -42,7 +42,7 @@ from p2pfl.protocol.participant import (
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.scale_sum import empty_contribution
-from p2pfl.release.gate import ReleaseAccount
+from p2pfl.release.gate import ReleaseGate
 from p2pfl.runtime.malloc_trim import MemoryTrimmer
 from p2pfl.runtime.worker_thread import DaemonExecutor
 from p2pfl.vectors.layout import ModelLayout, Vector
@@ -68,7 +68,7 @@ class WorkerHooks:
 
     prepare: Callable[[Prepare], tuple[Prepared, Learner]]  # builds the model and loads the data for a recipe
     add_scales: Callable[[MaskScales], ScalesMasked] = empty_contribution  # computes the masked column statistics
-    releases: Callable[[], ReleaseAccount | None] = lambda: None  # returns the release gate, or None if there is none
+    releases: Callable[[], ReleaseGate | None] = lambda: None  # returns the release gate, or None if there is none
     attacker: Callable[[], ByzantinePeer | None] = lambda: None  # returns the attacker, or None for an honest peer
     threads: Callable[[], int] = lambda: 0  # returns the next round's thread count, 0 for PyTorch's default
     defer: Callable[[Prepare, UsageError], PrepareDeferred | None] = lambda *_: None  # None if a build error is final
@@ -323,7 +323,7 @@ class ComputeWorker:
             is_averaging = averaging.method.algorithm.exchange == "average"
             self.row_sum = math.fsum((effect.own_weight, *weights)) if is_averaging else None
             releases = self._hooks.releases()
-            privacy_metrics = releases.figures() if releases is not None else {}
+            metrics = dict(result.metrics) if releases is None else releases.update_metrics(result.metrics)
             self._freed.trim_if_due()
             return Mixed(
                 effect.round,
@@ -332,7 +332,7 @@ class ComputeWorker:
                 time.perf_counter() - start_time,
                 result.loss,
                 result.accuracy,
-                {**result.metrics, **privacy_metrics},
+                metrics,
                 averaging.forwarded_neighbors,
                 averaging.excluded_peers,
                 averaging.local_diverged,

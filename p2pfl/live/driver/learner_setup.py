@@ -107,9 +107,13 @@ def _with_random_seed(recipe: NetworkRecipe) -> NetworkRecipe:
 
 def _check_noise(learner: Learner, recipe: NetworkRecipe, has_real_data: bool) -> None:
     """Raise `RecipeError` if a custom learner would not add the differential privacy noise that the recipe requires."""
+    plan, class_name = getattr(learner, "plan", None), type(learner).__name__
+    if has_real_data and isinstance(learner, TorchLearner) and learner.noise_seed is not None and plan and plan.noise:
+        raise RecipeError(
+            "anyone who knows noise_seed can remove the differential privacy noise. Set noise_seed only in simulations."
+        )
     if recipe.privacy is None or (isinstance(learner, TorchLearner) and learner.only_mixes):
         return
-    plan, class_name = getattr(learner, "plan", None), type(learner).__name__
     if plan is None or plan.wanted != recipe.privacy:
         raise RecipeError(
             f"the network trains with differential privacy, but this peer's {class_name} does not use the same "
@@ -121,10 +125,6 @@ def _check_noise(learner: Learner, recipe: NetworkRecipe, has_real_data: bool) -
             f"this peer's {class_name} spreads its privacy budget (epsilon) over {pluralize(plan.rounds, 'round')}, "
             "but the network "
             f"trains for {pluralize(recipe.rounds, 'round')}. Create the learner with rounds=recipe.rounds."
-        )
-    if has_real_data and isinstance(learner, TorchLearner) and learner.noise_seed is not None:
-        raise RecipeError(
-            "anyone who knows noise_seed can remove the differential privacy noise. Set noise_seed only in simulations."
         )
 
 

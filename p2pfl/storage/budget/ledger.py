@@ -422,9 +422,25 @@ class Account:
     @property
     def spent_by_run(self) -> float:
         """The epsilon that this run has spent so far, excluding other runs."""
-        return compute_epsilon(
-            release_spends(release for release in self._ledger.releases if release.run == self.run), self.delta
-        )
+        return compute_epsilon(release_spends(self._run_releases()), self.delta)
+
+    @property
+    def reported_epsilon(self) -> float:
+        """Like `spent_by_run`, but for the unit and the delta that the run's settings name."""
+        wanted, releases = self._plan.wanted, [each for each in self._run_releases() if each.steps]
+        spends = [
+            Spend(each.noise, each.rate, each.steps) if wanted.unit == "peer" else each.spend for each in releases
+        ]
+        return compute_epsilon(spends, wanted.delta)
+
+    @property
+    def has_missed_rounds(self) -> bool:
+        """Whether the network trained rounds without this account, in which the data may have had another run ID."""
+        rounds = {release.round for release in self._run_releases()}
+        return len(rounds) <= max(rounds, default=-1)
+
+    def _run_releases(self) -> list[Release]:
+        return [release for release in self._ledger.releases if release.run == self.run]
 
     def refusal(self) -> str:
         """Return an error message if the privacy budget does not allow another round, otherwise an empty string."""
@@ -466,8 +482,7 @@ class Account:
         subject = "1 round was" if count == 1 else f"{count} rounds were"
         return (
             f"{subject} already released before the restart and will be released again, unless the other peers have "
-            "advanced further. The privacy ledger then counts both releases, while the epsilon reported for this run "
-            "counts only one."
+            "advanced further. Both releases then count, so this run can spend a larger epsilon than planned."
         )
 
     def rounds_left(self, most: int) -> int:
