@@ -49,7 +49,7 @@ def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
     if (recorded := load_model_source(model)) is not None:
         return recorded
     ledger = Ledger()
-    names = sorted(name for name in counted() if metadata.data in (name, Path(name).name, Path(name).stem))
+    names = _datasets_named(metadata.data)
     for name in names if metadata.network else ():  # a simulation has no network, and is never in the ledger
         for release in reversed(ledger.releases_for(name)):
             if release.round + 1 == metadata.round:
@@ -58,6 +58,17 @@ def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
     return ReleaseSource(
         next(iter(names_with_budget), name_of(metadata.data) if metadata.data else f"the data of {model.name}")
     )
+
+
+def with_current_budget(source: ReleaseSource) -> ReleaseSource:
+    """Return the source of a stored model, matching a bare file stem with a dataset that has since got a budget."""
+    ledger = Ledger()
+    names = () if source.run else _datasets_named(source.data)
+    return next((ReleaseSource(name) for name in names if ledger.limit(name) is not None), source)
+
+
+def _datasets_named(data: str) -> list[str]:
+    return sorted(name for name in counted() if data in (name, Path(name).name, Path(name).stem))
 
 
 def model_privacy(metadata: ModelMetadata, *, has_noise: bool) -> ModelPrivacy | None:

@@ -16,7 +16,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.cli.peer.relay import _save_average
-from p2pfl.errors import RecipeError
+from p2pfl.errors import BudgetError, RecipeError
 from p2pfl.events import Listening, RoundFinished
 from p2pfl.grid.catalog.published_models import model_cards, read_published_models
 from p2pfl.learning.training.torch_learner import TorchLearner
@@ -25,7 +25,8 @@ from p2pfl.privacy.aggregation.homomorphic import DecryptedAverage
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import to_toml
-from p2pfl.release.model_files import resolve_model_source
+from p2pfl.release.gate import ReleaseGate
+from p2pfl.release.model_files import resolve_model_source, with_current_budget
 from p2pfl.storage.budget.ledger import Ledger, Limit, name_of, set_limit
 from p2pfl.storage.models.model_files import read_layout, read_model_metadata, read_vector, save_model
 from tests.support.commands import run_command
@@ -80,7 +81,9 @@ def opacus_epsilon(steps, rate=BATCH / ROWS, delta=1e-5):
 
 def simulate(run):
     words = "--data rows.csv --target label --model logistic --peers 2 --rounds 1 --epsilon 1 --out simulated"
-    assert run("simulate", *words.split())[0] == 0
+    status, out, err = run("simulate", *words.split())
+    assert status == 0
+    assert "no protection" in " ".join((out + err).split())
     return Path("simulated/models/0.safetensors")
 
 
@@ -172,6 +175,14 @@ def test_simulated_model_does_not_pass_as_a_run_of_the_ledger(run):
     train("run")
     set_limit(name_of("rows.csv"), Limit())
     assert "privacy budget" in run("model", "publish", "risk", simulate(run))[2]
+
+
+@pytest.mark.exhaustive
+def test_budget_that_is_set_after_publishing_blocks_a_simulated_model(run):
+    publish(run, simulate(run))
+    set_limit(name_of("rows.csv"), Limit())
+    with pytest.raises(BudgetError, match="privacy budget"):
+        ReleaseGate(with_current_budget(read_published_models()["risk"].source)).release_model("model", {"b": ""})
 
 
 @pytest.mark.exhaustive

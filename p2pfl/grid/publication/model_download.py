@@ -16,6 +16,7 @@ from p2pfl.grid.child.process import run_job
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
 from p2pfl.release.gate import ReleaseGate
+from p2pfl.release.model_files import with_current_budget
 from p2pfl.types import PeerId
 
 _RELEASE_CHECK_TIMEOUT_S = 120.0  # allows a slow machine to import PyTorch and read its release log
@@ -44,7 +45,7 @@ async def model_service(node: GridNode) -> AsyncIterator[None]:
     async def authorize_release(model: PublishedModel, peer: PeerId) -> None:
         recipient = {peer: node.peer_name(peer)}
         try:
-            gate = await asyncio.to_thread(ReleaseGate, model.source)
+            gate = await asyncio.to_thread(lambda: ReleaseGate(with_current_budget(model.source)))
             await asyncio.to_thread(gate.release_model, "model", recipient, round=model.card.rounds)
         except (BudgetError, UsageError) as error:  # the message names private files, so only the owner sees it
             node.warn(f"refused to send model {model.card.name} to {recipient[peer]}: {error}")

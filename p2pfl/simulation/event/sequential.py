@@ -35,6 +35,8 @@ class SequentialTrainer:
             if any(plan.units > smallest_plan.units for plan in plans)
             else ""
         )
+        if smallest_plan.noise:
+            suffix += ". This holds for a live run. Simulated noise follows from the seed, and gives no protection"
         return (f"{smallest_plan}{suffix}", *([smallest_plan.warning] if smallest_plan.warning else []))
 
     @property
