@@ -131,8 +131,8 @@ def _test_caveat(n: int, all_equal: bool, folds: int) -> str:
         return f"the t-test over {n} combinations of seed and fold is corrected for their overlapping training data"
     if n < FEW:
         return (
-            f"with only {n} seeds, Wilcoxon's p-value cannot be below {2 / 2**n:.3g}, and the t-test relies on "
-            "normally distributed differences"
+            f"with only {n} seeds, Wilcoxon's uncorrected p-value cannot be below {2 / 2**n:.3g}, and the t-test "
+            "relies on normally distributed differences"
         )
     return ""
 

@@ -166,33 +166,47 @@ class DisclosureGuard:
         yield from self._compare_subsets(new, (suspects for _, suspects in messages))
         return size_by_cell
 
-    def check_subsets(self, subsets: Iterable[Subset], optional: Sequence[Subset] = ()) -> Program[set[Subset]]:
-        """Raise `FitError` if a subset nearly equals another one of this call, or one of an earlier fit.
-
-        Returns the `optional` subsets that fail this check. The caller must not describe them.
-        """
-        new = list(dict.fromkeys((*subsets, *optional)))
+    def check_subsets(self, subsets: Iterable[Subset]) -> Program[None]:
+        """Raise `FitError` if a subset nearly equals another one of this call, or one of an earlier fit."""
+        new = list(dict.fromkeys(subsets))
         _, suspects = yield from add_and_share([], self._find_suspects(new), list[Subset])
-        return (yield from self._compare_subsets(new, suspects, optional))
+        yield from self._compare_subsets(new, suspects)
+
+    def find_near_earlier(self, candidates: Sequence[Subset]) -> Program[set[Subset]]:
+        """Return the candidates that nearly equal a subset of an earlier fit. Pass the ones that are used to `add`."""
+        earlier = set(self._history.subsets)
+        new = [subset for subset in candidates if subset not in earlier]
+        _, suspects = yield from add_and_share([], self._find_suspects(new, only_earlier=True), list[Subset])
+        return {subset for subset, _ in (yield from self._near_pairs(candidates, suspects))}
+
+    def add(self, subsets: Iterable[Subset]) -> None:
+        """Add subsets that have passed `find_near_earlier`, and that are known to differ enough from each other."""
+        self._subsets += subsets
 
     def record(self) -> None:
         """Store the checked subsets. A further sum must follow, so that all owners learn of a failure."""
         self._history.record(self._subsets)
 
-    def _find_suspects(self, new: Sequence[Subset]) -> list[Subset]:
+    def _find_suspects(self, new: Sequence[Subset], *, only_earlier: bool = False) -> list[Subset]:
         """Return the subsets that nearly equal a new one in this owner's rows.
 
         A pair that differs in only a few rows overall also does so at some owner, so no other pair must be summed.
         """
         return [
             other
-            for other in dict.fromkeys((*self._history.subsets, *new))
+            for other in dict.fromkeys((*self._history.subsets, *(() if only_earlier else new)))
             if any(is_small(self._difference(*pair)) for pair in _pair_by_column(new, other))
         ]
 
-    def _compare_subsets(
-        self, new: Sequence[Subset], suspects: Iterable[list[Subset]], optional: Sequence[Subset] = ()
-    ) -> Program[set[Subset]]:
+    def _compare_subsets(self, new: Sequence[Subset], suspects: Iterable[list[Subset]]) -> Program[None]:
+        if near := (yield from self._near_pairs(new, suspects)):
+            subset, other = min(near, key=lambda pair: len(pair[0].conditions) + len(pair[1].conditions))
+            raise FitError(_near_subsets_message(subset, other, other in new))
+        self._subsets += new
+
+    def _near_pairs(
+        self, new: Sequence[Subset], suspects: Iterable[list[Subset]]
+    ) -> Program[list[tuple[Subset, Subset]]]:
         pairs = [pair for other in sorted(set(chain(*suspects))) for pair in _pair_by_column(new, other)]
         if len(pairs) > _MAX_PAIRS:  # nearly all sets are close at a small owner, but the other owners rule most out
             close = [index for index, pair in enumerate(pairs) if self._difference(*pair) < MIN_ROWS]
@@ -204,13 +218,7 @@ class DisclosureGuard:
             for pair in pairs
         ]
         totals = (yield from add_counts(differences)) if pairs else []
-        near = [pair for pair, total in zip(pairs, totals, strict=True) if is_small(total)]
-        withheld = {subset for subset, _ in near}.intersection(optional)
-        if refused := [pair for pair in near if pair[0] not in withheld]:
-            subset, other = min(refused, key=lambda pair: len(pair[0].conditions) + len(pair[1].conditions))
-            raise FitError(_near_subsets_message(subset, other, other in new))
-        self._subsets += [subset for subset in new if subset not in withheld]
-        return withheld
+        return [pair for pair, total in zip(pairs, totals, strict=True) if is_small(total)]
 
     def _difference(self, first: Subset, second: Subset) -> int:
         """Return the number of local rows that are in only one of two subsets."""
@@ -252,7 +260,7 @@ def _near_subsets_message(subset: Subset, other: Subset, is_same_fit: bool) -> s
     if is_same_fit:
         fix = "Remove one of the two terms."
     elif subset.conditions != other.conditions:
-        fix = "Use the same thresholds and times as in the earlier fit."
+        fix = "Use the same thresholds as in the earlier fit."
     elif lacking:
         fix = "To use the same rows as before, add to the formula:" + "".join(f" + complete({n})" for n in lacking)
     else:

@@ -13,7 +13,9 @@ from p2pfl.fits.columns import Mask
 from p2pfl.fits.request import LogRankTest
 from p2pfl.fits.sums import Floats, Program, add
 from p2pfl.fits.survival_curve import SurvivalCurve
+from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
+_LEVEL = 0.05
 _MAX_SHIFT = 0.25  # in standard deviations of a score; such a bias raises the false positives from 5% to 5.7%
 _MAX_TIED = 0.5  # the mean share of the rows at risk that have an event in the same interval; more ties cost power
 _MIN_INFORMATION = 0.5  # the share of each score's variance that must remain after stratification
@@ -33,7 +35,9 @@ def compare_groups(
     if not (rank := _rank(covariance)):
         return None, []
     variances, notes = np.diag(covariance), []
-    if _is_too_coarse(events, at_risk, np.array([curve.censored_inside for curve in curves]), variances):
+    if is_stratified := _is_too_coarse(
+        events, at_risk, np.array([curve.censored_inside for curve in curves]), variances
+    ):
         totals = (yield from add(np.vstack(_score(*_exact_counts(local))))).astype(float)
         score, covariance = totals[0], totals[1:]
         if _rank(covariance) < rank or (np.diag(covariance) < _MIN_INFORMATION * variances).any():
@@ -41,12 +45,19 @@ def compare_groups(
                 "There is no log-rank test, because the grid is too coarse and the groups are mostly at different "
                 "owners. Use more intervals."
             ]
-        notes.append("The log-rank test is stratified by owner, because the grid is too coarse for a pooled test.")
+        notes.append(
+            "The grid is too coarse for a pooled log-rank test. The stratified test adjusts for differences between "
+            "owners, whereas the curves do not."
+        )
     statistic = float(score @ np.linalg.pinv(covariance, rcond=1e-10, hermitian=True) @ score)
     p_value = float(special.chdtrc(rank, statistic))
+    # Groups with few events are refused, so a group that expects few is only reported if it happens to have more.
+    expected = events.sum(axis=1) - score
+    if expected.min() < MIN_ROWS and _LEVEL * special.pdtrc(MIN_ROWS - 1, expected).prod() < p_value < _LEVEL:
+        return None, [f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events."]
     if is_rounded:
         statistic, p_value = round(statistic, 2), float(f"{p_value:.3g}")
-    return LogRankTest(statistic, rank, p_value), notes
+    return LogRankTest(statistic, rank, p_value, is_stratified), notes
 
 
 def _score(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:

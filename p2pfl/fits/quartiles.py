@@ -27,7 +27,7 @@ class QuartileSearch:
         self._ranks = np.concatenate([np.floor(self._positions), np.ceil(self._positions)])
         self._estimates = np.full(len(self._ranks), mean)
         self._is_open = np.ones(len(self._ranks), dtype=bool)
-        self._width = _round_step(std / 10)
+        self._width = round_step(std / 10)
         self._bins = self._bins_around_estimates(_HALF_BINS)
 
     @property
@@ -53,13 +53,14 @@ class QuartileSearch:
         """Return the interpolated and rounded quartiles, and the largest of their rounding steps."""
         below, above = self._estimates.reshape(2, -1)
         values = below + self._positions % 1 * (above - below)
-        steps = [_round_step(max(tolerance, self._width)) for tolerance in self._tolerance(values)]
+        steps = [round_step(max(tolerance, self._width)) for tolerance in self._tolerance(values)]
         rounded = sorted(float(f"{round(value / step) * step:.15g}") for value, step in zip(values, steps, strict=True))
         return {**dict(zip(QUARTILES, rounded, strict=True)), "precision": float(f"{max(steps):.1g}")}
 
     def _tolerance(self, values: Floats) -> Floats:
         """Return the largest rounding step for each value. The estimates span the interquartile range."""
-        return np.asarray(np.minimum(np.abs(values) / 25, min(self._std / 10, np.ptp(self._estimates) / 5)))
+        last_digit = 10.0 ** np.floor(np.log10(np.abs(values) / 25))
+        return np.asarray(np.minimum(last_digit, min(self._std / 10, np.ptp(self._estimates) / 5)))
 
     def _bins_around_estimates(self, half_bins: int) -> Floats:
         """Return the centers of the bins, in multiples of their width."""
@@ -77,7 +78,7 @@ def find_quartiles(searches: Sequence[QuartileSearch]) -> Program[list[dict[str,
     return [search.result() for search in searches]
 
 
-def _round_step(limit: float) -> float:
+def round_step(limit: float) -> float:
     """Return the largest of 1, 2 or 5 times a power of ten that does not exceed a limit."""
     power = 10.0 ** math.floor(math.log10(limit))
     return max(factor * power for factor in (1, 2, 5) if factor == 1 or factor * power <= limit)

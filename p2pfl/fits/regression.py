@@ -33,7 +33,8 @@ _TOLERANCE = 1e-9  # the largest remaining step, in units of the linear predicto
 _MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a smaller fraction of its variance
 _PERFECT_FIT = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
 _MAX_LOG_RATE = 70.0  # keeps the totals finite after a step that is too long
-_OVERDISPERSION = 1.15  # with this Pearson chi-squared per degree of freedom, 7% of true null hypotheses are rejected
+_OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
+_MILD_OVERDISPERSION = 1.15  # raises the false positives from 5% to 7%
 _MAX_TIE_BIAS = 0.3  # in standard errors; such a bias lowers the coverage of a 95% interval to 94%
 
 
@@ -86,27 +87,29 @@ def fit_regression(method: Method, formula: Formula, guard: DisclosureGuard) -> 
     notes = [f"The event is {event} ({counts[event,]} rows)."] if event else []
     if references:
         notes.append(f"Reference categories: {', '.join(map(str, references))}.")
+    if method == "cox":
+        notes.append("Each owner has its own baseline hazard. Tied times are handled by Breslow's method.")
+    if method == "poisson" and dispersion > _OVERDISPERSION:
+        notes.append(
+            f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals are too "
+            "narrow and the p-values too small."
+        )
     # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
     tie_bias = misfit / counts[event,] / 2 * np.abs(coefficients / errors).max() if event else 0.0
-    return FitReport(table=to_columns(table), notes=(*notes, *_describe_assumptions(method, dispersion, tie_bias)))
+    return FitReport(table=to_columns(table), notes=tuple(notes), caveats=tuple(_caveats(method, dispersion, tie_bias)))
 
 
-def _describe_assumptions(method: Method, dispersion: float, tie_bias: float) -> Iterator[str]:
+def _caveats(method: Method, dispersion: float, tie_bias: float) -> Iterator[str]:
     """Yield the notes on the known limits of a method's intervals and p-values."""
     if method == "linear":
         yield "The intervals and p-values assume that the residuals have the same variance in all rows."
-    if method == "cox":
-        yield "Each owner has its own baseline hazard. Tied times are handled by Breslow's method."
     if method == "cox" and tie_bias > _MAX_TIE_BIAS:
         yield (
             "Many events have tied times, so the hazard ratios and their intervals are biased toward 1. Use more "
             "precise times, such as days."
         )
-    if method == "poisson" and dispersion > _OVERDISPERSION:
-        yield (
-            f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals are too "
-            "narrow and the p-values too small."
-        )
+    if method == "poisson" and _MILD_OVERDISPERSION < dispersion <= _OVERDISPERSION:
+        yield f"The counts vary {dispersion:.1f} times as much as assumed, so the intervals may be too narrow."
 
 
 def _check_disclosure(

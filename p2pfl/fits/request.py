@@ -48,18 +48,20 @@ class FitRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"{METHOD_TITLES[self.method]} {self.formula}{grid}"
 
 
-class LogRankTest(msgspec.Struct, frozen=True):
+class LogRankTest(msgspec.Struct, frozen=True, omit_defaults=True):
     """The log-rank test of the hypothesis that all groups have the same survival curve.
 
     Attributes:
         statistic: The chi-squared statistic.
         degrees_of_freedom: The degrees of freedom, usually the number of groups minus one.
         p_value: The p-value.
+        is_stratified: Whether the test compares the groups within each owner.
     """
 
     statistic: float
     degrees_of_freedom: int
     p_value: float
+    is_stratified: bool = False
 
 
 class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -73,6 +75,7 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         log_rank: The comparison of the groups of a Kaplan-Meier estimate.
         sums: The number of secure sums that the owners computed.
         refusal: The reason why there is no result, or an empty string.
+        caveats: Further notes, which owners of release 0.2.0 omit. The owners need not agree on them.
     """
 
     rows: int = 0
@@ -82,14 +85,15 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     log_rank: LogRankTest | None = None
     sums: int = 0
     refusal: str = ""
+    caveats: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if len(set(map(len, self.table.values()))) > 1:
             raise ValueError("the columns of the table differ in length")
 
     def agrees_with(self, other: "FitReport") -> bool:
-        """Return whether another owner's report is the same, apart from rounding errors."""
-        return _are_close(msgspec.to_builtins(self), msgspec.to_builtins(other))
+        """Return whether another owner's report is the same, apart from rounding errors and caveats."""
+        return _are_close(*(msgspec.to_builtins(msgspec.structs.replace(each, caveats=())) for each in (self, other)))
 
 
 def to_columns(rows: list[dict[str, Cell]]) -> dict[str, tuple[Cell, ...]]:

@@ -80,7 +80,7 @@ class FitResult:
         lines += self.notes
         if test := self.log_rank:
             degrees = f"{pluralize(test.degrees_of_freedom, 'degree')} of freedom"
-            lines.append(f"Log-rank test: chi-squared = {test.statistic:.2f}, {degrees}, {_format_p(test)}.")
+            lines.append(f"{_test_name(test)} test: chi-squared = {test.statistic:.2f}, {degrees}, {_format_p(test)}.")
         return [printable(line) for line in lines]
 
     def formatted(self) -> pd.DataFrame:
@@ -122,7 +122,7 @@ class FitResult:
 
         if self.method != "kaplan-meier":
             return plots.forest_plot(self.method, self.table)
-        log_rank = f"Log-rank {_format_p(self.log_rank)}" if self.log_rank else ""
+        log_rank = f"{_test_name(self.log_rank)} {_format_p(self.log_rank)}" if self.log_rank else ""
         grid = (0.0, float(self.table["time"].max()), 1)
         formula = parse_request(FitRequest(method=self.method, formula=self.formula, times=grid))
         return plots.survival_plot(self.table, str(formula.time), log_rank)
@@ -190,7 +190,7 @@ def to_result(request: FitRequest, report: FitReport, owners: Sequence[str], wit
         table,
         report.rows,
         report.dropped,
-        report.notes,
+        report.notes + report.caveats,
         report.log_rank,
         report.sums,
         tuple(owners),
@@ -213,6 +213,10 @@ def _find_problem(method: Method, report: FitReport) -> str:
         if table["group"] != groups * (len(table["group"]) // len(groups)):
             return "a variable does not have one row for each group"
     return ""
+
+
+def _test_name(test: LogRankTest) -> str:
+    return "Log-rank (stratified by owner)" if test.is_stratified else "Log-rank"
 
 
 def _format_p(test: LogRankTest) -> str:

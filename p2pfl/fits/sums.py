@@ -115,7 +115,7 @@ def encode_program(
     def pack(fields: Sequence[int], message: object, refusal: str) -> int:
         text = zlib.compress(msgspec.json.encode((refusal, message)))
         if len(text) > slot_bytes:
-            raise FitError("the fit involves too many categories or subsets. Use fewer categorical columns.")
+            raise FitError("the fit involves too many categories or subsets. Use fewer categories or intervals.")
         values = b"".join(field.to_bytes(_VALUE_BYTES, "little") for field in fields)
         return int.from_bytes(values.ljust(values_bytes + position * slot_bytes, b"\0") + text, "little")
 

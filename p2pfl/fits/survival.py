@@ -1,7 +1,5 @@
 """Pools the counts of events and censored rows on a time grid, and reports survival curves with a log-rank test."""
 
-import math
-
 import numpy as np
 
 from p2pfl.fits.columns import Mask
@@ -65,7 +63,7 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     local = [(position[member], is_event[member]) for member in members]
     counts = (yield from add([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
     curves = {name: SurvivalCurve(*group) for name, group in zip(groups, counts, strict=True)}
-    times = {name: _release_times(name, curve, grid) for name, curve in curves.items()}
+    candidates = {name: _candidate_times(name, curve, grid) for name, curve in curves.items()}
     has_small_counts = any(map(is_small, counts.ravel()))
 
     ends, column = np.array(grid.edges[1:]), formula.time.column
@@ -77,22 +75,26 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
 
     # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
     outcomes = [event] if has_small_counts else guard.rows.levels(formula.outcome)
-    periods = [until(name, index, outcome) for name in groups for index in times[name] for outcome in outcomes]
+    periods = [until(name, index, outcome) for name in groups for index in candidates[name] for outcome in outcomes]
     tested = [until(name, -1, described=f"log-rank test of {column}") for name in groups if len(groups) > 1]
-    withheld = yield from guard.check_subsets(
-        [Subset(formula.outcome.column, cell, guard.complete) for cell in ((), *groups.values())], periods + tested
-    )
+    yield from guard.check_subsets(Subset(formula.outcome.column, c, guard.complete) for c in ((), *groups.values()))
+    withheld = yield from guard.find_near_earlier(periods + tested)
     is_rounded = has_small_counts or bool(withheld)
     notes = _describe_curves(curves, event, grid, is_rounded)
     table: list[dict[str, Cell]] = []
     for name, curve in curves.items():
-        if not (released := [index for index in times[name] if until(name, index) not in withheld]):
+        released = curve.release_times([index for index in candidates[name] if until(name, index) not in withheld])
+        if not released:
             raise FitError(f"in the group '{name}', {_EARLIER_FIT} Use the same times as in the earlier fit.")
-        if released != times[name]:
+        if released != curve.release_times(candidates[name]):
             notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
+        guard.add(
+            until(name, index, outcome) for index in released for outcome in ([event] if is_rounded else outcomes)
+        )
         table += [{"group": name, **row} for row in curve.table(ends, released, is_rounded=is_rounded)]
     test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
     if withheld.isdisjoint(tested):
+        guard.add(tested)
         test, test_notes = yield from compare_groups(list(curves.values()), local, is_rounded=is_rounded)
     return FitReport(table=to_columns(table), notes=tuple(dict.fromkeys(notes + test_notes)), log_rank=test)
 
@@ -104,17 +106,17 @@ def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list
     return [np.bincount(end[kind] - 1, minlength=intervals) for kind in kinds]
 
 
-def _release_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
-    """Return the intervals at whose ends a group's values may be released, or raise `FitError` if there is none."""
-    events, times = curve.events.sum(), curve.release_times()
-    if is_small(events) or (not times and is_small(curve.size - events)):
+def _candidate_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
+    """Return the intervals at whose ends a group's values may be released, or raise `FitError` if none would be."""
+    if is_small(curve.events.sum()) or not curve.release_times(curve.describable):
         raise FitError(
-            f"the group '{name}' has fewer than {MIN_ROWS} events or fewer than {MIN_ROWS} rows without an event until "
-            f"time {grid.high:g}, so its curve could reveal them. Use larger groups, more intervals, or another end."
+            f"at every time of the grid until {grid.high:g}, the group '{name}' has fewer than {MIN_ROWS} events or "
+            f"fewer than {MIN_ROWS} rows at risk, so its curve could reveal them. Use larger groups, more intervals, "
+            "or a later end."
         )
-    if not times:
+    if not curve.release_times(curve.accurate):
         raise FitError(f"for the group '{name}', {_COARSE_GRID}")
-    return times
+    return curve.accurate
 
 
 def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bins, is_rounded: bool) -> list[str]:
@@ -122,9 +124,9 @@ def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bi
     if is_rounded:
         notes.append(
             f"To protect individual rows, a value is shown only after {MIN_ROWS} or more events, and is rounded. "
-            f"Counts are multiples of {MIN_ROWS} and can be off by up to {MIN_ROWS}. The exact group sizes are "
+            f"Counts are multiples of {MIN_ROWS} and can be off by up to {1.5 * MIN_ROWS:g}. The exact group sizes are "
             f"{'; '.join(f'{curve.size} ({name})' for name, curve in curves.items())}."
         )
-    if any(curve.release_times() != curve.release_times(math.inf) for curve in curves.values()):
+    if any(curve.release_times(curve.accurate) != curve.release_times(curve.describable) for curve in curves.values()):
         notes.append(f"Some times are omitted, because {_COARSE_GRID}")
     return notes

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy import special
 
-from p2pfl.fits.disclosure import is_small
+from p2pfl.fits.quartiles import round_step
 from p2pfl.fits.request import Cell
 from p2pfl.fits.sums import Floats
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -26,7 +26,12 @@ _VARIANCE_STEP = 1.1  # the factor by which censoring increases the variance is 
 
 
 class SurvivalCurve:
-    """The curve of one group. Each array has one element per interval of the grid."""
+    """The curve of one group. Each array has one element per interval of the grid.
+
+    Attributes:
+        describable: The intervals at whose ends the value describes enough rows.
+        accurate: Those of them at which the value is within `MAX_ERROR` of the estimate from exact times.
+    """
 
     def __init__(self, events: Counts, censored_inside: Counts, censored_at_end: Counts) -> None:
         self.events, self.censored_inside = events, censored_inside
@@ -41,28 +46,27 @@ class SurvivalCurve:
         self._grid_error = np.maximum(highest - self._survival, self._survival - lowest)
         self._greenwood = np.cumsum(events / np.maximum(self.at_risk * (self.at_risk - events), 0.5))
         self._precision = _rounding_step(self.size)
+        is_describable = (self._at_start >= MIN_ROWS) & (self._at_end > 0) & (self.size - events.cumsum() >= MIN_ROWS)
+        is_describable[-1] |= events.sum() == self.size  # a survival of 0 at an earlier time would date the last event
+        self.describable: list[int] = np.flatnonzero(is_describable).tolist()
+        self.accurate = [i for i in self.describable if self._grid_error[i] + self._precision / 2 <= MAX_ERROR]
 
-    def release_times(self, max_error: float = MAX_ERROR) -> list[int]:
-        """Return the intervals at whose ends values may be released: one after every `MIN_ROWS` or more events."""
+    def release_times(self, candidates: Sequence[int]) -> list[int]:
+        """Select one of the candidate intervals after every `MIN_ROWS` or more events."""
         events = self.events.cumsum()
-        is_defined = (self._at_end > 0) | (self._survival == 0)
-        is_accurate = self._grid_error + self._precision / 2 <= max_error
-        allowed = [int(i) for i in np.flatnonzero(is_defined & is_accurate) if not is_small(self.size - events[i])]
         times: list[int] = []
-        for index in allowed:
+        for index in candidates:
             if events[index] - (events[times[-1]] if times else 0) >= MIN_ROWS:
                 times.append(index)
-        # Survival at the end of follow-up is often the main result, so it replaces a value that is too close to it.
-        last = max((i for i in allowed if self._at_end[i] >= MIN_ROWS and not is_small(events[i])), default=-1)
-        if last > max(times, default=-1):
-            return [*(index for index in times if events[last] - events[index] >= MIN_ROWS), last]
-        return times
+        # Survival at the end of follow-up is often the main result, so the last value moves there.
+        return [*times[:-1], *candidates[-1:]] if times or not events[-1] else []
 
     def table(self, ends: Floats, times: Sequence[int], *, is_rounded: bool) -> list[dict[str, Cell]]:
         """Return one row for each released time, given the end of every interval."""
         event_free = self.size - np.append(0, self.events.cumsum()[times])
         censored = np.append(0, self._censored.cumsum()[times])
         if is_rounded:  # rounding the numbers at risk themselves would narrow down the censored rows with every step
+            censored[censored <= MIN_ROWS] = 0  # with a lower limit, survival could prove that the limit was reached
             event_free, censored = ((total + MIN_ROWS // 2) // MIN_ROWS * MIN_ROWS for total in (event_free, censored))
         return [
             {
@@ -97,4 +101,4 @@ class SurvivalCurve:
 
 def _rounding_step(size: int) -> float:
     """Return the step to which survival is rounded. More digits would reveal the numbers at risk."""
-    return 0.02 if size < 100 else 10.0 ** -max(2, math.floor(math.log10(size / 2)))
+    return 0.02 if size < 100 else min(0.01, round_step(5 / size))

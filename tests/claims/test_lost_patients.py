@@ -25,10 +25,10 @@ def lookalikes(counts, rng):
 
     def table(counts):
         curve = SurvivalCurve(*counts)
-        return curve.table(np.arange(INTERVALS), curve.release_times(), is_rounded=True)
+        return curve.table(np.arange(INTERVALS), curve.release_times(curve.accurate), is_rounded=True)
 
     original, fates = table(counts), np.array([*range(2 * INTERVALS), counts.size - 1])
-    for _ in range(20_000):
+    for _ in range(200_000):
         other = counts.copy()
         for _ in range(rng.integers(1, 4)):
             other.flat[rng.choice(np.flatnonzero(other))] -= 1
@@ -38,13 +38,14 @@ def lookalikes(counts, rng):
 
 
 @pytest.mark.sampled(3)
-@pytest.mark.parametrize("lost", range(1, 10))
-@pytest.mark.parametrize("rows", [40, 60, 100, 150, 450, 1000, 2000])
-def test_other_numbers_of_lost_patients_give_the_same_result(rows, lost):
+@pytest.mark.parametrize("months", [1, INTERVALS])
+@pytest.mark.parametrize("lost", [1, 2, 4, 5, 9])
+@pytest.mark.parametrize("rows", [40, 60, 100, 150, 450, 1000, 2500])
+def test_other_numbers_of_lost_patients_give_the_same_result(rows, lost, months):
     rng, counts = np.random.default_rng([rows, lost]), np.zeros((3, INTERVALS), int)
     deaths = np.minimum(rng.exponential(14, rows - lost), INTERVALS).astype(int)
     *counts[0], counts[2, -1] = np.bincount(deaths, minlength=INTERVALS + 1)
-    counts[1] = rng.multinomial(lost, [1 / INTERVALS] * INTERVALS)
+    counts[1, :months] = rng.multinomial(lost, [1 / months] * months)
     result = released(counts)
     assert len(result["table"]) >= min(counts[0].sum() // 20, INTERVALS / 2)
     # The number that was lost until each released time, and within each step.

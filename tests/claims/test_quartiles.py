@@ -37,6 +37,7 @@ def test_quartiles_of_log_normal_values(studies):
         pytest.param(lambda z: np.where(z > 1, np.exp(3 * z), 0.5), id="mostly at a detection limit"),
         pytest.param(lambda z: np.where(z > 2.2, 999999, 2010 + 3 * z), id="outliers"),
         pytest.param(lambda z: np.ceil(np.exp(2 * z)), id="counts"),
+        pytest.param(lambda z: np.round(55 + 22 * z), id="whole numbers"),
     ],
 )
 def test_quartiles_of_other_skewed_values(transform):

@@ -39,9 +39,7 @@ def pooled_p_value(table):
 def test_log_rank_test_and_pointwise_intervals(studies, hazard_ratio, intervals, hospitals):
     tables = [trial(seed, 300, hazard_ratio, hospitals) for seed in range(studies)]
     results = [estimate(table, intervals) for table in tables]
-    assert np.mean(["stratified" in result.notes[-1] for result in results]) == pytest.approx(
-        int(hospitals > 1), abs=0.2
-    )
+    assert np.mean([result.log_rank.is_stratified for result in results]) == pytest.approx(int(hospitals > 1), abs=0.2)
     p_values = np.array([result.log_rank.p_value for result in results])
     if hazard_ratio == 1:
         assert_valid_test(p_values, "log-rank")
@@ -73,6 +71,17 @@ def test_dropout_right_after_each_grid_point_causes_no_false_claims(studies):
         covered.append(last["low"] <= np.exp(-last["time"] / MEAN_MONTHS) <= last["high"])
     assert_valid_test(p_values, "log-rank")
     assert_coverage(covered, "last value")
+
+
+@repeated(40)
+def test_refusing_groups_with_few_events_selects_no_false_positives(studies):
+    """The small arm expects 7 events, so its curve is released only if it has unusually many."""
+    rng, arm, tests = np.random.default_rng(0), np.arange(1000) < 100, []
+    while len(tests) < studies:
+        months = rng.exponential(500, 1000)
+        if (months[arm] <= END).sum() >= 10:
+            tests.append(estimate(pd.DataFrame({"arm": arm, "months": months, "died": 1}), 6).log_rank)
+    assert_valid_test([test.p_value for test in tests if test], "log-rank")
 
 
 @repeated(30)

@@ -41,18 +41,20 @@ def test_owners_refuse_only_changed_methods(method, is_refused):
     ]
     report = run_programs([each.start(k, 4) for k, each in enumerate(sums)])
     assert (mentions(report.refusal, "upgrade"), report.rows) == (is_refused, 0 if is_refused else 1200)
+    assert report.notes == ()  # as in release 0.2.0; a scientist of any release compares the owners' notes
 
 
 @pytest.mark.parametrize(("method", "excluded"), [("linear", []), ("baseline", ["d"])])
 def test_scientist_excludes_an_earlier_owner_by_name(method, excluded, monkeypatch):
     async def ask(owner, request, timeout_s):
         offer = ParticipationOffer(mark="0" * 16, owners=3, revision=int(method == "baseline" and owner != "d"))
-        return offer if isinstance(request, FitQuestion) else FitReport()
+        return offer if isinstance(request, FitQuestion) else FitReport(caveats=("assumes",) * (owner == "b"))
 
     for check in ("build_column_query", "_check_units"):
         monkeypatch.setattr(scientist, check, lambda *_: None)
     cards = [SimpleNamespace(owner=name, owner_name=name, name="trial", samples=99, schema=None) for name in "abcd"]
     node = SimpleNamespace(ask=ask, try_connect=AsyncMock(return_value=True))
-    _, owners, without = asyncio.run(scientist.request_fit(node, cards, make_request(method, "died ~ age")))
+    report, owners, without = asyncio.run(scientist.request_fit(node, cards, make_request(method, "died ~ age")))
     assert (list(without), len(owners)) == (excluded, 4 - len(excluded))
+    assert report.caveats == ("assumes",)
     assert all(mentions(reason, "earlier release") for reason in without.values())

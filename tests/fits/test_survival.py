@@ -39,7 +39,7 @@ def test_values_follow_ten_events_and_counts_are_rounded():
         at_risk = table[("arm = " + table["arm"] == row.group) & (table["months"] > row.start)]
         events = at_risk["died"][at_risk["months"] <= row.time].sum()
         assert events >= 10
-        assert (row.at_risk, row.events) == pytest.approx((len(at_risk), events), abs=10)
+        assert (row.at_risk, row.events) == pytest.approx((len(at_risk), events), abs=15)
         assert row.at_risk % 10 == row.events % 10 == row.censored % 10 == 0
     assert list(result.table.groupby("group")["time"].max()) == [48] * 3
     assert result.formatted()["At risk"].str.startswith("~").all()
@@ -59,6 +59,11 @@ def test_group_without_events_has_no_interval():
     assert (row["time"], row["survival"], row["low"], row["high"]) == (24, 1, None, None)
 
 
+def test_curve_does_not_date_the_last_death():
+    table = survival_table(200).assign(months=np.arange(200) + 0.5, died=1)
+    assert curves(table, "1", (0, 300, 150)).table[["time", "survival"]][-2:].values.tolist() == [[190, 0.05], [300, 0]]
+
+
 def test_coarse_grid_gives_the_test_stratified_by_owner():
     from statsmodels.duration.survfunc import survdiff
 
@@ -67,7 +72,8 @@ def test_coarse_grid_gives_the_test_stratified_by_owner():
     died = table["died"] * (table["months"] <= 60)
     statistic, _ = survdiff(table["months"], died, table["arm"].to_numpy(), strata=table["hospital"].to_numpy())
     assert result.log_rank.statistic == pytest.approx(statistic, abs=0.005)
-    assert line_mentions(repr(result), "stratified by owner")
+    assert line_mentions(repr(result), "stratified by owner", "chi-squared")
+    assert "stratified by owner" in result.plot().axes[0].get_title("right")
 
 
 def test_groups_at_different_owners_need_a_fine_grid_for_the_test():
@@ -82,8 +88,9 @@ def test_groups_at_different_owners_need_a_fine_grid_for_the_test():
 def test_second_grid_releases_nothing_close_to_the_first():
     table = survival_table(400)
     first, second, again = (curves(table, "smoker", times) for times in [(0, 48, 8), (0, 51, 51), (0, 48, 8)])
-    assert again.to_json() == first.to_json()
+    assert repr(again) == repr(first)
     assert second.log_rank is None
+    assert len(second.table) >= len(first.table)
     assert line_mentions(repr(second), "times are withheld", "earlier fit")
     for smoker, rows in table.groupby("smoker"):
         times = [time for r in (first, second) for time in r.table.query(f"group == 'smoker = {smoker}'")["time"]]

@@ -77,7 +77,7 @@ async def request_statistics(
     state = _QueryState(
         node, entries, f"statistics on {format_column_names(queries)}", lambda name: Question(name, queries)
     )
-    statistics, names = await state.run(partial(TakePart, queries), operator.eq)
+    (statistics, *_), names = await state.run(partial(TakePart, queries), operator.eq)
     by_column = {
         name: merge_spelled_counts(result, schemas, name) for name, result in zip(columns, statistics, strict=False)
     }
@@ -100,8 +100,8 @@ async def request_fit(
         lambda name: FitQuestion(name, fit),
         REVISIONS.get(fit.method, 0),
     )
-    report, names = await state.run(partial(TakePartInFit, fit), FitReport.agrees_with)
-    return report, names, state.exclusion_reasons
+    reports, names = await state.run(partial(TakePartInFit, fit), FitReport.agrees_with)
+    return max(reports, key=lambda report: report.caveats), names, state.exclusion_reasons
 
 
 def _check_units(entries: Sequence[DatasetCard], columns: Iterable[str]) -> None:
@@ -149,14 +149,14 @@ class _QueryState:
         self,
         make_request: Callable[[tuple[QueryParticipant, ...], bytes], Request[_T]],
         agree: Callable[[_T, _T], bool],
-    ) -> tuple[_T, tuple[str, ...]]:
-        """Return the owners' common answer and their names. `make_request` receives the group and a nonce."""
+    ) -> tuple[list[_T], tuple[str, ...]]:
+        """Return the owners' agreeing answers and their names. `make_request` receives the group and a nonce."""
         for _ in range(_MAX_ATTEMPTS):
             parts = await self.select_group()
             if answers := await self.collect_answers(parts, make_request(parts, secrets.token_bytes(16))):
                 if not all(agree(answers[0], answer) for answer in answers):
                     raise NetworkError("the owners returned different totals, so at least one of them is dishonest")
-                return answers[0], tuple(sorted(self.names[part.owner] for part in parts))
+                return answers, tuple(sorted(self.names[part.owner] for part in parts))
         failure = f"the owners returned no answer: {self.last_failure or 'try again'}"
         raise NetworkError("\n".join(filter(None, (failure, self.exclusion_summary))))
 
