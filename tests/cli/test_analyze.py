@@ -107,7 +107,7 @@ def test_sweep_produces_tables_tests_prediction_and_report(sweep: Path) -> None:
     text = analyze(sweep, "--target", ".1", "--csv", "--latex")
     assert "3 topologies compared, 9 peers" in text
     assert "Spearman's ρ" in text
-    assert line_mentions(text, "2 seeds", "Wilcoxon's p", "0.5")
+    assert line_mentions(text, "2 seeds", "Wilcoxon's uncorrected p", "0.5")
     assert line_mentions(text, "alone 20.0 %", "98.0 %")
     written = {path.name for path in (sweep / "plots").iterdir()}
     assert {"report.html", "comparison.csv", "comparison.tex", "tests.csv", "tests.tex", "prediction.tex"} <= written
