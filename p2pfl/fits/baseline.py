@@ -81,6 +81,8 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     notes = []
     if numeric:
         notes.append(f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows.")
+    if any(row.get("level") == _level_name(None) for row in table):
+        notes.append(f"'others' merges categories with fewer than {MIN_ROWS} rows in a group, and any that hide them.")
     if incomplete := [
         f"{name} ({rows.missing[name]})" for name in dict.fromkeys(v.column for v in summaries) if rows.missing[name]
     ]:

@@ -28,6 +28,7 @@ from p2pfl.storage.files.json_file import JsonFile
 MAX_CELLS = 400  # per fit; a cell is a combination of values of discrete variables
 _MAX_PAIRS = 12_000  # two sums
 _MAX_SHORTLIST = 1000  # fits into an owner's message
+_RARELY_SELECTED = 15  # a count that is usually refused reaches this in under 5% of the fits that are answered
 _MAX_NOISE = 4000  # keeps the totals of `add_counts` in range
 
 
@@ -253,6 +254,15 @@ def _describe_cell(cell: Term) -> str:
 def is_small(count: float) -> bool:
     """Return whether a number of rows is too small to be described. An empty set reveals no row."""
     return 0 < count < MIN_ROWS
+
+
+def warn_of_selection(counts: Iterable[int]) -> list[str]:
+    """Return a note if one of the counts of outcomes may have passed the minimum only by chance."""
+    note = (
+        f"A group has fewer than {_RARELY_SELECTED} events or non-events, and a fit with fewer than {MIN_ROWS} is "
+        "refused. The count may have passed that limit only by chance, so the intervals and p-values are unreliable."
+    )
+    return [note] if any(MIN_ROWS <= count < _RARELY_SELECTED for count in counts) else []
 
 
 def _near_subsets_message(subset: Subset, other: Subset, is_same_fit: bool) -> str:

@@ -4,6 +4,7 @@ The test uses the pooled counts of the time grid if the grid is fine enough. Oth
 owner computes the score and its covariance from its own exact times, and only their totals are shared.
 """
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -18,16 +19,22 @@ from p2pfl.privacy.aggregation.totals import MIN_ROWS
 _LEVEL = 0.05
 _MAX_SHIFT = 0.25  # in standard deviations of a score; such a bias raises the false positives from 5% to 5.7%
 _MAX_TIED = 0.5  # the mean share of the rows at risk that have an event in the same interval; more ties cost power
-_MIN_INFORMATION = 0.5  # the share of each score's variance that must remain after stratification
+_MIN_INFORMATION = 0.9  # the share of each score's variance that stratification must keep; costs 5 points of power
+_ROOT_STEP = 0.05  # for the square root of a rounded statistic; more digits would reveal the numbers at risk
+_UNEVEN_GROUPS = (
+    "There is no log-rank test, because the grid is too coarse and the groups are unevenly spread over the owners. "
+    "Use more intervals."
+)
 
 
 def compare_groups(
-    curves: Sequence[SurvivalCurve], local: Sequence[tuple[Floats, Mask]], *, is_rounded: bool
+    curves: Sequence[SurvivalCurve], local: Sequence[tuple[Floats, Mask]], min_owners: int, *, is_rounded: bool
 ) -> Program[tuple[LogRankTest | None, list[str]]]:
     """Return the test, or None if there is no valid one, and the notes that explain it.
 
     Args:
         local: For each group, the times of this owner's rows and whether they are events.
+        min_owners: The number of owners that must contribute to a stratified test.
     """
     events = np.array([curve.events for curve in curves], float)
     at_risk = np.array([curve.at_risk for curve in curves])
@@ -38,13 +45,14 @@ def compare_groups(
     if is_stratified := _is_too_coarse(
         events, at_risk, np.array([curve.censored_inside for curve in curves]), variances
     ):
-        totals = (yield from add(np.vstack(_score(*_exact_counts(local))))).astype(float)
+        own = np.vstack(_score(*_exact_counts(local)))
+        # An owner with only one group adds zeros, which do not hide the scores of the others.
+        if (yield from add([int(_rank(own[1:]) > 0)]))[0] < min_owners:
+            return None, [_UNEVEN_GROUPS]
+        totals = (yield from add(own)).astype(float)
         score, covariance = totals[0], totals[1:]
         if _rank(covariance) < rank or (np.diag(covariance) < _MIN_INFORMATION * variances).any():
-            return None, [
-                "There is no log-rank test, because the grid is too coarse and the groups are mostly at different "
-                "owners. Use more intervals."
-            ]
+            return None, [_UNEVEN_GROUPS]
         notes.append(
             "The grid is too coarse for a pooled log-rank test. The stratified test adjusts for differences between "
             "owners, whereas the curves do not."
@@ -55,9 +63,16 @@ def compare_groups(
     expected = events.sum(axis=1) - score
     if expected.min() < MIN_ROWS and _LEVEL * special.pdtrc(MIN_ROWS - 1, expected).prod() < p_value < _LEVEL:
         return None, [f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events."]
-    if is_rounded:
-        statistic, p_value = round(statistic, 2), float(f"{p_value:.3g}")
+    if is_rounded:  # a stratified statistic also depends on the exact times, which hide the counts
+        statistic = statistic if is_stratified else _coarsen(statistic, rank)
+        statistic, p_value = round(statistic, 2), float(f"{special.chdtrc(rank, statistic):.3g}")
     return LogRankTest(statistic, rank, p_value, is_stratified), notes
+
+
+def _coarsen(statistic: float, degrees_of_freedom: int) -> float:
+    """Return the center of the statistic's bin. One bin ends at the critical value, so significance is unchanged."""
+    critical = math.sqrt(special.chdtri(degrees_of_freedom, _LEVEL))
+    return (critical + _ROOT_STEP * (math.floor((math.sqrt(statistic) - critical) / _ROOT_STEP) + 0.5)) ** 2
 
 
 def _score(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:

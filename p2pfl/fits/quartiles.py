@@ -14,7 +14,7 @@ from p2pfl.fits.sums import Floats, Program, add
 
 QUARTILES = {"q1": 0.25, "median": 0.5, "q3": 0.75}
 _HALF_BINS = 50  # the order statistics are within 2 standard deviations of the mean (Cantelli); a bin is at least 1/25
-_MAX_HISTOGRAMS = 12
+_MAX_HISTOGRAMS = 30
 _ZERO_EDGES = (0.0, float(np.finfo(float).tiny))  # no relative precision would ever be reached at 0
 
 
@@ -50,7 +50,9 @@ class QuartileSearch:
         self._bins = self._bins_around_estimates(6)
 
     def result(self) -> dict[str, Cell]:
-        """Return the interpolated and rounded quartiles, and the largest of their rounding steps."""
+        """Return the interpolated and rounded quartiles, if they were found, and their largest rounding step."""
+        if not self.is_finished:
+            return {}
         below, above = self._estimates.reshape(2, -1)
         values = below + self._positions % 1 * (above - below)
         steps = [round_step(max(tolerance, self._width)) for tolerance in self._tolerance(values)]
@@ -60,7 +62,8 @@ class QuartileSearch:
     def _tolerance(self, values: Floats) -> Floats:
         """Return the largest rounding step for each value. The estimates span the interquartile range."""
         last_digit = 10.0 ** np.floor(np.log10(np.abs(values) / 25))
-        return np.asarray(np.minimum(last_digit, min(self._std / 10, np.ptp(self._estimates) / 5)))
+        spread = np.clip(np.ptp(self._estimates) / 5, last_digit / 1e3, last_digit)  # equal quartiles have no range
+        return np.asarray(np.minimum(spread, self._std / 10))
 
     def _bins_around_estimates(self, half_bins: int) -> Floats:
         """Return the centers of the bins, in multiples of their width."""

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy import linalg, special
 
-from p2pfl.fits.disclosure import DisclosureGuard, Subset
+from p2pfl.fits.disclosure import DisclosureGuard, Subset, warn_of_selection
 from p2pfl.fits.formula import MAX_PARAMETERS, Formula, Term, Variable
 from p2pfl.fits.request import Cell, FitError, FitReport, Method, to_columns
 from p2pfl.fits.sums import Floats, Program, add, exact_moments, mean_and_scatter
@@ -96,7 +96,9 @@ def fit_regression(method: Method, formula: Formula, guard: DisclosureGuard) -> 
         )
     # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
     tie_bias = misfit / counts[event,] / 2 * np.abs(coefficients / errors).max() if event else 0.0
-    return FitReport(table=to_columns(table), notes=tuple(notes), caveats=tuple(_caveats(method, dispersion, tie_bias)))
+    outcomes = (count for cell, count in counts.items() if cell[-1].column == formula.outcome.column)
+    caveats = *_caveats(method, dispersion, tie_bias), *warn_of_selection(outcomes)
+    return FitReport(table=to_columns(table), notes=tuple(notes), caveats=caveats)
 
 
 def _caveats(method: Method, dispersion: float, tie_bias: float) -> Iterator[str]:

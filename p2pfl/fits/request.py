@@ -20,7 +20,7 @@ METHOD_TITLES: dict[Method, str] = {
     "baseline": "baseline table",
 }
 # Owners can compute a method together only if they have the same revision of its sums. Other methods have revision 0.
-REVISIONS: dict[Method, int] = {"kaplan-meier": 1, "baseline": 1}
+REVISIONS: dict[Method, int] = {"kaplan-meier": 2, "baseline": 2}
 MAX_FORMULA_LENGTH = 1000
 MAX_INTERVALS = 200
 _TOLERANCE = 1e-7  # owners with different processors round differently

@@ -3,7 +3,7 @@
 import numpy as np
 
 from p2pfl.fits.columns import Mask
-from p2pfl.fits.disclosure import DisclosureGuard, Subset, is_small
+from p2pfl.fits.disclosure import DisclosureGuard, Subset, is_small, warn_of_selection
 from p2pfl.fits.formula import Formula, Term, Variable
 from p2pfl.fits.log_rank import compare_groups
 from p2pfl.fits.request import MAX_INTERVALS, Cell, FitError, FitReport, to_columns
@@ -95,7 +95,7 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
     if withheld.isdisjoint(tested):
         guard.add(tested)
-        test, test_notes = yield from compare_groups(list(curves.values()), local, is_rounded=is_rounded)
+        test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
     return FitReport(table=to_columns(table), notes=tuple(dict.fromkeys(notes + test_notes)), log_rank=test)
 
 
@@ -129,4 +129,4 @@ def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bi
         )
     if any(curve.release_times(curve.accurate) != curve.release_times(curve.describable) for curve in curves.values()):
         notes.append(f"Some times are omitted, because {_COARSE_GRID}")
-    return notes
+    return notes + warn_of_selection(curve.events[: curve.accurate[-1] + 1].sum() for curve in curves.values())

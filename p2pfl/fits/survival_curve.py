@@ -4,6 +4,9 @@ The estimate uses every interval of the grid. Disclosure control only selects ti
 
 Counts do not show whether a row was censored before or after the events of its interval. The estimate counts such a
 row as half at risk, like a life table. The two extreme orders bound the Kaplan-Meier estimate of the exact times.
+
+Source of the lower limit: Dorey and Korn, "Effective sample sizes for confidence intervals for survival
+probabilities", 1987.
 """
 
 import math
@@ -95,7 +98,10 @@ class SurvivalCurve:
         if 0 < survival < 1:
             error = math.sqrt(inflation * survival * (1 - survival) / self.size)
             power = math.exp(special.ndtri(0.975) * error / survival / -math.log(survival))  # on the log-log scale
-            low, high = max(survival**power - margin, 0.0), min(survival ** (1 / power) + margin, 1.0)
+            # Greenwood's error does not grow while rows are only censored, although the true survival may fall.
+            thinning = self.at_risk[np.flatnonzero(self.events[: index + 1])[-1]] / self.at_risk[index]
+            widening = math.sqrt(2 ** round(math.log2(thinning)) if precision else thinning)
+            low, high = max(survival ** (power**widening) - margin, 0.0), min(survival ** (1 / power) + margin, 1.0)
         return {"survival": survival, "std_error": error, "low": low, "high": high, "precision": precision}
 
 

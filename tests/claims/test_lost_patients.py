@@ -3,6 +3,8 @@
 By definition, a number cannot be solved for if other rows with another number give exactly the same result.
 """
 
+from itertools import product
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -58,3 +60,26 @@ def test_other_numbers_of_lost_patients_give_the_same_result(rows, lost, months)
         if not solvable:
             break
     assert not solvable
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    "arms", [((270, 114, 3), (115, 29, 0)), ((229, 100, 4), (178, 34, 4)), ((205, 76, 3), (192, 49, 4))]
+)
+def test_log_rank_statistic_does_not_reveal_the_lost_patients(arms):
+    """A grid with one interval leaves the fewest unknowns. Each arm is given as (rows, deaths, lost patients)."""
+
+    def result(lost):
+        rows = [
+            (arm, 13 if row >= deaths + count else 6, row < deaths)
+            for arm, ((size, deaths, _), count) in enumerate(zip(arms, lost, strict=True))
+            for row in range(size)
+        ]
+        table = pd.DataFrame(rows, columns=["arm", "months", "died"])
+        return fit_study(table, "kaplan-meier", "Surv(months, died) ~ arm", (0, 12, 1)).to_json()
+
+    lost = np.array(arms)[:, 2]
+    original = result(lost)
+    assert original["log_rank"]
+    others = [other for change in product((-1, 0, 1), repeat=2) if (other := lost + change).min() >= 0]
+    assert np.any([other != lost for other in others if result(other) == original], axis=0)[lost > 0].all()

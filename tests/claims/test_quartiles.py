@@ -36,6 +36,7 @@ def test_quartiles_of_log_normal_values(studies):
         pytest.param(lambda z: np.exp(4 * z) * (z > 0.2), id="mostly zero"),
         pytest.param(lambda z: np.where(z > 1, np.exp(3 * z), 0.5), id="mostly at a detection limit"),
         pytest.param(lambda z: np.where(z > 2.2, 999999, 2010 + 3 * z), id="outliers"),
+        pytest.param(lambda z: np.where(z > 2.2, 1e15, np.exp(z) / 100), id="huge codes for missing values"),
         pytest.param(lambda z: np.ceil(np.exp(2 * z)), id="counts"),
         pytest.param(lambda z: np.round(55 + 22 * z), id="whole numbers"),
     ],
@@ -44,3 +45,8 @@ def test_quartiles_of_other_skewed_values(transform):
     printed, pooled = printed_and_pooled(transform(np.random.default_rng(0).normal(size=ROWS)), hospitals=3)
     np.testing.assert_allclose(printed, pooled, rtol=0.05)
     assert (np.abs(printed - pooled) <= np.ptp(pooled, axis=1, keepdims=True) / 4).all()
+
+
+def test_equal_quartiles_have_no_false_digits():
+    printed, _ = printed_and_pooled(np.where(np.arange(ROWS) < 60, np.arange(ROWS) + 1000, 1 / 3))
+    assert (printed == 0.33333).all()

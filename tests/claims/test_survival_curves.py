@@ -76,12 +76,40 @@ def test_dropout_right_after_each_grid_point_causes_no_false_claims(studies):
 @repeated(40)
 def test_refusing_groups_with_few_events_selects_no_false_positives(studies):
     """The small arm expects 7 events, so its curve is released only if it has unusually many."""
-    rng, arm, tests = np.random.default_rng(0), np.arange(1000) < 100, []
-    while len(tests) < studies:
+    rng, arm, curves, models = np.random.default_rng(0), np.arange(1000) < 100, [], []
+    while len(curves) < studies:
         months = rng.exponential(500, 1000)
         if (months[arm] <= END).sum() >= 10:
-            tests.append(estimate(pd.DataFrame({"arm": arm, "months": months, "died": 1}), 6).log_rank)
-    assert_valid_test([test.p_value for test in tests if test], "log-rank")
+            table = pd.DataFrame({"arm": arm, "months": np.minimum(months, END), "died": months <= END})
+            curves.append(estimate(table, 6))
+            method, outcome = [("cox", "Surv(months, died)"), ("logistic", "died")][len(curves) % 2]
+            models.append(fit_study(table, method, f"{outcome} ~ arm"))
+    assert_valid_test([result.log_rank.p_value for result in curves if result.log_rank], "log-rank")
+
+    def is_right_or_noted(result, truth):
+        last = result.table.iloc[-1]
+        return last["low"] <= truth <= last["high"] or "only by chance" in " ".join(result.notes)
+
+    assert_coverage([is_right_or_noted(result, np.exp(-END / 500)) for result in curves], "survival, or has the note")
+    assert_coverage([is_right_or_noted(result, 0) for result in models], "coefficient, or has the note")
+
+
+@repeated(40)
+def test_last_interval_covers_the_truth_after_most_patients_are_lost(studies):
+    covered = []
+    for seed in range(studies):
+        death, leaves = np.random.default_rng(seed).exponential([[600], [6]], (2, 3000))
+        table = pd.DataFrame({"months": np.minimum(death, leaves), "died": death <= leaves})
+        last = estimate(table, group="1").table.iloc[-1]
+        covered.append(last["low"] <= np.exp(-last["time"] / 600) <= last["high"])
+    assert_coverage(covered, "last value")
+
+
+def test_stratified_test_is_refused_if_an_owner_with_one_arm_costs_too_much_power():
+    table = trial(0, 600, 0.6, hospitals=3)
+    assert estimate(table, 9).log_rank.is_stratified
+    table.loc[table.index % 4 == 0, "hospital"] = 3
+    assert estimate(table, 9).log_rank is None
 
 
 @repeated(30)

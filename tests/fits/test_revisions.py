@@ -9,7 +9,7 @@ import pytest
 from p2pfl.fits.disclosure import SubsetHistory
 from p2pfl.fits.formula import make_request
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import FitReport
+from p2pfl.fits.request import REVISIONS, FitReport
 from p2pfl.grid.messages.questions import FitQuestion, ParticipationOffer
 from p2pfl.grid.questions import scientist
 from tests.support.fits import by_hospital, run_programs, survival_table
@@ -47,7 +47,7 @@ def test_owners_refuse_only_changed_methods(method, is_refused):
 @pytest.mark.parametrize(("method", "excluded"), [("linear", []), ("baseline", ["d"])])
 def test_scientist_excludes_an_earlier_owner_by_name(method, excluded, monkeypatch):
     async def ask(owner, request, timeout_s):
-        offer = ParticipationOffer(mark="0" * 16, owners=3, revision=int(method == "baseline" and owner != "d"))
+        offer = ParticipationOffer(mark="0" * 16, owners=3, revision=REVISIONS.get(method, 0) * (owner != "d"))
         return offer if isinstance(request, FitQuestion) else FitReport(caveats=("assumes",) * (owner == "b"))
 
     for check in ("build_column_query", "_check_units"):

@@ -85,6 +85,12 @@ def test_groups_at_different_owners_need_a_fine_grid_for_the_test():
     assert fine.log_rank.p_value < 0.001
 
 
+def test_stratified_test_is_never_that_of_a_single_owner():
+    table = survival_table(3000)
+    table["hospital"] = np.where(table.index < 60, np.where(table["smoker"], "a", "b"), "c")
+    assert curves(table, "smoker", (0, 60, 5)).log_rank is None
+
+
 def test_second_grid_releases_nothing_close_to_the_first():
     table = survival_table(400)
     first, second, again = (curves(table, "smoker", times) for times in [(0, 48, 8), (0, 51, 51), (0, 48, 8)])
