@@ -26,7 +26,7 @@ _OMITTED = ("model", "epsilon", "delta", "noise")  # the card takes these from t
 _NO_NOISE = "none, so the weights may reveal training samples"
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$]|(?<![^\W_])_|_(?![^\W_])|:(?=//)")  # an underscore inside a word is plain text
 _FOLDERS = re.compile(r"(?<![\w.])(?:~|\.\.?)?/[^,;:=]*/")
-_TABLE_CONTENTS = "all column names, classes and categories, and each numeric column's mean and standard deviation"
+_TABLE_CONTENTS = "all column names, classes and categories, and the center and scale of each numeric column"
 
 
 def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> str:
@@ -79,12 +79,12 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             privacy and privacy.epsilon and "A person with several rows is less well protected.",
             f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
             f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and input size'}.",
-            facts.labels and "The ONNX and model files reveal any decision weights, and thus how rare a class is.",
+            facts.decision_weights and "The decision weights in the ONNX and model files show how rare a class is.",
         ],
-        "Results": ["withheld, because they have no privacy noise"] if is_private else _results(file, summary),
+        "Results": ["withheld, because epsilon does not cover test scores"] if is_private else _results(file, summary),
         "Limits": [
             "The run ended early." * any(map(summary.get, ("error", "stopped", "stopped_by"))),
-            "The results hold for data like the test samples. Test the model again for another site, period or group.",
+            "Test results hold for data like the test samples. Test the model again for another site, period or group.",
             columns and "The ONNX file has no warnings: it ignores unknown categories, and accepts a wrong unit.",
         ],
     }

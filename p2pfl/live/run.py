@@ -406,9 +406,12 @@ class LivePeerRun:
         if peer.release.uses_gate:
             self._close_gate()  # the gate of an earlier recipe, if any
             prepared, self._gate = open_release_gate(
-                peer, self._access, prepared, learner, self._other_members, self._warn
+                peer, self._access, prepared, learner, self._other_members, self._warn, self._has_received_weights
             )
         return replace(prepared, part=effect.part), learner
+
+    def _has_received_weights(self) -> bool:
+        return self._core is not None and self._core.has_shared_initial_weights
 
     def _defer_build_error(self, effect: Prepare, error: UsageError) -> PrepareDeferred | None:
         """Return the event that postpones a build error if the network's settings may still fix it, or else None."""

@@ -104,6 +104,7 @@ class ReleaseGate:
         wrapper: ReleaseAccount | None = None,
         policy: ReleasePolicy | None = None,
         members: Callable[[], Sequence[MemberRecord]] = tuple,
+        has_unknown_start: Callable[[], bool] = bool,
     ) -> None:
         """Open the privacy ledger and the release log without writing to them.
 
@@ -112,6 +113,8 @@ class ReleaseGate:
             wrapper: Custom checks that are called instead of the account.
             policy: The data owner's rules, if another peer requested the release.
             members: A function that returns the other known peers, used to log their names and indirect recipients.
+            has_unknown_start: A function that returns whether the run may have started from trained weights, although
+                this peer has loaded no file.
 
         Raises:
             UsageError: If the ledger or the log is corrupted.
@@ -121,6 +124,7 @@ class ReleaseGate:
         self._budget = wrapper or account
         self._policy = policy
         self._members = members
+        self._has_unknown_start = has_unknown_start
         self._ledger = account.ledger if account is not None else Ledger()
         self._log = open_release_log()
         self._reservations = LogReservations(self._log_run_models)
@@ -133,7 +137,7 @@ class ReleaseGate:
         """Return the ledger's epsilon for the run, or for the dataset if the model may contain its other runs."""
         if self._account is None:
             return UNACCOUNTED
-        may_contain_other_runs = self.source.pretrained or self._account.has_missed_rounds
+        may_contain_other_runs = self.source.pretrained or self._has_unknown_start() or self._account.has_missed_rounds
         spent = self._account.spent if may_contain_other_runs else self._account.spent_by_run
         digits = 3 if self._policy is None else 1  # the peer that requested the run receives the file
         return ModelPrivacy("ledger", round_up_epsilon(spent, digits), self._account.delta)

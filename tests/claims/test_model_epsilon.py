@@ -153,6 +153,27 @@ def test_epsilon_includes_the_rounds_before_resuming_and_the_initial_model(run):
 
 
 @pytest.mark.exhaustive
+def test_epsilon_includes_the_earlier_training_of_a_reused_module(run):
+    module = nn.Linear(2, 2)
+    train("first", 2, module)
+    assert stated(card(run, train("second", 1, module))) == [opacus_epsilon(6)]
+
+
+@pytest.mark.exhaustive
+def test_epsilon_includes_earlier_runs_if_another_member_sends_the_initial_model(run):
+    async def train_together(init):
+        events = asyncio.Queue()
+        options = {"out": None, "counted": False, "init": init, "share_init": True, "min_peers": 2}
+        task = asyncio.create_task(live_peer("b", sinks=(events.put_nowait,), **options).run(1))
+        while not isinstance(event := await events.get(), Listening):
+            pass
+        return (await asyncio.gather(live_peer(peers=[event.addresses[0]], min_peers=2).run(1), task))[0]
+
+    result = asyncio.run(asyncio.wait_for(train_together(train("first", 2)), 40))
+    assert stated(card(run, result.file)) == [opacus_epsilon(6)]
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("cause", ["no ledger", "lost ledger", "earlier release", "initial model without noise"])
 def test_training_that_the_ledger_cannot_confirm_has_no_epsilon(run, home, cause):
     if cause == "no ledger":

@@ -1,6 +1,8 @@
 """Tests what epsilon assumes of a training step: all draws are secret, and one row moves the sum by one norm."""
 
+import importlib
 import random
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -163,6 +165,15 @@ def test_mixup_that_starts_late_and_draws_outside_pytorch_moves_the_sum_by_one_n
     assert 0.9 < (sums[0] - sums[1]).norm() < 1.001
 
 
+def test_mixing_of_only_some_training_batches_moves_the_sum_by_one_norm():
+    inputs, sums = make("mlp")[1], []
+    inputs[-1] *= 1000  # the checks at the start see only the first rows
+    for rows in (inputs, inputs[:-1]):
+        model = Custom(lambda x: x / x.abs().max().clamp(min=10), dropout=0)
+        sums.append(clipped_sum(learner_for(model, (rows, torch.zeros(len(rows)).long()))))
+    assert (sums[0] - sums[1]).norm() < 1.001
+
+
 class Sources:
     """Draws from every kind of generator, and appends the values to a file, which also works in a loader worker."""
 
@@ -221,6 +232,32 @@ def test_every_generator_is_secret_for_each_row_and_is_restored(place, tmp_path)
         assert GLOBAL_GENERATOR.bit_generator.state == state
         values += sources.file.read_text().split()
     assert len(set(values)) == len(values) >= 2 * ROWS * 8
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import project.noise\ndef augment(x): return project.noise.add(x)",
+        "def augment(x):\n import project.noise as noise\n return noise.add(x)",
+        "def augment(x):\n from project.noise import add\n return add(x)",
+        "def augment(x):\n from .noise import add\n return add(x)",
+    ],
+    ids=["dotted", "local", "local from", "relative"],
+)
+def test_seeded_generator_in_the_users_package_is_secret(source, tmp_path, monkeypatch):
+    (package := tmp_path / "project").mkdir()
+    (package / "noise.py").write_text("import random\nrng = random.Random()\ndef add(x): return x + rng.random()")
+    (package / "main.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    try:
+        learner, sums = learner_for(nn.Linear(6, 2), Rows(importlib.import_module("project.main").augment)), []
+        for _ in range(2):
+            sys.modules["project.noise"].rng.seed(0)
+            sums.append(clipped_sum(learner))
+    finally:
+        for name in ("project", "project.main", "project.noise"):
+            sys.modules.pop(name, None)
+    assert (sums[0] - sums[1]).norm() > 1e-4
 
 
 def test_numpy_draw_of_a_model_is_not_shared_by_the_batch():

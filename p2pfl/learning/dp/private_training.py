@@ -235,6 +235,7 @@ class PrivateTraining:
             check_state_ignores_data(step, examples)
             self._guard = StateGuard(step)
             dp_sgd.before_update = self._guard.check
+            dp_sgd.isolates_samples = True  # no check could rule out that custom code mixes only some batches
         with preserve_rng_state(step.device, seed=0):
             samples = [examples.batch(index[None]) for index in torch.arange(min(NUM_CHECK_SAMPLES, len(examples)))]
             if self._maps_tensor_to_tensor:

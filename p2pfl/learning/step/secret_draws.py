@@ -208,10 +208,21 @@ def _references(value: Any) -> Iterable[object]:
     if kind is not FunctionType:
         return gc.get_referents(value)
     names = set() if _is_library(value.__globals__.get("__name__")) else _names_in(value.__code__)
-    used = [value.__globals__.get(name) for name in names]
-    modules = [vars(each) for each in used if type(each) is ModuleType and not _is_library(each.__name__)]
-    used += [module.get(name) for module in modules for name in names]
-    return value.__closure__, value.__defaults__, value.__kwdefaults__, *used
+    return value.__closure__, value.__defaults__, value.__kwdefaults__, *_resolve(names, value.__globals__)
+
+
+def _resolve(names: set[str], namespace: dict[str, Any]) -> list[object]:
+    """Return all that a function can reach with these names: its globals, its imports, and attributes of modules."""
+    parts = str(namespace.get("__package__")).split(".")
+    packages = [".".join(parts[: count + 1]) for count in range(len(parts))]  # for relative imports
+    imported = (sys.modules.get(name) for name in (*names, *(packages if names else ())))
+    found, seen = [*map(namespace.get, names), *imported], set[str]()
+    attributes = {part for name in names for part in name.split(".")}
+    for each in found:  # the list grows while it is read
+        if type(each) is ModuleType and each.__name__ not in seen and not _is_library(each.__name__):
+            seen.add(each.__name__)
+            found += map(vars(each).get, attributes)
+    return found
 
 
 def _is_library(module: object) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
+from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.protocol.messages import MemberRecord
@@ -25,8 +26,12 @@ def open_release_gate(
     learner: Learner,
     members: Callable[[], Sequence[MemberRecord]],
     warn: Callable[[str], None],
+    has_received_weights: Callable[[], bool],
 ) -> tuple[Prepared, ReleaseGate]:
     """Create the release gate, which checks and logs the models that a peer sends during a run.
+
+    Args:
+        has_received_weights: Returns whether the run has started from a member's `--init` weights.
 
     Returns:
         `prepared`, updated with the privacy ledger state to show to other peers, and the gate.
@@ -56,6 +61,7 @@ def open_release_gate(
         wrapper=release.gate(account) if callable(release.gate) else None,
         policy=release.gate if isinstance(release.gate, ReleasePolicy) else None,
         members=members,
+        has_unknown_start=lambda: has_received_weights() or not isinstance(peer.training.model, LearnerBuilder),
     )
     if refusal := gate.refusal():
         raise UsageError(refusal)

@@ -121,6 +121,12 @@ class PeerCore:
         return self._components.lifecycle.state
 
     @property
+    def has_shared_initial_weights(self) -> bool:
+        """Whether the run has started from the `--init` weights of a member."""
+        running = self._components.lobby.running
+        return running is not None and bool(running.init_from)
+
+    @property
     def round(self) -> int:
         """The index of the current round, or of the next round if none is in progress."""
         return self._components.lifecycle.rounds_done
