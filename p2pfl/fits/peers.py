@@ -17,6 +17,7 @@ from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.printable import format_names, pluralize
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import make_sync
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name
@@ -82,4 +83,4 @@ async def secure_fit_async(
     return to_result(request, report, members, {})
 
 
-secure_fit = make_sync(secure_fit_async)
+secure_fit = keep_python_rng()(make_sync(secure_fit_async))

@@ -65,6 +65,7 @@ from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.topology_files import TopologyLike
 from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.release.gate import ReleaseAccount, ReleasePolicy
+from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.runtime.tasks import run_with_graceful_stop
 from p2pfl.storage.budget.ledger import Account
@@ -381,7 +382,8 @@ class Peer:
         Args:
             rounds: The number of rounds, 0 for no limit, or None to use the network's setting.
         """
-        return run_sync(lambda: self.run(rounds))
+        with keep_python_rng():
+            return run_sync(lambda: self.run(rounds))
 
     async def run(self, rounds: int | None = None, on_result: Callable[[Result], None] | None = None) -> Result:
         """Join the network, train until all rounds are finished or `stop` is called, and return the result.

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 DEFAULT_RNG_LOCK = threading.RLock()  # guards the global generators, which all peers in a process share
+_kept_states: list[tuple[object, ...] | None] = []  # one for each open `keep_python_rng` block
 
 
 @contextmanager
@@ -26,6 +27,33 @@ def fork_global_rngs(seed: int | None = None) -> Iterator[None]:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
             torch.set_rng_state(torch_state)
+
+
+@contextmanager
+def keep_python_rng() -> Iterator[None]:
+    """Restore Python's global generator after a blocking network call, because zeroconf draws its delays from it.
+
+    Calls may overlap, and the last one restores the state that the first one found. The generator is left alone while
+    another thread has forked it, since that thread's draws may have to stay secret.
+    """
+    with _lock_if_free() as is_free:
+        _kept_states.append(random.getstate() if is_free else None)
+    try:
+        yield
+    finally:
+        with _lock_if_free() as is_free:
+            if (state := _kept_states.pop()) and is_free and not _kept_states:
+                random.setstate(state)
+
+
+@contextmanager
+def _lock_if_free() -> Iterator[bool]:
+    is_free = DEFAULT_RNG_LOCK.acquire(timeout=0.1)  # a training step that hangs must not block the caller
+    try:
+        yield is_free
+    finally:
+        if is_free:
+            DEFAULT_RNG_LOCK.release()
 
 
 def global_rng_states() -> tuple[object, ...]:

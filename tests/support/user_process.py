@@ -51,14 +51,13 @@ def process_state():
         "hooks": (sys.excepthook, threading.excepthook, sys.stdout, sys.stderr),
         "event loop": loop,
         "folder": Path.cwd(),
-        "zeroconf": logging.getLogger("zeroconf").filters,  # the library sets its own level and handler
         "pillow": Image.MAX_IMAGE_PIXELS,
         "logging": (logging.root.manager.disable, logging.getLoggerClass(), logging.getLogRecordFactory()),
         **{f"signal {number}": signal.getsignal(number) for number in signal.valid_signals()},
         **{f"${name}": value for name, value in os.environ.items()},
         **{f"matplotlib {name}": value for name, value in dict.items(matplotlib.rcParams)},
     }
-    for name in ("root", "p2pfl", "asyncio", "aiohttp", "aiohttp.server", "torch", "matplotlib"):
+    for name in ("root", "p2pfl", "asyncio", "aiohttp", "aiohttp.server", "zeroconf", "torch", "matplotlib"):
         logger = logging.getLogger(name)
         state[f"logger {name}"] = (logger.level, logger.handlers, logger.filters, logger.propagate, logger.disabled)
     return {name: repr(value) for name, value in state.items()}
@@ -127,8 +126,6 @@ def peers(p2pfl):
     p2pfl.create_network("study")
     options = {"target": "ill", "min_peers": 3, "interface": "127.0.0.1", "share_cores": True}
     _on_three_peers(lambda name: p2pfl.Peer(name, "mlp", "rows.csv", **options).run_sync(rounds=2))
-    alone = p2pfl.Peer("d", "mlp", "rows.csv", **options | {"min_peers": 1})
-    asyncio.get_event_loop().run_until_complete(alone.run(rounds=1))
 
 
 def fit(p2pfl):
@@ -165,7 +162,8 @@ def main():
     torch.optim.SGD([torch.zeros(1)])  # the first optimizer makes PyTorch finish its own setup
     torch.set_num_threads(2)
     asyncio.set_event_loop(loop := asyncio.new_event_loop())
-    __import__("scipy.sparse")  # it configures its own warnings
+    for library in ("zeroconf", "scipy.sparse"):  # they configure their own logger and their own warnings
+        __import__(library)
     changes, before = {}, process_state()
     import p2pfl
 

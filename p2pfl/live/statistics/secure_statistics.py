@@ -22,6 +22,7 @@ from p2pfl.network.transport import Transport
 from p2pfl.printable import pluralize
 from p2pfl.privacy.aggregation.totals import Bins, ColumnStatisticsQuery, Values
 from p2pfl.recipe.from_settings import MAX_SETTING_LENGTH
+from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import make_sync
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 
@@ -121,7 +122,7 @@ async def secure_statistics_async(
     return {column: to_statistics(totals[column], question.columns[column], members) for column in columns}
 
 
-secure_statistics = make_sync(secure_statistics_async)
+secure_statistics = keep_python_rng()(make_sync(secure_statistics_async))
 
 
 def _validate_columns(columns: Columns, min_rows: int) -> dict[str, Values]:

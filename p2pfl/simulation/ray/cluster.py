@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import without_period
-from p2pfl.runtime.random_state import fork_global_rngs
+from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.simulation.ray.ship_code import pickle_user_code_by_value
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def _preserve_process_settings() -> Iterator[None]:
     """Restore the environment, hooks and random generator, which Ray changes when it is imported and connects."""
     environment, excepthook, record_factory = dict(os.environ), sys.excepthook, logging.getLogRecordFactory()
     try:
-        with fork_global_rngs():
+        with keep_python_rng():
             yield
     finally:
         for name in os.environ.keys() - environment.keys():
