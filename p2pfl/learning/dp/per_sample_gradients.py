@@ -14,11 +14,21 @@ import torch
 from torch import nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.overrides import TorchFunctionMode
 
 PerSampleLoss: TypeAlias = Callable[
     [torch.Tensor, torch.Tensor], torch.Tensor
 ]  # (outputs, targets) -> per-sample losses
 _MAX_GRADIENT_ELEMENTS = 1 << 27  # about 0.5 GB of gradients at a time (a larger value is slightly faster)
+
+
+class _RejectDataAssignment(TorchFunctionMode):
+    """Raises `RuntimeError` on `tensor.data = value`. Under `vmap`, PyTorch accepts that, but corrupts the tensor."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func == torch.Tensor.data.__set__:  # type: ignore[attr-defined]  # the stubs omit the descriptor
+            raise RuntimeError("an assignment to .data cannot be vectorized")
+        return func(*args, **kwargs or {})
 
 
 class PerSampleClipping:
@@ -69,7 +79,7 @@ class PerSampleClipping:
         """Compute per-sample gradients with vmap, and return one tensor of shape [samples, …] per parameter."""
         weights = {name: parameter.detach() for name, parameter in self._trainable.items()}
         per_sample_grad = vmap(grad(self._sample_loss), in_dims=(None, 0, 0), randomness="different")
-        with sdpa_kernel(SDPBackend.MATH):  # the faster attention kernels cannot be vectorized
+        with _RejectDataAssignment(), sdpa_kernel(SDPBackend.MATH):  # the faster attention kernels cannot be vectorized
             gradients = per_sample_grad(weights, inputs, targets)
         return [gradients[name] for name in self._trainable]
 
