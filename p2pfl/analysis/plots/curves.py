@@ -152,7 +152,8 @@ def plot_panels(contents: Sequence[CurvePanel], column: str, per_row: int, targe
         _draw_baselines(panel, content.references)
         if target is not None:
             panel.axhline(100 * target, color="0.45", linewidth=0.6, zorder=1, label=f"target: {100 * target:g} %")
-        room = fig.get_figwidth() / panel.get_gridspec().ncols - _PANEL_MARGIN_INCHES  # type: ignore[union-attr]
+        columns = panel.get_gridspec().ncols  # type: ignore[union-attr]  # every panel is in a grid
+        room = fig.get_figwidth() / columns - _PANEL_MARGIN_INCHES
         if own_legends:
             names = [shortened(name, room - _LEGEND_HANDLE_INCHES) for name in entries]
             panel.legend(entries.values(), names, title=wrapped(content.title, room), **_LEGEND_ABOVE)
