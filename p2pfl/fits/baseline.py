@@ -82,7 +82,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     if numeric:
         notes.append(f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows.")
     if any(row.get("level") == _level_name(None) for row in table):
-        notes.append(f"'others' merges categories with fewer than {MIN_ROWS} rows in a group, and any that hide them.")
+        notes.append(f"'others' merges the smallest categories, so that no count is between 1 and {MIN_ROWS - 1}.")
     if incomplete := [
         f"{name} ({rows.missing[name]})" for name in dict.fromkeys(v.column for v in summaries) if rows.missing[name]
     ]:

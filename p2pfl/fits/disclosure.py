@@ -28,7 +28,7 @@ from p2pfl.storage.files.json_file import JsonFile
 MAX_CELLS = 400  # per fit; a cell is a combination of values of discrete variables
 _MAX_PAIRS = 12_000  # two sums
 _MAX_SHORTLIST = 1000  # fits into an owner's message
-_RARELY_SELECTED = 15  # a count that is usually refused reaches this in under 5% of the fits that are answered
+_RARELY_SELECTED = 15  # a group that expects 7 events has this many in 3% of the fits that are answered
 _MAX_NOISE = 4000  # keeps the totals of `add_counts` in range
 
 

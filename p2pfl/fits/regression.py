@@ -96,9 +96,10 @@ def fit_regression(method: Method, formula: Formula, guard: DisclosureGuard) -> 
         )
     # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
     tie_bias = misfit / counts[event,] / 2 * np.abs(coefficients / errors).max() if event else 0.0
-    outcomes = (count for cell, count in counts.items() if cell[-1].column == formula.outcome.column)
-    caveats = *_caveats(method, dispersion, tie_bias), *warn_of_selection(outcomes)
-    return FitReport(table=to_columns(table), notes=tuple(notes), caveats=caveats)
+    caveats = list(_caveats(method, dispersion, tie_bias))
+    if method != "linear" or rows.levels(formula.outcome):  # the count of a continuous outcome is the group's size
+        caveats += warn_of_selection(n for cell, n in counts.items() if cell[-1].column == formula.outcome.column)
+    return FitReport(table=to_columns(table), notes=tuple(notes), caveats=tuple(caveats))
 
 
 def _caveats(method: Method, dispersion: float, tie_bias: float) -> Iterator[str]:

@@ -61,3 +61,11 @@ def test_known_limit_of_an_estimator_is_noted(method, violation, warning, studie
     print(f"claim: {method}: {is_covered.mean():.1%} cover the truth, and {is_noted.mean():.1%} have the note")
     assert is_noted.mean() >= 0.8
     assert_coverage(is_covered | is_noted, f"{method}, or has the note")
+
+
+@pytest.mark.parametrize(("method", "is_noted"), [("linear", False), ("logistic", True)])
+def test_only_few_events_get_the_note_on_selection(method, is_noted):
+    """The small group has 12 rows with a continuous outcome, or 12 events in 100 rows."""
+    row = np.arange(ROWS)
+    columns = {"arm": row < 100, "y": (row < 12) | (row > 200)} if is_noted else {"arm": row < 12, "y": np.cos(row)}
+    assert ("only by chance" in " ".join(fit_study(pd.DataFrame(columns), method, "y ~ arm").notes)) == is_noted
