@@ -251,6 +251,7 @@ def test_seeded_generator_in_the_users_package_is_secret(source, tmp_path, monke
     monkeypatch.syspath_prepend(tmp_path)
     try:
         learner, sums = learner_for(nn.Linear(6, 2), Rows(importlib.import_module("project.main").augment)), []
+        clipped_sum(learner)  # the checks of the first step also draw
         for _ in range(2):
             sys.modules["project.noise"].rng.seed(0)
             sums.append(clipped_sum(learner))

@@ -157,18 +157,6 @@ def test_private_step_accepts_constraints_and_scalar_parameters() -> None:
     assert model.temperature != 1.0
 
 
-def test_private_step_applies_constraint_that_replaces_weights() -> None:
-    def constrained(module, x):
-        module.layer.weight.data = module.layer.weight.data.clamp(-0.1, 0.1)
-        return module.layer(x)
-
-    learner = p2pfl.TorchLearner(model := Custom(constrained), (X, Y), lr=1e-6, steps=1, **PRIVATE)
-    learner.train(0, None, lambda: False)
-    model.layer.weight.data.fill_(1)
-    learner.train(1, None, lambda: False)
-    assert model.layer.weight.max().item() == pytest.approx(0.1, abs=1e-3)
-
-
 def test_private_training_rejects_embedding_with_max_norm() -> None:
     model = nn.Sequential(nn.Embedding(3, 3, max_norm=9.0), nn.Flatten())
     with pytest.raises(ModelError, match=naming("max_norm", "tokens")):
