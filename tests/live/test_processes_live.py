@@ -380,14 +380,18 @@ def test_stop_during_upload_is_quick_and_reported_as_left(live: Live) -> None:
     sender = live.start("sender", *flags)
     reader = live.peer("reader", seat="1", target=2.0, ballast=LARGE_MODEL_WEIGHTS, slow_reader=True)
     live.wait_for_event([reader], "Reading")
+    model = live.folder / "sender" / "models" / "sender.safetensors"
+    assert not model.parent.exists()
     stopped_at = sender.signal(signal.SIGTERM)
+    # The upload could delay the steps before and after the save. The save itself takes as long as the disk needs.
+    live.wait_until("the start of the save", model.parent.exists, GONE_WITHIN_S)
+    live.wait_until("the end of the save", (live.folder / "sender" / "summary.json").exists)
     assert sender.wait_for_exit(GONE_WITHIN_S) == 0
     live.wait_for_event([reader], "PeerGone")
     (gone,) = reader.find_events("PeerGone")
     assert gone["reason"] == "left"
     assert gone["at"] - stopped_at < GONE_WITHIN_S
     assert not read_events(live.folder / "sender", "ShareSent")  # confirms that the upload was interrupted
-    model = live.folder / "sender" / "models" / "sender.safetensors"
     assert model.stat().st_size > 4 * LARGE_MODEL_WEIGHTS
     reader.signal(signal.SIGTERM)
     assert reader.wait_for_exit() == 0
