@@ -31,10 +31,11 @@ def fork_global_rngs(seed: int | None = None) -> Iterator[None]:
 
 @contextmanager
 def keep_python_rng() -> Iterator[None]:
-    """Restore Python's global generator after a blocking network call, because zeroconf draws its delays from it.
+    """Restore Python's global generator after a blocking call into a library that draws from it.
 
-    Calls may overlap, and the last one restores the state that the first one found. The generator is left alone while
-    another thread has forked it, since that thread's draws may have to stay secret.
+    Ray does, and so does zeroconf if the program imported it before p2pfl did. Calls may overlap, and the last one
+    restores the state that the first one found. The generator is left alone while another thread has forked it, since
+    that thread's draws may have to stay secret.
     """
     with _lock_if_free() as is_free:
         _kept_states.append(random.getstate() if is_free else None)

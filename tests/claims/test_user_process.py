@@ -14,15 +14,17 @@ from p2pfl.runtime.worker_thread import DaemonExecutor
 from tests.support.slack import SLACK
 
 PROGRAM = Path(__file__).parents[1] / "support/user_process.py"
-CALLS = (
-    "public_names load_data simulate private predict export sweep plots pretrained local_network peers fit workers ray"
-)
+CALLS = {
+    "plain": "public_names load_data simulate private predict export sweep plots pretrained async_peers workers ray",
+    "own zeroconf": "own_zeroconf local_network peers fit",
+}
 
 
 @pytest.mark.exhaustive
-def test_public_api_leaves_process_unchanged(tmp_path):
+@pytest.mark.parametrize("calls", CALLS.values(), ids=CALLS)
+def test_public_api_leaves_process_unchanged(tmp_path, calls):
     """Needs a new interpreter, because pytest has its own log handlers, and imports take effect only once."""
-    command = [sys.executable, PROGRAM, *CALLS.split()]
+    command = [sys.executable, PROGRAM, *calls.split()]
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100 * SLACK, check=False)
     assert process.returncode == 0, process.stderr
     assert json.loads(process.stdout.splitlines()[-1]) == {}

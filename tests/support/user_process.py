@@ -51,13 +51,14 @@ def process_state():
         "hooks": (sys.excepthook, threading.excepthook, sys.stdout, sys.stderr),
         "event loop": loop,
         "folder": Path.cwd(),
+        "zeroconf": logging.getLogger("zeroconf").filters,  # the library sets its own level and handler
         "pillow": Image.MAX_IMAGE_PIXELS,
         "logging": (logging.root.manager.disable, logging.getLoggerClass(), logging.getLogRecordFactory()),
         **{f"signal {number}": signal.getsignal(number) for number in signal.valid_signals()},
         **{f"${name}": value for name, value in os.environ.items()},
         **{f"matplotlib {name}": value for name, value in dict.items(matplotlib.rcParams)},
     }
-    for name in ("root", "p2pfl", "asyncio", "aiohttp", "aiohttp.server", "zeroconf", "torch", "matplotlib"):
+    for name in ("root", "p2pfl", "asyncio", "aiohttp", "aiohttp.server", "torch", "matplotlib"):
         logger = logging.getLogger(name)
         state[f"logger {name}"] = (logger.level, logger.handlers, logger.filters, logger.propagate, logger.disabled)
     return {name: repr(value) for name, value in state.items()}
@@ -128,6 +129,19 @@ def peers(p2pfl):
     _on_three_peers(lambda name: p2pfl.Peer(name, "mlp", "rows.csv", **options).run_sync(rounds=2))
 
 
+def async_peers(p2pfl):
+    p2pfl.create_network("async")
+    options = {"target": "ill", "network": "async", "min_peers": 2, "interface": "127.0.0.1", "share_cores": True}
+    runs = [p2pfl.Peer(name, "mlp", "rows.csv", **options).run(rounds=2) for name in "de"]
+    asyncio.get_event_loop().run_until_complete(asyncio.gather(*runs))
+
+
+def own_zeroconf(p2pfl):
+    """Import zeroconf before p2pfl does."""
+    assert "zeroconf" not in sys.modules
+    __import__("zeroconf")
+
+
 def fit(p2pfl):
     _on_three_peers(
         lambda name: p2pfl.secure_fit(
@@ -162,8 +176,7 @@ def main():
     torch.optim.SGD([torch.zeros(1)])  # the first optimizer makes PyTorch finish its own setup
     torch.set_num_threads(2)
     asyncio.set_event_loop(loop := asyncio.new_event_loop())
-    for library in ("zeroconf", "scipy.sparse"):  # they configure their own logger and their own warnings
-        __import__(library)
+    __import__("scipy.sparse")  # it configures its own warnings
     changes, before = {}, process_state()
     import p2pfl
 

@@ -23,8 +23,6 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
-import zeroconf
-
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.network.addresses.host_port import join_address, split_address
 from p2pfl.network.addresses.interfaces import (
@@ -43,6 +41,7 @@ from p2pfl.network.discovery.candidates import (
     ignore,
     to_tag_set,
 )
+from p2pfl.network.discovery.library import zeroconf
 from p2pfl.network.discovery.multicast import MdnsSockets
 from p2pfl.network.discovery.service_records import (
     PEER_SERVICE_TYPE,

@@ -19,18 +19,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import zeroconf
-from zeroconf import (  # type: ignore[attr-defined]  # the library does not export these DNS message types
-    DNSOutgoing,
-    DNSPointer,
-    DNSQuestion,
-)
-from zeroconf.asyncio import AsyncZeroconf
-
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.network.addresses.interfaces import Interface
 from p2pfl.network.addresses.source_binding import current_routes
 from p2pfl.network.discovery.candidates import PeerCandidate
+from p2pfl.network.discovery.library import AsyncZeroconf, DNSOutgoing, DNSPointer, DNSQuestion, zeroconf
 from p2pfl.network.discovery.service_records import PEER_SERVICE_TYPE, ServiceListener, load_candidate
 
 _log = logging.getLogger(__name__)

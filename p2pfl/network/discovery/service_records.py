@@ -8,18 +8,11 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-import zeroconf
-from zeroconf import (  # type: ignore[attr-defined]  # the library does not export these record and cache types
-    DNSAddress,
-    DNSCache,
-    DNSPointer,
-    DNSService,
-)
-
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.network.addresses.host_port import join_address, split_address
 from p2pfl.network.addresses.interfaces import WILDCARDS
 from p2pfl.network.discovery.candidates import Announcement, PeerCandidate
+from p2pfl.network.discovery.library import DNSAddress, DNSCache, DNSPointer, DNSService, zeroconf
 
 PEER_SERVICE_TYPE = "_p2pfl._tcp.local."  # service type of peers
 INVITATION_SERVICE_TYPE = (
