@@ -21,12 +21,13 @@ def steps_per_second(process: LiveProcess) -> float:
 @pytest.mark.alone
 def test_ten_times_slower_peer_slows_others_by_under_ten_percent(live: Live) -> None:
     def start_peers(names: str, network: str) -> list[LiveProcess]:
-        settings: dict[str, Any] = {"algorithm": "pairwise", "rounds": 8, "steps": 10, "min_peers": 4, "goal": 2.5}
+        settings: dict[str, Any] = {"algorithm": "pairwise", "rounds": 8, "steps": 2, "min_peers": 4, "goal": 2.5}
         settings["min_deadline_s"] = TIMEOUT_S  # so that no model share times out if the machine stalls for two seconds
-        step_s_by_name = {"s": 0.2}
+        # Steps sleep, and must be long enough that the sleep sets the pace of all eight peers, not the shared cores.
+        step_s_by_name = {"s": 2.0}
         return [
             live.peer(
-                name, seat=str(i), target=1.0 + i, step_s=step_s_by_name.get(name, 0.02), network=network, **settings
+                name, seat=str(i), target=1.0 + i, step_s=step_s_by_name.get(name, 0.2), network=network, **settings
             )
             for i, name in enumerate(names)
         ]
@@ -40,7 +41,7 @@ def test_ten_times_slower_peer_slows_others_by_under_ten_percent(live: Live) -> 
     for process in (*uniform, *with_straggler):
         assert process.wait_for_exit() == 0, process.output_tail()
         assert process.rounds() == list(range(8))
-        assert all(event["steps"] == 10 for event in process.find_events("RoundFinished"))
+        assert all(event["steps"] == 2 for event in process.find_events("RoundFinished"))
         assert [event["reason"] for event in process.find_events("ShareRejected")] == []
     # it finds partners until it finishes
     assert sum(event["neighbors"] for event in slow.find_events("RoundFinished")) >= 7
