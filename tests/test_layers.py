@@ -31,6 +31,7 @@ LAYERS = {
     "trust": 1,
     "vectors": 1,
     # peer logic without I/O
+    "extensions": 2,
     "protocol": 2,
     # sockets, processes and threads
     "network": 3,

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import torch
 
+from p2pfl.averaging.stopping import StoppingRule
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.fine_tuning import fine_tune, personalize
@@ -31,6 +32,7 @@ class EndedRun:
     config: PeerConfig
     driver: PeerDriver
     core: PeerCore | None
+    stopping: StoppingRule[Vector] | None
     recipe: NetworkRecipe | None
     gate: ReleaseGate | None
     outcome: RunOutcome
@@ -40,7 +42,7 @@ class EndedRun:
         """Return the final model, and its evaluation if it is not the model that the last round evaluated."""
         # Before training starts, the learner may be newer than the last model that the protocol knows.
         model = self.core.model if self.core is not None and self.core.has_entered_run else self.driver.loaded_vector
-        best = self.core.stopping.best_model if self.core is not None and self.core.stopping is not None else None
+        best = self.stopping.best_model if self.stopping is not None else None
         if best is not None:
             return self._fine_tune(best) or self._evaluate(best) or (best, None)
         # A peer that is stopped early in a run with overlap would otherwise end with local updates that were never
@@ -49,7 +51,7 @@ class EndedRun:
 
     def best_round(self, evaluation: Evaluation | None) -> BestRound | None:
         """Return the round that supplied the final model in a run with `stop_after`, given that model's evaluation."""
-        stopping = self.core.stopping if self.core is not None else None
+        stopping = self.stopping
         if stopping is None or stopping.best_model is None or evaluation is None:
             return None
         round = min(stopping.best_round + 1, self.outcome.round)  # with overlap, an extra exchange ends the last round

@@ -24,6 +24,7 @@ from p2pfl.events import (
     NOT_ENCRYPTED,
     Sink,
 )
+from p2pfl.extensions.classroom.run_control import RunOrder, RunStatus
 from p2pfl.learning.devices import choose_device
 from p2pfl.learning.learner import (
     DatasetLike,
@@ -56,7 +57,6 @@ from p2pfl.network.addresses.interfaces import insecure_warning, listening_hosts
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
-from p2pfl.protocol.peer.run_control import RunOrder, RunStatus
 from p2pfl.recipe.checks import check_attack
 from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options

@@ -15,6 +15,7 @@ from torch import nn
 
 from p2pfl.averaging.attacks.live import ByzantinePeer
 from p2pfl.averaging.shares.frozen_weights import complete_vector
+from p2pfl.averaging.stopping import StoppingRule
 from p2pfl.errors import BudgetError, IdentityTaken, NetworkError, RecipeError, SchemaMismatch, UsageError
 from p2pfl.events import (
     CHECK_DATA,
@@ -30,6 +31,9 @@ from p2pfl.events import (
     Told,
     ViewTaken,
 )
+from p2pfl.extensions.classroom.run_control import RunControl, RunRole
+from p2pfl.extensions.classroom.shared_scores import SharedScores
+from p2pfl.extensions.stopping.extension import StoppingExtension
 from p2pfl.learning.decision import class_counts, rare_classes
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.modules import copy_module
@@ -79,7 +83,6 @@ from p2pfl.protocol.participant import (
 )
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.core import PeerCore
-from p2pfl.protocol.peer.run_control import RunControl
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.lobby import LobbyConfig
@@ -147,6 +150,7 @@ class LivePeerRun:
         self._schema = ""  # the agreed schema of the model's inputs and outputs
         self._core: PeerCore | None = None
         self.control: RunControl | None = None  # set once the peer is listening
+        self._stopping: StoppingExtension | None = None  # likewise
         self._discovery: DiscoveryService | None = None
         self._gate: ReleaseGate | None = None  # set once the learner is built, if releases are recorded
         # A copy of the members for the gate, which runs in other threads.
@@ -279,7 +283,8 @@ class LivePeerRun:
         peer, access, connection = self._config, self._access, self._config.connection
         config = self._core_config()
         core = self._core = PeerCore(config)
-        me, self.control = config.member.me, core.control
+        me = config.member.me
+        self._attach_extensions(core)
         access.current_ledgers = lambda: core.ledgers
         driver.set_core(core)
         driver.reporter.emit(Listening(peer=me.peer, name=peer.name, seat=me.seat, addresses=me.addresses))
@@ -314,6 +319,22 @@ class LivePeerRun:
             group.create_task(self._links.run(access.origins.user_provided))
             group.create_task(discovery.run(connection.make_discovery(access)))
 
+    def _attach_extensions(self, core: PeerCore) -> None:
+        peer = self._config
+        role = RunRole(
+            holds=peer.holds,
+            deals_part=peer.part is not None and not peer.part[0],
+            part=peer.checkpoint.part[0] if peer.checkpoint is not None and peer.checkpoint.part else 0,
+            parts=peer.part[1] if peer.part else 0,
+        )
+        self.control = core.attach(partial(RunControl, role))
+        core.attach(SharedScores)
+        self._stopping = core.attach(StoppingExtension)
+
+    @property
+    def _stopping_rule(self) -> StoppingRule[Vector] | None:
+        return self._stopping.rule if self._stopping is not None else None
+
     def _core_config(self) -> CoreConfig:
         peer, access, wait_s = self._config, self._access, self._config.connection.wait_s
         me = MemberRecord(
@@ -344,15 +365,10 @@ class LivePeerRun:
             ),
             swim=SwimConfig() if peer.connection.process is None else SWIM_IN_SHARED_PROCESS,
             settings_error=peer_settings_error,
-            delays_leaving=lambda: self._core is not None and bool(self._core.notices(scores.SCORES)),
             exchange=self._exchange,
             ledgers=access.ledgers,
             withholds_from=lambda other: self._gate is not None and self._gate.withholds(other),
             resumed_round=peer.checkpoint.round if peer.checkpoint is not None else 0,
-            holds=peer.holds,
-            deals_part=peer.part is not None and not peer.part[0],
-            part=peer.checkpoint.part[0] if peer.checkpoint is not None and peer.checkpoint.part else 0,
-            parts=peer.part[1] if peer.part else 0,
         )
 
     def _missing_code_flags(self, settings: Settings) -> str:
@@ -547,7 +563,7 @@ class LivePeerRun:
         assert learner is not None
         layout, peer_id = learner.layout, self._access.peer
         me = next((member for member in self._members if member.peer == peer_id), None)
-        settings, stopping = dict(self._settings), self._core.stopping if self._core is not None else None
+        settings, stopping = dict(self._settings), self._stopping_rule
         resumed_vector, selection, last_round = vector, None, self.recipe.rounds if self.recipe else 0
         if stopping and stopping.best_model is not None and (stopping.has_converged or round == last_round):
             settings["rounds"], resumed_vector = round, stopping.best_model  # a converged run is complete
@@ -630,7 +646,7 @@ class LivePeerRun:
         Runs in a separate thread, since saving a large model is slow.
         """
         peer, core, learner = self._config, self._core, self.driver.learner
-        ended = EndedRun(peer, self.driver, core, self.recipe, self._gate, outcome, self._warn)
+        ended = EndedRun(peer, self.driver, core, self._stopping_rule, self.recipe, self._gate, outcome, self._warn)
         vector, evaluation = ended.final_model()
         saved_model = ended.save(vector, has_new_rounds=bool(self._history))
         personal_vector, personalization = ended.personalize(vector if self._history else None)
@@ -663,7 +679,7 @@ class LivePeerRun:
             tally,
             peer.checkpoint is not None,
             ended.best_round(evaluation) or self._best,
-            core is not None and core.stopping is not None and core.stopping.has_converged,
+            ended.stopping is not None and ended.stopping.has_converged,
             personalized,
             personalization,
             verdict=self.comparison.verdict(),

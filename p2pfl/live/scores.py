@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from p2pfl.errors import P2pflError
 from p2pfl.events import RoundFinished, ScoreShared, Told
+from p2pfl.extensions.classroom.shared_scores import SCORES, WAITING
 from p2pfl.learning.verdict.record import Verdict
 from p2pfl.live.driver.driver import PeerDriver
 from p2pfl.protocol.participant import PostNotice, Stop
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.types import PeerId
 
-SCORES, WAITING = "scores", "waiting for scores"  # topics on the notice board
 NO_SCORE = ScoreShared(peer="", other="")  # the IDs are not sent, because a notice names its author
 MAX_ALONE_S = 60.0  # time allowed for training alone while the other members wait
 _MAX_STAY_S = MAX_ALONE_S + 30.0

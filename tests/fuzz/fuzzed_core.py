@@ -1,5 +1,9 @@
 """Builds the `PeerCore` to fuzz: a peer in the lobby that has no connections yet."""
 
+from functools import partial
+
+from p2pfl.extensions.classroom.run_control import RunControl, RunRole
+from p2pfl.extensions.stopping.extension import StoppingExtension
 from p2pfl.protocol.membership.membership import MemberConfig
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.core import PeerCore
@@ -20,4 +24,7 @@ def make_core() -> PeerCore:
         requested_settings=REQUESTED_SETTINGS,
         max_body=1 << 20,
     )
-    return PeerCore(CoreConfig(member, LobbyConfig(REQUESTED_SETTINGS)))
+    core = PeerCore(CoreConfig(member, LobbyConfig(REQUESTED_SETTINGS)))
+    core.attach(partial(RunControl, RunRole()))
+    core.attach(StoppingExtension)
+    return core

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
+from p2pfl.extensions.stopping.convergence import VALIDATION_LOSS, LossReport, decode_report
 from p2pfl.protocol.messages import Extension
-from p2pfl.protocol.rounds.convergence import VALIDATION_LOSS, LossReport, decode_report
 from tests.support.virtual import VirtualNetwork, network
 
 PATIENCE, MAXIMUM = 3, 20
@@ -20,7 +20,7 @@ def converging(peers=4, rounds=MAXIMUM, **settings) -> VirtualNetwork:
 
 def endings(nodes) -> set[tuple[int, int]]:
     assert all(node.done is not None and not node.done.error for node in nodes)
-    return {(node.done.round, node.core.stopping.best_round) for node in nodes}
+    return {(node.done.round, node.stopping.rule.best_round) for node in nodes}
 
 
 def is_report(message) -> bool:
@@ -37,7 +37,7 @@ def test_peers_stop_in_the_same_round_and_keep_the_same_best_round(settings) -> 
     net[0].train_s = lambda round: 1.8
     net.run()
     assert endings(net.nodes) == {(9, 4)}  # rounds 5 to 7 are worse, which is known when round 8 ends
-    assert all(node.core.stopping.best_model is node.saves[5] for node in net.nodes)
+    assert all(node.stopping.rule.best_model is node.saves[5] for node in net.nodes)
 
 
 @pytest.mark.parametrize(("rounds", "best"), [(1, 0), (5, 4), (6, 4)])
@@ -45,7 +45,7 @@ def test_last_round_is_compared_too(rounds, best) -> None:
     net = converging(peers=6, rounds=rounds)
     net.run()
     assert endings(net.nodes) == {(rounds, best)}
-    assert not any(node.core.stopping.has_converged for node in net.nodes)
+    assert not any(node.stopping.rule.has_converged for node in net.nodes)
 
 
 def test_secure_reports_reveal_no_single_loss() -> None:
@@ -71,7 +71,7 @@ def test_secure_peers_report_no_loss_while_too_few_others_would_hide_it() -> Non
     late = [report for message in filter(is_report, reports) if (report := decode_report(message.body)).round > 2]
     assert late
     assert not any(report.loss for report in late)
-    assert [net[index].core.stopping.best_round for index in (0, 2)] == [2, 2]  # their own lowest loss
+    assert [net[index].stopping.rule.best_round for index in (0, 2)] == [2, 2]  # their own lowest loss
 
 
 def test_secure_sum_is_unreadable_if_a_member_has_no_loss() -> None:
@@ -144,5 +144,5 @@ def test_peer_that_never_reports_costs_one_deadline() -> None:
             )
         net.run(when=lambda net=net: all(node.core.state in ("finished", "left") for node in net.nodes[:3]))
         durations.append(net.now)
-        assert {node.core.stopping.best_round for node in net.nodes[:3]} == {4}
+        assert {node.stopping.rule.best_round for node in net.nodes[:3]} == {4}
     assert durations[1] - durations[0] < 10

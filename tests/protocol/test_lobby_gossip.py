@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from p2pfl.averaging.stopping import reporting_seats
 from p2pfl.data.schema.schema import column_scales, decode_agreed_schema
 from p2pfl.events import RoundFinished, Started
+from p2pfl.extensions.stopping.convergence import LOSS_TOPICS, decode_report
 from p2pfl.protocol.participant import DialFailed, PeerDiscovered
-from p2pfl.protocol.rounds.convergence import LOSS_TOPICS, decode_report
 from p2pfl.protocol.starting.lobby_gossip import decode_lobby_notice
 from tests.support.large_networks import advance, large_network, lost_shares, stranger_to
 from tests.support.virtual import VirtualNetwork
@@ -77,8 +77,8 @@ def test_all_members_stop_by_the_losses_of_twelve(settings):
     for index, node in enumerate(net.nodes):
         node.validation_loss = (lambda round: abs(round - 3.0)) if str(index) in reporters else (lambda round: -round)
     net.run()
-    assert len({(node.core.stopping.best_round, node.done.round) for node in net.nodes}) == 1
-    assert net[0].core.stopping.best_round == 3
+    assert len({(node.stopping.rule.best_round, node.done.round) for node in net.nodes}) == 1
+    assert net[0].stopping.rule.best_round == 3
     assert net[0].done.round < 10
 
 

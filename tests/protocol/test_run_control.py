@@ -3,8 +3,8 @@
 import pytest
 
 from p2pfl.events import Told
+from p2pfl.extensions.classroom.run_control import RUN_TOPIC
 from p2pfl.protocol.participant import PostNotice
-from p2pfl.protocol.peer.run_control import RUN_TOPIC
 from tests.support.messages import mentions
 from tests.support.virtual import VirtualNetwork
 from tests.support.virtual_peer import VirtualPeer
@@ -27,7 +27,7 @@ def was_told(node: VirtualPeer, *facts: object) -> bool:
 
 
 def parts_of(net: VirtualNetwork) -> list[tuple[int, int]]:
-    return sorted(node.core.control.part or (0, 0) for node in net.living)
+    return sorted(node.control.part or (0, 0) for node in net.living)
 
 
 def start_class(pupils: int, parts: int) -> VirtualNetwork:
@@ -36,8 +36,8 @@ def start_class(pupils: int, parts: int) -> VirtualNetwork:
     teacher = add_teacher(net, parts)
     for index in range(pupils):
         add_pupil(net, index)
-    net.run(until=20, when=lambda: len(teacher.core.control.status.ready) == pupils + 1)
-    teacher.core.control.give_order("started")
+    net.run(until=20, when=lambda: len(teacher.control.status.ready) == pupils + 1)
+    teacher.control.give_order("started")
     net.run_to_round(1)
     return net
 
@@ -54,16 +54,16 @@ def test_early_pupils_wait_get_different_parts_and_follow_the_opener(pupils: int
     wait(net, 8)
     assert {node.core.state for node in net.nodes} == {"lobby"}
     assert parts_of(net) == [(part + 1, pupils + 1) for part in range(pupils + 1)]
-    assert len(teacher.core.control.status.ready) == pupils + 1
+    assert len(teacher.control.status.ready) == pupils + 1
     assert was_told(net[0], "waiting", "n99")
     assert was_told(teacher, "ready", "n0")
-    net[0].core.control.give_order("started")
+    net[0].control.give_order("started")
     wait(net, 1)
     assert net[0].core.state == "lobby"
-    teacher.core.control.give_order("started")
+    teacher.control.give_order("started")
     net.run_to_round(2)
     assert all(node.rounds()[0] == 0 for node in net.nodes)
-    teacher.core.control.give_order("ended")
+    teacher.control.give_order("ended")
     wait(net, 3)
     assert all(node.done is not None and not node.done.error for node in net.nodes)
     assert all(was_told(node, "n99", "ended") for node in net.nodes)
@@ -83,11 +83,11 @@ def test_latecomer_gets_a_free_part_and_one_too_many_is_refused() -> None:
 
 def test_restarted_pupil_keeps_its_part_and_a_resumed_one_its_saved_part() -> None:
     net = start_class(2, 30)
-    part = net[1].core.control.part
+    part = net[1].control.part
     net.kill(net[1])
     restarted, resumed = add_pupil(net, 0), add_pupil(net, 7, part=29)
     net.run_to_round(3, restarted, resumed)
-    assert (restarted.core.control.part, resumed.core.control.part) == (part, (29, 30))
+    assert (restarted.control.part, resumed.control.part) == (part, (29, 30))
 
 
 def test_parts_are_dealt_without_an_opener_around_fixed_parts() -> None:
@@ -95,7 +95,7 @@ def test_parts_are_dealt_without_an_opener_around_fixed_parts() -> None:
     net.add(0, seat="1", control={"parts": 4})
     dealt = [add_pupil(net, 1, parts=4), add_pupil(net, 2), add_pupil(net, 3)]
     net.run(until=30)
-    assert sorted(node.core.control.part or () for node in dealt) == [(1, 4), (3, 4), (4, 4)]
+    assert sorted(node.control.part or () for node in dealt) == [(1, 4), (3, 4), (4, 4)]
     assert all(node.rounds() == [0] for node in net.nodes)
 
 
@@ -119,7 +119,7 @@ def test_run_outlives_its_opener_and_no_later_member_takes_over() -> None:
     assert len(net.living) == 3
     returned = add_teacher(net, 4)
     wait(net, 1)
-    returned.core.control.give_order("ended")
+    returned.control.give_order("ended")
     wait(net, 4)
     assert not net.living
 
@@ -138,7 +138,7 @@ def test_peers_keep_waiting_if_the_opener_disappears_before_the_start() -> None:
     assert [node.core.state for node in net.living] == ["lobby", "lobby"]
     successor = net.add(8, at=net.now, control={"holds": True})
     wait(net, 1)
-    successor.core.control.give_order("started")
+    successor.control.give_order("started")
     wait(net, 10)
     assert net[1].rounds() == successor.rounds() == [0]
 
@@ -149,10 +149,10 @@ def test_peer_with_an_earlier_clock_does_not_take_over_a_waiting_class() -> None
     teacher = net.add(9, at=1.0, control={"holds": True, "parts": 10})
     wait(net, 3)
     rival = net.add(5, at=0.0, control={"holds": True})
-    rival.core.control.give_order("started")
+    rival.control.give_order("started")
     wait(net, 3)
-    assert (teacher.core.control.status.is_opener, rival.core.control.status.is_opener) == (True, False)
-    assert [node.core.control.status.state for node in net.living] == ["held"] * 3
+    assert (teacher.control.status.is_opener, rival.control.status.is_opener) == (True, False)
+    assert [node.control.status.state for node in net.living] == ["held"] * 3
 
 
 def test_deeply_nested_notice_is_ignored() -> None:
@@ -160,10 +160,10 @@ def test_deeply_nested_notice_is_ignored() -> None:
     teacher, other = net.add(0, control={"holds": True}), net.add(1)
     wait(net, 1)
     fields = min(other.core.notices(RUN_TOPIC).values(), key=len)[1:]  # any notice without its array header
-    other.core.control.deadline = None  # keeps the author from replacing its notice
+    other.control.deadline = None  # keeps the author from replacing its notice
     net.feed(other, PostNotice(RUN_TOPIC, b"\x9c" + fields + b"\x91" * 3900 + b"\x00"))
     wait(net, 1)
-    assert teacher.core.control.status.state == "held"
+    assert teacher.control.status.state == "held"
 
 
 def test_pupil_gives_up_on_a_run_without_partitions() -> None:
@@ -185,6 +185,6 @@ def test_latecomer_takes_partition_of_sleeping_pupil_only_if_none_is_unused(part
         wait(net, 10)
         latecomer = add_pupil(net, index)
         wait(net, 25)
-        is_shared = latecomer.core.control.part == net[1].core.control.part
+        is_shared = latecomer.control.part == net[1].control.part
         assert is_shared == (parts == 3)
         assert was_told(latecomer, "n0", "same partition") == is_shared

@@ -9,11 +9,13 @@ import heapq
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import torch
 
 from p2pfl.averaging.mixing.kernel import finite_and_norm, mix, mix_with_sum
+from p2pfl.extensions.classroom.run_control import RunControl, RunRole
+from p2pfl.extensions.stopping.extension import StoppingExtension
 from p2pfl.privacy.aggregation.masks import KeyExchange
 from p2pfl.privacy.aggregation.sums import sum_masked_models
 from p2pfl.protocol.membership.detector import SwimConfig
@@ -136,7 +138,7 @@ class VirtualNetwork:
             identity_number: Number of the peer's identity. Defaults to `index`.
             discovers: Peers that the new peer discovers: "all", "first", or none for any other value.
             code: Custom algorithms whose files are available to the peer.
-            control: The fields of `CoreConfig` that concern holding the run and dealing partitions.
+            control: The fields of the peer's `RunRole`.
             attributes: Attributes to set on the returned `VirtualPeer`.
         """
         key_pair = identity(index if identity_number is None else identity_number)
@@ -172,7 +174,6 @@ class VirtualNetwork:
             exchange=exchange,
             ledgers=ledgers or {},
             withholds_from=lambda peer: peer in self.nodes[position].withheld,
-            **(control or {}),
         )
         core = PeerCore(config)
         initial_vector = torch.tensor(init or [0.0, 0.0, 0.0])
@@ -188,6 +189,8 @@ class VirtualNetwork:
             requested,
             data=f"data{len(self.nodes)}",
             exchange=exchange,
+            control=core.attach(partial(RunControl, RunRole(**(control or {})))),
+            stopping=core.attach(StoppingExtension),
         )
         for key, value in attributes.items():
             assert hasattr(node, key)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from p2pfl.data.schema.schema import PeerSchema, column_scales, decode_agreed_schema, decode_peer_schema
 from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
+from p2pfl.extensions.stopping.convergence import LOSS_TOPICS, VALIDATION_LOSS, decode_report
 from p2pfl.printable import format_names
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
 from p2pfl.protocol.messages import (
@@ -22,7 +23,6 @@ from p2pfl.protocol.messages import (
     RunDescriptor,
     Start,
 )
-from p2pfl.protocol.rounds.convergence import LOSS_TOPICS, VALIDATION_LOSS, decode_report
 from p2pfl.protocol.schema_types import MaskScales
 from p2pfl.protocol.starting.lobby_gossip import decode_lobby_notice
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA

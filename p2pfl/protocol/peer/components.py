@@ -13,8 +13,8 @@ from p2pfl.protocol.membership.table import is_active
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
+from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.peer.lifecycle import Lifecycle
-from p2pfl.protocol.peer.run_control import RunControl
 from p2pfl.protocol.rounds.frontier import RoundFrontier
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.starting.connectivity_check import ConnectivityCheck
@@ -28,6 +28,8 @@ class PeerComponents(MembershipLayer):
     """The components of a training peer: the membership layer, failure detection, the lobby and the lifecycle."""
 
     def __init__(self, config: CoreConfig) -> None:
+        self.config = config
+        self.extensions: list[ProtocolExtension] = []  # added by `PeerCore`
         member, me = config.member, config.member.me.peer
         if config.exchange is not None:
             member = replace(member, me=msgspec.structs.replace(member.me, exchange=config.exchange.public))
@@ -62,8 +64,8 @@ class PeerComponents(MembershipLayer):
             self.introducer,
             self.connectivity_check,
             self.barrier,
+            self.extensions,
         )
-        self.control = RunControl(config, self, self.lobby, self.lifecycle)
         self.overlay.neighbors = self.lifecycle.upcoming_neighbors
         self.overlay.contacts = lambda: (*self.lifecycle.join_contacts(), *self.prober.verdicts.peers_to_check())
         table.observers.append(self._forget_departed)

@@ -24,9 +24,4 @@ class CoreConfig:
         default_factory=dict
     )  # other peers' ledger heads from earlier runs
     withholds_from: Callable[[PeerId], bool] = lambda peer: False  # whether a peer must not receive this peer's models
-    delays_leaving: Callable[[], bool] = lambda: False  # whether the peer stays after its run until it gets `Stop`
     resumed_round: int = 0  # completed rounds in the checkpoint; reported if the peer leaves before its model is built
-    holds: bool = False  # whether the peer opens the run; see `run_control`
-    deals_part: bool = False  # whether the peer is dealt a partition of the data
-    part: int = 0  # the 1-based partition that it prefers, or 0
-    parts: int = 0  # the number of partitions that its user stated, or 0

@@ -8,11 +8,11 @@ Messages from other peers pass through `dispatch`, which verifies their signatur
 state machine performs no I/O (see `participant`).
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
+from typing import TypeVar
 
-from p2pfl.averaging.stopping import StoppingRule
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
 from p2pfl.protocol.messages import AdmissionRecord, MemberRecord, ModelOffer, Settings, SignedLedgerHead
 from p2pfl.protocol.participant import (
@@ -45,6 +45,7 @@ from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.connections import rejoin_run
 from p2pfl.protocol.peer.dispatch import absorb_duplicate, dispatch, handle_lobby_notice
+from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.schema_types import ScalesMasked
@@ -52,6 +53,7 @@ from p2pfl.types import PeerId, Seat
 from p2pfl.vectors.layout import Vector
 
 _DEADLINE_TOLERANCE_S = 1e-6
+_ExtensionT = TypeVar("_ExtensionT", bound=ProtocolExtension)
 
 
 class SuspendAwareClock:
@@ -110,8 +112,13 @@ class PeerCore:
         self._started_at = inf  # time of the first event
         self._deadline: float | None = None  # time of the next `Tick`, updated after each event
         self._components = PeerComponents(config)
-        self.control = self._components.control  # takes the opener's orders, and has the state of a held run
         self._components.notices.subscribe(LOBBY_TOPIC, partial(handle_lobby_notice, self._components))
+
+    def attach(self, build: Callable[[PeerComponents], _ExtensionT]) -> _ExtensionT:
+        """Build an extension, add it to the peer before the first event, and return it. Hooks run in this order."""
+        extension = build(self._components)
+        self._components.extensions.append(extension)
+        return extension
 
     # Queries for the driver
 
@@ -143,7 +150,7 @@ class PeerCore:
 
     @property
     def is_ready_to_leave(self) -> bool:
-        """Whether the run is over, and the peer only stays because of `CoreConfig.delays_leaving`."""
+        """Whether the run is over, and the peer only stays because of an extension."""
         return self._components.lifecycle.is_ready_to_leave
 
     @property
@@ -151,12 +158,6 @@ class PeerCore:
         """The last averaged model, if the peer's model also includes later local training (overlap), otherwise None."""
         rounds = self._components.lifecycle.rounds
         return rounds.average if isinstance(rounds, SynchronousRound) else None
-
-    @property
-    def stopping(self) -> StoppingRule[Vector] | None:
-        """The best round and model so far in a run with `stop_after`, otherwise None."""
-        convergence = self._components.lifecycle.convergence
-        return None if convergence is None else convergence.rule
 
     @property
     def settings(self) -> Settings:
@@ -224,7 +225,9 @@ class PeerCore:
         effects = self._handle(event, now)
         if self._components.lifecycle.fell_behind_while_suspended(now):
             effects += rejoin_run(self._components, now)
-        effects = self.control.poll(effects + self._run_timers(now), now)
+        effects = effects + self._run_timers(now)
+        for extension in self._components.extensions:
+            effects = extension.poll(effects, now)
         if self.state == "left":
             effects = self._components.gossip.flush(is_leaving=True) + effects
             return sorted(
@@ -246,7 +249,7 @@ class PeerCore:
         times = (
             *components.deadlines(self._clock.now),
             components.prober.next_deadline(),
-            self.control.deadline,
+            *(extension.deadline for extension in components.extensions),
             components.frontier.next_deadline(),
             components.lifecycle.next_deadline(),
         )
@@ -288,7 +291,7 @@ class PeerCore:
             case Prepared(ledger=chain):
                 if chain is not None:
                     components.ledgers.record_release(chain)
-                return lifecycle.handle_model_built(event, now) if event.part == self.control.part else []
+                return lifecycle.handle_model_built(event, now)
             case PrepareDeferred():
                 components.lobby.defer_model(event)
                 return lifecycle.update_lobby(now)

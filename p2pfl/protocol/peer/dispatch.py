@@ -31,7 +31,6 @@ from p2pfl.protocol.messages import (
 from p2pfl.protocol.participant import Close, Effect, Emit, LinkId, MessageReceived, Send
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.peer.connections import apply_membership_changes, handle_handshake, merge_member_records
-from p2pfl.protocol.rounds.convergence import VALIDATION_LOSS, decode_report
 from p2pfl.protocol.rounds.frontier import ROUND_CLAIMS
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -148,9 +147,9 @@ def _handle_peer_message(
 
 
 def _handle_extension(components: PeerComponents, peer: PeerId, message: Extension, now: float) -> list[Effect]:
-    """Handle an extension message about introductions, connectivity checks, the run, its rounds or a validation loss.
+    """Handle an extension message about introductions, connectivity checks, the run or its rounds.
 
-    Unknown kinds of extension are ignored.
+    Other kinds are passed to the peer's extensions, which ignore those that they do not know.
     """
     run = components.lobby.running
     match message.kind:
@@ -165,8 +164,9 @@ def _handle_extension(components: PeerComponents, peer: PeerId, message: Extensi
             return components.messenger.send(peer, components.lifecycle.announcer.start_message(peer))
         case kind if kind == ROUND_CLAIMS:
             components.frontier.receive(peer, message.body, now)
-        case kind if kind == VALIDATION_LOSS:
-            components.lifecycle.handle_loss_report(peer, decode_report(message.body))
+        case kind:
+            for extension in components.extensions:
+                extension.on_message(peer, kind, message.body)
     return []
 
 

@@ -13,9 +13,7 @@ All state transitions are in this module. Connection events and member records a
 """
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 
-from p2pfl.errors import ProtocolError
 from p2pfl.events import INCOMPATIBLE, Finished, Started, StateChanged, Told, Warned
 from p2pfl.printable import printable
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
@@ -38,11 +36,11 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, Prepare, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
+from p2pfl.protocol.peer.extension import ProtocolExtension, RoundReview
 from p2pfl.protocol.peer.newcomer import RunJoiner
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
-from p2pfl.protocol.rounds.convergence import LOSS_TOPICS, ConvergenceMonitor, LossReport, decode_report
 from p2pfl.protocol.rounds.early_offers import EarlyOffers
 from p2pfl.protocol.rounds.frontier import RoundFrontier
 from p2pfl.protocol.rounds.neighborhood import why_cannot_start
@@ -80,8 +78,9 @@ class Lifecycle:
         introducer: Introducer,
         connectivity_check: ConnectivityCheck,
         barrier: StartBarrier,
+        extensions: Sequence[ProtocolExtension],
     ) -> None:
-        self._resumed_round, self._delays_leaving = config.resumed_round, config.delays_leaving
+        self._resumed_round, self._extensions = config.resumed_round, extensions
         table, messenger, disseminator = layer.table, layer.messenger, layer.disseminator
         self._layer = layer
         self._frontier = frontier
@@ -100,16 +99,14 @@ class Lifecycle:
         self._round_factory = RoundFactory(config, layer, introducer)
         self._early_offers = EarlyOffers()
         self._early_requests: dict[PeerId, SnapshotRequest] = {}  # requests that arrived before the run was entered
-        self._early_reports: dict[PeerId, LossReport] = {}  # likewise
+        self._review: RoundReview | None = None
         self._upcoming: UpcomingNeighbors | None = None
         self._linger_until: float | None = None
-        self.is_ready_to_leave = False  # whether only `CoreConfig.delays_leaving` keeps the peer in the network
+        self.is_ready_to_leave = False  # whether only an extension keeps the peer in the network
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
         self._warnings = WarningDeduplicator(self._id)
         self.rounds: RoundMachine | None = None  # None until the peer enters a run
         self.state = "lobby"
-        for topic in LOSS_TOPICS:
-            layer.notices.subscribe(topic, self._handle_loss_notice)
 
     @property
     def round(self) -> int:
@@ -138,18 +135,13 @@ class Lifecycle:
         return rules.rounds - 1 if is_in_final_exchange else rules.rounds
 
     @property
-    def convergence(self) -> ConvergenceMonitor | None:
-        """The record of the members' validation losses, or None unless the peer is in a run with `stop_after`."""
-        return self._round_factory.convergence
-
-    @property
     def settings(self) -> Settings:
         """The training settings of the run or, before it starts, the settings that the peers have requested."""
         return self._lobby.running.settings if self._lobby.running is not None else (self._lobby.target_settings or {})
 
     def next_deadline(self) -> float | None:
         """Return the time of the earliest pending lobby, join or round timer, or None if there is none."""
-        times = [self._joiner.retry_at, self._linger_until, self.convergence.deadline if self.convergence else None]
+        times = [self._joiner.retry_at, self._linger_until]
         if self.rounds is not None:
             times.append(self.rounds.next_deadline())
         if self.state == "lobby":
@@ -165,13 +157,14 @@ class Lifecycle:
         if self.state == "finished" and self._linger_until is not None and self._linger_until <= now:
             return effects + self.leave("rounds")
         if self.state == "lobby" and self._lobby.wait_until is not None and self._lobby.wait_until <= now:
+            reason = "; ".join(filter(None, (extension.waiting_reason for extension in self._extensions)))
             return effects + self.fail(
-                self._lobby.timeout_message(self._messenger.peak_connected, self._messenger.rejection_warnings)
+                self._lobby.timeout_message(self._messenger.peak_connected, self._messenger.rejection_warnings, reason)
             )
         effects += self.start_if_ready(now)
         if self.rounds is None:
             return effects
-        effects += self._finish_held_round(now) + self.rounds.advance(now)
+        effects += self._advance_review(now) + self.rounds.advance(now)
         # In pairwise mode, a failed exchange can also finish the run or clear this peer's last pending exchange.
         return self.after_round(effects, now) if self.rounds.finished else effects
 
@@ -230,6 +223,7 @@ class Lifecycle:
             run_has_started=has_started,
             unreachable={} if is_large else self._introducer.unreachable_by_peer,
             is_connectivity_known=is_connectivity_known,
+            is_delayed=any(extension.delays_start for extension in self._extensions),
             has_legacy_peer=any(self._messenger.is_release_0_1_0(member.peer) for member in present),
         )
         self.announcer.publish_readiness(now)
@@ -252,6 +246,8 @@ class Lifecycle:
                 return [*self._messenger.broadcast(decision), *self.update_lobby(now)]
             case StartDecision(running, initial_members):
                 assert self._lobby.prepared is not None  # the lobby only starts a run once the model is built
+                for extension in self._extensions:
+                    running = self._lobby.running = extension.describe_run(running)
                 text = why_cannot_start(self._lobby.prepared.rules, len(initial_members), running.start)
                 if text:
                     return self.fail(text, "cannot begin")
@@ -272,7 +268,8 @@ class Lifecycle:
 
     def handle_model_built(self, prepared: Prepared, now: float) -> list[Effect]:
         """Handle a newly built model: announce readiness in the lobby, or enter the run if it has already started."""
-        if not self._lobby.accept_model(prepared):
+        is_accepted = all(extension.accepts_model(prepared) for extension in self._extensions)
+        if not is_accepted or not self._lobby.accept_model(prepared):
             return []
         self._upcoming = None
         self._layer.overlay.invalidate()
@@ -403,13 +400,12 @@ class Lifecycle:
         self._barrier.clear()
         model, round, rounds_done = self.model, self.round, self.rounds_done  # kept until a snapshot arrives
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
-        if self.convergence is not None:
-            self.convergence.drop_held_round()
-        self.rounds = self._round_factory.create(prepared, running)
+        self._review = None
+        self.rounds, context = self._round_factory.create(prepared, running)
         for peer, reported_round in self._progress.reported_rounds:
             self.rounds.on_peer_round(peer, reported_round)
-        while self.convergence is not None and self._early_reports:
-            self.handle_loss_report(*self._early_reports.popitem())
+        for extension in self._extensions:
+            extension.on_run_entered(context)
         if model is not None:
             self.rounds.model, self.rounds.round = model, round
         if can_start:
@@ -549,7 +545,7 @@ class Lifecycle:
         if member.state in ("dead", "left"):
             # Only the peer itself can refute this state. It then repeats its request.
             return self._messenger.send(peer, MembershipUpdate((member,)))
-        if self.convergence is not None and self.rounds.finished:
+        if self._reviewers() and self.rounds.finished:
             return self._messenger.send(peer, ProgressUpdate(self.rounds.round, finished=True))
         since = assign_first_round(
             member, max(self.earliest_change_round(), request.round), prepared.rules.exchange_rounds
@@ -624,7 +620,8 @@ class Lifecycle:
         """Discard the buffered offers and round state of a peer that has disconnected."""
         self._early_offers.forget(peer)
         self._early_requests.pop(peer, None)
-        self._early_reports.pop(peer, None)
+        for extension in self._extensions:
+            extension.on_disconnected(peer)
         if self.rounds is not None:
             self.rounds.on_disconnected(peer)
 
@@ -648,43 +645,38 @@ class Lifecycle:
         waiting = [member.peer for member in self._messenger.connected_members() if member.state == "lobby"]
         return [Emit(started), *self.announcer.send_start(waiting), *self.after_round(effects, now)]
 
+    def _reviewers(self) -> list[ProtocolExtension]:
+        """Return the extensions that review each round. With any of them, the run may end before its last round."""
+        return [extension for extension in self._extensions if extension.reviews_rounds]
+
     def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
-        """End a round with its averaged model. With `stop_after`, `run_timers` does so once the losses have arrived."""
+        """End a round with its averaged model. If extensions review it, `run_timers` does so once they have decided."""
         assert self.rounds is not None  # only rounds request averaging
-        if self.convergence is None:
+        if not (reviewers := self._reviewers()):
             return self.after_round(self.rounds.on_mixed(event, now), now)
         if self.state == "running" and event.round == self.rounds.round:
-            self.convergence.hold(event, now)
+            self._review = RoundReview(event, reviewers)
+            for reviewer in reviewers:
+                reviewer.on_round_mixed(event, now)
         return []
 
-    def handle_loss_report(self, peer: PeerId, report: LossReport) -> None:
-        """Pass a member's validation loss to the stopping rule, or buffer it until this peer enters the run."""
-        if self.convergence is None:
-            self._early_reports[peer] = report
-        else:
-            self.convergence.on_report(peer, report, self.round)
-
-    def _handle_loss_notice(self, peer: PeerId, body: bytes, now: float) -> list[Effect]:
-        with suppress(ProtocolError):  # the sender only relayed it
-            self.handle_loss_report(peer, decode_report(body))
-        return []
-
-    def _finish_held_round(self, now: float) -> list[Effect]:
-        reports, event = self.convergence.advance(now) if self.convergence is not None else ([], None)
-        if self.convergence is None or event is None:
-            return reports
-        assert isinstance(self.rounds, SynchronousRound)  # a recipe with `stop_after` has common rounds
-        has_converged = self.convergence.rule.has_converged
-        return self.after_round(reports + self.rounds.on_mixed(event, now, has_converged=has_converged), now)
+    def _advance_review(self, now: float) -> list[Effect]:
+        if (review := self._review) is None:
+            return []
+        effects = review.advance(now)
+        if review.undecided:
+            return effects
+        assert isinstance(self.rounds, SynchronousRound)  # only common rounds can be reviewed
+        self._review = None
+        return self.after_round(effects + self.rounds.on_mixed(review.event, now, ends_run=review.ends_run), now)
 
     def handle_member_finished(self, peer: PeerId, rounds: int) -> list[Effect]:
-        """Record that a member has finished, and give up joining a run that has converged without this peer."""
+        """Record that a member has finished, and give up joining a run that has ended early without this peer."""
         self._progress.mark_done(peer)
-        if self.convergence is None:
-            return []
-        self.convergence.on_finished(peer, rounds)
+        for extension in self._extensions:
+            extension.on_member_finished(peer, rounds)
         others = (m.peer for m in self._messenger.connected_members() if m.state != "observer")
-        if self.state != "joining" or not self._progress.all_done(others):
+        if self.state != "joining" or not self._reviewers() or not self._progress.all_done(others):
             return []
         if self._is_rejoining:
             return self.leave("rounds")
@@ -716,9 +708,12 @@ class Lifecycle:
         ]
         return self.leave("rounds") if self._progress.all_done(others) else []
 
+    def _delays_leaving(self) -> bool:
+        return self.is_ready_to_leave or any(extension.delays_leaving() for extension in self._extensions)
+
     def end_early(self) -> list[Effect]:
-        """Leave a run that its opener has ended. Like a finished peer, this one may stay for the final scores."""
-        if self.state not in ("running", "finished") or not (self.is_ready_to_leave or self._delays_leaving()):
+        """Leave a run before its last round. As after that round, an extension may keep the peer in the network."""
+        if self.state not in ("running", "finished") or not self._delays_leaving():
             return self.leave("stopped")
         self.state = "finished"
         return self.leave("rounds")
@@ -731,7 +726,7 @@ class Lifecycle:
             error: Error message for the user, or an empty string.
             mismatch: Why the requested settings were rejected, if that is the cause.
         """
-        if reason == "rounds" and self.state == "finished" and (self.is_ready_to_leave or self._delays_leaving()):
+        if reason == "rounds" and self.state == "finished" and self._delays_leaving():
             self.is_ready_to_leave, self._linger_until = True, None
             return []
         reason = "rounds" if self.is_ready_to_leave and self.rounds and self.rounds.finished else reason

@@ -10,7 +10,6 @@ from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
-from p2pfl.protocol.rounds.convergence import ConvergenceMonitor
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.secure import LiveMasks, SecureSums
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -32,10 +31,9 @@ class RoundFactory:
         self._disseminator = layer.disseminator
         self._introducer = introducer
         self._sums: SecureSums | None = None  # retained across rejoins, so that earlier sums stay known
-        self.convergence: ConvergenceMonitor | None = None  # set with `stop_after`, and also retained across rejoins
 
-    def create(self, prepared: Prepared, running: RunDescriptor) -> RoundMachine:
-        """Create the state machine for the training rounds of a run, without starting it."""
+    def create(self, prepared: Prepared, running: RunDescriptor) -> tuple[RoundMachine, RoundContext]:
+        """Create the state machine for the training rounds of a run without starting it, and its context."""
         if prepared.rules.secure and self._sums is None:
             self._sums = self._create_secure_sums(prepared)
             if running.start > 0:
@@ -70,12 +68,8 @@ class RoundFactory:
             self._layer.overlay.needs_link,
             lambda: self._table.other_active_peers,
         )
-        if prepared.rules.stop_after and self.convergence is None:
-            self.convergence = ConvergenceMonitor(
-                context, self._config.member.network, self._config.exchange, self._layer.notices.post
-            )
         rounds = PairwiseRounds(context) if is_pairwise else SynchronousRound(context)
-        return rounds
+        return rounds, context
 
     def _create_secure_sums(self, prepared: Prepared) -> SecureSums:
         me, network, rules = self._table.me.peer, self._config.member.network, prepared.rules

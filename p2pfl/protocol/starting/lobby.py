@@ -84,7 +84,6 @@ class Lobby:
         self._startable_since: float | None = None  # time since which enough peers have been ready
         self.next_check_time: float | None = None  # time at which the decision to start is next evaluated
         self.running: RunDescriptor | None = None
-        self.is_held, self.opener, self.waiting_reason = False, "", ""  # set by `RunControl`
 
     # Waiting peers
 
@@ -129,6 +128,7 @@ class Lobby:
         unreachable: UnreachableByPeer | None = None,
         is_connectivity_known: Callable[[frozenset[PeerId]], bool] = lambda peers: True,
         has_legacy_peer: bool = False,
+        is_delayed: bool = False,
     ) -> str | Prepare | MaskScales | ModelReady | StartDecision | None:
         """Negotiate the settings with the waiting peers, and return the next action toward starting the run.
 
@@ -142,6 +142,7 @@ class Lobby:
             is_connectivity_known: A function that returns whether each of the given peers knows which of the others it
                 can connect to.
             has_legacy_peer: Whether any waiting peer runs release 0.1.0.
+            is_delayed: Whether an extension delays the start.
 
         Returns:
             An error message for the user if this peer's settings or data conflict with those of the others. Otherwise
@@ -221,7 +222,7 @@ class Lobby:
                 prepared.local_schema,
                 [member.peer for member in same_recipe_members].index(self._me),
                 [(member, ready_by_peer[member.peer]) for member in same_recipe_members],
-                has_enough_peers=len(same_recipe_members) >= prepared.rules.min_peers and not self.is_held,
+                has_enough_peers=len(same_recipe_members) >= prepared.rules.min_peers and not is_delayed,
                 is_stable=now >= self._last_change_time + QUIET_PERIOD_S,
             )
             if step.should_wait:
@@ -253,7 +254,7 @@ class Lobby:
                 groups.setdefault(ready_by_peer[peer].layout, []).append(peer)
         # The network uses the most common layout. Ties go to the lowest seat.
         chosen = max(groups.values(), key=lambda peers: (len(peers), -order.index(peers[0])))
-        if chosen[0] != self._me or len(chosen) < prepared.rules.min_peers or self.is_held:
+        if chosen[0] != self._me or len(chosen) < prepared.rules.min_peers or is_delayed:
             return None
         if self._other_group_should_start(
             [peer for peer in all_peers if peer == self._me or reachable(peer)], prepared
@@ -314,7 +315,6 @@ class Lobby:
             unlinked if len(unlinked) <= MAX_UNLINKED_PAIRS else (),
             prepared.frozen.digest,
             dict(prepared.code),
-            opener=self.opener,
             buffers=prepared.frozen.buffers,
             revision=prepared.frozen.revision,
         )
@@ -572,15 +572,16 @@ class Lobby:
         """The deadline for finding enough peers, or None if there is no limit or a run is already known."""
         return self._config.wait_until if self.running is None else None
 
-    def timeout_message(self, peer_count: int, rejections: Sequence[str]) -> str:
+    def timeout_message(self, peer_count: int, rejections: Sequence[str], waiting_reason: str) -> str:
         """Return the error message to show when too few peers were found before the timeout.
 
         Args:
             peer_count: The largest number of peers that were connected at the same time.
             rejections: The reasons that other peers gave for rejecting the connection.
+            waiting_reason: Why an extension delays the start, or an empty string.
         """
-        if self.waiting_reason:
-            return f"the run did not start within {round(self._config.wait_s, 2):g} s ({self.waiting_reason})."
+        if waiting_reason:
+            return f"the run did not start within {round(self._config.wait_s, 2):g} s ({waiting_reason})."
         verb = "was" if peer_count == 1 else "were"
         summary = "no peer was found" if not peer_count else f"only {peer_count} of the required peers {verb} found"
         summary += f" within {round(self._config.wait_s, 2):g} s"  # a remaining time can have many digits

@@ -106,7 +106,7 @@ class SynchronousRound:
         is_local_only: bool = False,
         joined: bool = False,
         average: Vector | None = None,
-        has_converged: bool = False,
+        ends_run: bool = False,
     ) -> list[Effect]:
         """Start a round from the model `vector`, or finish the run if no rounds remain.
 
@@ -114,7 +114,7 @@ class SynchronousRound:
             is_local_only: Whether the model may be the result of local training only, without averaging.
             joined: Whether the other peers have run earlier rounds without this peer, which takes part from now on.
             average: The average of the previous round's shares, if `vector` is that average plus local training.
-            has_converged: Whether the run ends before its maximum number of rounds.
+            ends_run: Whether the previous round has ended the run, before its maximum number of rounds.
         """
         self.round, self.model, self.average = round, vector, average
         if self._context.secure_sums is None:
@@ -125,7 +125,7 @@ class SynchronousRound:
             self._end_round(self._current)
         self._current = None
         effects = [*self._served.release_unneeded(), *self._snapshots.start_round(round)]
-        if has_converged or (self._context.rules.rounds and round >= self._context.rules.exchange_rounds):
+        if ends_run or (self._context.rules.rounds and round >= self._context.rules.exchange_rounds):
             self.finished = True
             return effects
         current, setup_effects = self._setup.create_round(round, now, self._outgoing.norm, joined=joined)
@@ -300,7 +300,7 @@ class SynchronousRound:
             return [retry]
         return [*self._incoming.abandon_fetch(current, event), *self.advance(now)]
 
-    def on_mixed(self, event: Mixed, now: float, *, has_converged: bool = False) -> list[Effect]:
+    def on_mixed(self, event: Mixed, now: float, *, ends_run: bool = False) -> list[Effect]:
         """Handle the averaged model: report the round's metrics, save a checkpoint and start the next round."""
         current = self._current
         if current is None or event.round != current.number or current.phase != "mixing":
@@ -328,7 +328,7 @@ class SynchronousRound:
             now,
             is_local_only=is_local_only,
             average=event.average,
-            has_converged=has_converged,
+            ends_run=ends_run,
         )
 
     def _build_report(self, current: RoundState, event: Mixed) -> RoundFinished:

@@ -14,13 +14,12 @@ import msgspec
 
 from p2pfl.events import Told
 from p2pfl.printable import format_names
-from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.membership.table import display_names
-from p2pfl.protocol.messages import ID_PREFIX_CHARS, MAX_MEMBERS, MemberRecord, Milliseconds, ModelReady
+from p2pfl.protocol.messages import ID_PREFIX_CHARS, MAX_MEMBERS, MemberRecord, Milliseconds, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, Mix, Prepare, Send, TrainRound
-from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.lifecycle import Lifecycle
-from p2pfl.protocol.starting.lobby import Lobby
+from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.protocol.peer.extension import ProtocolExtension
+from p2pfl.protocol.prepared import Prepared
 from p2pfl.seeds import derive_seed
 from p2pfl.types import PeerId, is_index
 
@@ -59,21 +58,33 @@ class RunStatus:
     unready: tuple[str, ...] = ()  # the names of the other peers that are present
 
 
-class RunControl:
-    """The component that exchanges the notices on a run, and applies them to the lobby and the lifecycle."""
+@dataclass(frozen=True)
+class RunRole:
+    """A peer's part in opening a run and in dealing its partitions."""
 
-    def __init__(self, config: CoreConfig, layer: MembershipLayer, lobby: Lobby, lifecycle: Lifecycle) -> None:
-        self._config, self._layer, self._lobby, self._lifecycle = config, layer, lobby, lifecycle
-        self._me = layer.table.me.peer
-        order: RunOrder = "held" if config.holds else ""
-        self._own = _RunNotice(config.member.started_ms, order, config.parts, config.part, is_resumed=bool(config.part))
+    holds: bool = False  # whether the peer opens the run
+    deals_part: bool = False  # whether the peer is dealt a partition of the data
+    part: int = 0  # the 1-based partition that it prefers, or 0
+    parts: int = 0  # the number of partitions that its user stated, or 0
+
+
+class RunControl(ProtocolExtension):
+    """An extension that exchanges the notices on a run, and applies them to the lobby and the lifecycle."""
+
+    def __init__(self, role: RunRole, components: PeerComponents) -> None:
+        self._role, self._components = role, components
+        self._lobby, self._lifecycle = components.lobby, components.lifecycle
+        self._me = components.table.me.peer
+        order: RunOrder = "held" if role.holds else ""
+        started_ms = components.config.member.started_ms
+        self._own = _RunNotice(started_ms, order, role.parts, role.part, is_resumed=bool(role.part))
         self._request: Prepare | None = None  # the lobby's last request for a model
         self._holders: dict[int, PeerId] = {}  # the last member that has trained on each partition
         self._claimed_at = self._report_at = self._ended_at = inf
-        self.deadline = -inf if config.holds or config.deals_part else None  # None until some member posts a notice
+        self.deadline = -inf if role.holds or role.deals_part else None  # None until some member posts a notice
         self.part: tuple[int, int] | None = None  # the dealt partition and the number of partitions, once settled
         self.status = RunStatus()
-        layer.notices.subscribe(RUN_TOPIC, self._on_notice)
+        components.notices.subscribe(RUN_TOPIC, self._on_notice)
 
     def _on_notice(self, author: PeerId, body: bytes, now: float) -> list[Effect]:
         if self.deadline is None or ((notice := _decode(body)) and notice.order):  # an update visits every member
@@ -85,13 +96,19 @@ class RunControl:
         if self._own.order in ("held", "started"):
             self._own.order = order
 
+    def accepts_model(self, prepared: Prepared) -> bool:
+        return prepared.part == self.part
+
+    def describe_run(self, running: RunDescriptor) -> RunDescriptor:
+        return msgspec.structs.replace(running, opener=self._own.opener)
+
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
         """Act on the members' notices if that is due, and return an event's effects without those that must wait."""
         if self.deadline is None or self._lifecycle.state == "left":
             return effects
         before = self.part
         effects = effects + (self._update(now) if now >= self.deadline else [])
-        if self._config.deals_part:
+        if self._role.deals_part:
             requests = [effect for effect in effects if isinstance(effect, Prepare)]
             effects = [effect for effect in effects if not isinstance(effect, Prepare)]
             self._request = requests[-1] if requests else self._request
@@ -100,24 +117,24 @@ class RunControl:
         return [effect for effect in effects if not self._is_withheld(effect)]
 
     def _is_withheld(self, effect: Effect) -> bool:
-        if isinstance(effect, Send) and isinstance(effect.message, ModelReady) and self._lobby.is_held:
+        if isinstance(effect, Send) and isinstance(effect.message, ModelReady) and self.delays_start:
             # A peer of an earlier release knows of no hold, and would start the run with all that are ready.
-            return not self._layer.messenger.supports_gossip(self._layer.links.remote_peer(effect.link) or "")
+            return not self._components.messenger.supports_gossip(self._components.links.remote_peer(effect.link) or "")
         # While the members leave one by one, further rounds would fit each model to its own data.
         return self._own.heard == "ended" and isinstance(effect, TrainRound | Mix)
 
     def _update(self, now: float) -> list[Effect]:
         own, lobby = self._own, self._lobby
         self.deadline = now + _POLL_INTERVAL_S
-        members = {member.peer: member for member in self._layer.table if member.state in ("lobby", "member")}
-        bodies = self._layer.notices.bodies(RUN_TOPIC)
+        members = {member.peer: member for member in self._components.table if member.state in ("lobby", "member")}
+        bodies = self._components.notices.bodies(RUN_TOPIC)
         notices = {peer: notice for peer, body in bodies.items() if (notice := _decode(body))} | {self._me: own}
         is_unheard = own.order and any(notice.heard != "ended" for notice in notices.values())
         if now >= self._ended_at + (_MAX_SPREAD_S if is_unheard else _SPREAD_S):
             return self._lifecycle.end_early()
         texts = self._follow_opener(notices, now) if own.heard != "ended" else []
-        own.has_run = lobby.running is not None and (own.is_settled or not self._config.deals_part)
-        if self._config.deals_part and not own.has_run:
+        own.has_run = lobby.running is not None and (own.is_settled or not self._role.deals_part)
+        if self._role.deals_part and not own.has_run:
             if error := self._claim_part(notices, members, now):
                 return self._lifecycle.fail(error)
             if (part := (own.part, own.parts) if own.is_settled else None) != self.part:
@@ -126,11 +143,11 @@ class RunControl:
                 texts += [f"this peer trains on partition {own.part}/{own.parts} of the data"] if part else []
         texts += self._track_holders(notices)
         own.is_ready = own.has_run or lobby.prepared is not None
-        self._layer.notices.post(RUN_TOPIC, msgspec.msgpack.encode(own))
+        self._components.notices.post(RUN_TOPIC, msgspec.msgpack.encode(own))
         self.status = self._compute_status(notices, members)
         reason = self._waiting_reason(has_opener=any(notice.order for notice in notices.values()))
-        if reason != lobby.waiting_reason:  # report it only once it is stable
-            lobby.waiting_reason, self._report_at = reason, now + _SPREAD_S
+        if reason != self.waiting_reason:  # report it only once it is stable
+            self.waiting_reason, self._report_at = reason, now + _SPREAD_S
         if reason and now >= self._report_at:
             texts, self._report_at = [*texts, reason], inf
         return [*(Emit(Told(peer=self._me, text=text)) for text in texts), *self._update_hold(notices, now)]
@@ -139,14 +156,14 @@ class RunControl:
         """Determine the opener and its last order, and return messages about what has changed."""
         own, before, running = self._own, self._own.heard, self._lobby.running
         if running is not None:  # it names no opener if a peer of an earlier release has started it
-            own.opener = running.opener or (own.opener if self._layer.table.me.since == running.start else "")
+            own.opener = running.opener or (own.opener if self._components.table.me.since == running.start else "")
             own.heard = "started" if own.opener else ""
         elif ranks := [(not n.is_followed, n.started_ms, peer) for peer, n in notices.items() if n.order]:
             own.opener = min(ranks)[-1]
         order = notices[own.opener].order if own.opener in notices else ""
         if order == "ended" or (order and running is None):
             own.heard, self._ended_at = order, now if order == "ended" else inf
-        name = own.opener and self._layer.disseminator.display_name(own.opener)
+        name = own.opener and self._components.disseminator.display_name(own.opener)
         if own.order and own.opener != self._me:
             own.order, cause = "", f"{name} has opened the run" if name else "the run has already started"
             return [f"{cause}, so this peer cannot start or end it. To open a separate run, add --run NAME."]
@@ -166,8 +183,8 @@ class RunControl:
             return ""
         if not parts:
             return "the run has started, and no member states the number of partitions. Pass --part I/N, or --data."
-        if self._config.parts not in (0, parts):
-            return f"the run has {parts} partitions, not {self._config.parts}. Pass --part auto without a number."
+        if self._role.parts not in (0, parts):
+            return f"the run has {parts} partitions, not {self._role.parts}. Pass --part auto without a number."
         own.is_settled = part > 0
         advice = f"Wait until a member leaves, or open a new run with more, such as --part auto/{2 * parts}."
         return "" if part else f"all {parts} partitions of the data are taken. {advice}"
@@ -180,7 +197,7 @@ class RunControl:
         }
         for part, peer in {part: peer for peer, part in holders.items() if peer != self._me}.items():
             if self._holders.get(part) != peer and part == holders.get(self._me):
-                name = self._layer.disseminator.display_name(peer)
+                name = self._components.disseminator.display_name(peer)
                 texts.append(f"{name} trains on the same partition as this peer")
             self._holders[part] = peer
         absent = [(part, peer[:ID_PREFIX_CHARS]) for part, peer in self._holders.items() if peer not in notices]
@@ -189,14 +206,13 @@ class RunControl:
 
     def _update_hold(self, notices: dict[PeerId, _RunNotice], now: float) -> list[Effect]:
         """Hold the lobby until the opener's order and while two peers have the same partition, and then release it."""
-        lobby, was_held = self._lobby, self._lobby.is_held
+        lobby, was_held = self._lobby, self.delays_start
         parts = [notice.part for notice in notices.values() if notice.is_settled]
-        lobby.opener = self._own.opener
-        lobby.is_held = self.status.state in ("held", "ended") or len(set(parts)) < len(parts)
-        if lobby.is_held or not was_held or lobby.prepared is None or lobby.running is not None:
+        self.delays_start = self.status.state in ("held", "ended") or len(set(parts)) < len(parts)
+        if self.delays_start or not was_held or lobby.prepared is None or lobby.running is not None:
             return []
         ready = lobby.ready_message(lobby.prepared)  # see `_is_withheld`
-        return [*self._layer.messenger.broadcast(ready), *self._lifecycle.update_lobby(now)]
+        return [*self._components.messenger.broadcast(ready), *self._lifecycle.update_lobby(now)]
 
     def _compute_status(self, notices: dict[PeerId, _RunNotice], members: dict[PeerId, MemberRecord]) -> RunStatus:
         names, ready = display_names(members.values()), {peer for peer in notices if notices[peer].is_ready}
@@ -204,7 +220,7 @@ class RunControl:
         is_awaited = self._lobby.running is None and any(notice.heard == "held" for notice in notices.values())
         return RunStatus(
             state=self._own.heard or ("held" if is_awaited else ""),
-            opener=self._own.opener and self._layer.disseminator.display_name(self._own.opener),
+            opener=self._own.opener and self._components.disseminator.display_name(self._own.opener),
             is_opener=bool(self._own.order),
             ready=tuple(name for peer, name in names.items() if peer in ready),
             unready=tuple(name for peer, name in names.items() if peer not in ready),
@@ -215,7 +231,7 @@ class RunControl:
         if status.state == "held" and status.is_opener:
             unready = f"; not ready yet: {format_names(status.unready, _MAX_NAMES)}" if status.unready else ""
             return f"{len(status.ready)} ready to start: {format_names(status.ready, _MAX_NAMES) or 'none'}{unready}"
-        if self._config.deals_part and not self._own.parts:
+        if self._role.deals_part and not self._own.parts:
             return "waiting for someone to open the run and state the number of partitions (with --hold --part auto/N)"
         if status.state == "held" and not has_opener:
             return "the peer that opened the run is gone. Waiting for it to return, or for another peer with --hold"

@@ -1,0 +1,1 @@
+"""Optional features that attach to a peer through `protocol.peer.extension`, each in its own folder."""

@@ -1,0 +1,1 @@
+"""Held runs, dealt partitions and shared scores."""

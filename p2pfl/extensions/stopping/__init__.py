@@ -1,0 +1,1 @@
+"""Stopping on convergence, with the best round's model as the result."""

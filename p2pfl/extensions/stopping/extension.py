@@ -1,0 +1,79 @@
+"""Attaches the exchange of validation losses to a peer whose run has `stop_after`."""
+
+from contextlib import suppress
+
+from p2pfl.averaging.stopping import StoppingRule
+from p2pfl.errors import ProtocolError
+from p2pfl.extensions.stopping.convergence import (
+    LOSS_TOPICS,
+    VALIDATION_LOSS,
+    ConvergenceMonitor,
+    LossReport,
+    decode_report,
+)
+from p2pfl.protocol.participant import Effect, Mixed
+from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.protocol.peer.extension import ProtocolExtension, RoundDecision
+from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.types import PeerId
+from p2pfl.vectors.layout import Vector
+
+
+class StoppingExtension(ProtocolExtension):
+    """An extension that holds each round until the members' losses have arrived, and ends a converged run."""
+
+    def __init__(self, components: PeerComponents) -> None:
+        self._components = components
+        self._monitor: ConvergenceMonitor | None = None  # retained across rejoins
+        self._early_reports: dict[PeerId, LossReport] = {}  # reports that arrived before the run was entered
+        for topic in LOSS_TOPICS:
+            components.notices.subscribe(topic, self._on_notice)
+
+    @property
+    def rule(self) -> StoppingRule[Vector] | None:
+        """The best round and model so far, or None unless the peer is in a run with `stop_after`."""
+        return None if self._monitor is None else self._monitor.rule
+
+    def on_run_entered(self, context: RoundContext) -> None:
+        if self._monitor is not None:
+            self._monitor.drop_held_round()
+            self.deadline = None
+        elif context.rules.stop_after:
+            config, post = self._components.config, self._components.notices.post
+            self._monitor = ConvergenceMonitor(context, config.member.network, config.exchange, post)
+            self.reviews_rounds = True
+            while self._early_reports:
+                self._record(*self._early_reports.popitem())
+
+    def on_round_mixed(self, event: Mixed, now: float) -> None:
+        assert self._monitor is not None  # see `reviews_rounds`
+        self._monitor.hold(event, now)
+        self.deadline = self._monitor.deadline
+
+    def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
+        assert self._monitor is not None  # see `reviews_rounds`
+        reports, event = self._monitor.advance(now)
+        self.deadline = self._monitor.deadline
+        return reports, "wait" if event is None else "end" if self._monitor.rule.has_converged else "continue"
+
+    def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
+        if kind == VALIDATION_LOSS:
+            self._record(peer, decode_report(body))
+
+    def on_member_finished(self, peer: PeerId, rounds: int) -> None:
+        if self._monitor is not None:
+            self._monitor.on_finished(peer, rounds)
+
+    def on_disconnected(self, peer: PeerId) -> None:
+        self._early_reports.pop(peer, None)
+
+    def _on_notice(self, peer: PeerId, body: bytes, now: float) -> list[Effect]:
+        with suppress(ProtocolError):  # the sender only relayed it
+            self._record(peer, decode_report(body))
+        return []
+
+    def _record(self, peer: PeerId, report: LossReport) -> None:
+        if self._monitor is None:
+            self._early_reports[peer] = report
+        else:
+            self._monitor.on_report(peer, report, self._components.lifecycle.round)
