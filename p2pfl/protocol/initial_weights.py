@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from p2pfl.events import Told, Warned
+from p2pfl.printable import printable
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
 from p2pfl.types import PeerId
 
@@ -82,13 +84,29 @@ def select_initial_weights(
     return running
 
 
-def unused_weights_warning(local: InitialWeights, running: RunDescriptor, owner: str, *, is_late: bool) -> str:
-    """Return the reason why this peer does not start from its initial weights, or an empty string if it does.
+def report_initial_weights(
+    me: PeerId, local: InitialWeights | None, running: RunDescriptor, owner: str, is_late: bool, is_contested: bool
+) -> list[Told | Warned]:
+    """Report whose initial weights the run starts from, and warn if this peer's weights are not used.
 
     Args:
         owner: The name of the peer whose weights the run has selected, if any.
         is_late: Whether the run had started before this peer joined.
+        is_contested: Whether the waiting peers have offered different weights.
     """
+    events: list[Told | Warned] = []
+    if running.revision:
+        events.append(Told(peer=me, text=f"the run uses the pretrained weights {printable(running.revision)}"))
+    if owner and not is_late:
+        event = Warned if is_contested else Told
+        events.append(event(peer=me, text=f"the run starts from the initial weights of {owner}"))
+    if local and (text := _unused_weights_warning(local, running, owner, is_late=is_late)):
+        events.append(Warned(peer=me, text=text))
+    return events
+
+
+def _unused_weights_warning(local: InitialWeights, running: RunDescriptor, owner: str, *, is_late: bool) -> str:
+    """Return the reason why this peer does not start from its initial weights, or an empty string if it does."""
     if is_late or running.start > 0:
         reason = "the run has already started, so this peer continues from the network's current model"
     elif local.matches_run(running):

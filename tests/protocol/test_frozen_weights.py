@@ -13,7 +13,8 @@ from p2pfl.protocol.prepared import Prepared, ProtocolRules
 from p2pfl.protocol.rounds.served_shares import ServedShares
 from p2pfl.protocol.rounds.snapshots import SnapshotProvider
 from p2pfl.protocol.starting.joining import is_snapshot_compatible
-from p2pfl.protocol.starting.lobby import Lobby, LobbyConfig, StartDecision
+from p2pfl.protocol.starting.lobby import Lobby, LobbyConfig
+from p2pfl.protocol.starting.lobby_actions import KeepWaiting, StartDecision
 
 LOCAL_FROZEN = FrozenWeights("thin", "thick", 900, "weights")
 ME, OTHER = MemberRecord("aaaaaaaa", "0", "a"), MemberRecord("bbbbbbbb", "1", "b")
@@ -72,7 +73,7 @@ def test_model_is_rebuilt_when_legacy_peer_joins_and_leaves() -> None:
     assert lobby.negotiate(PRESENT, lambda peer: True, 1.0, has_legacy_peer=True) == Prepare({}, include_frozen=True)
     assert not lobby.accept_model(prepared(complete=False))  # this build was already in progress
     assert lobby.accept_model(prepared(complete=True))
-    assert lobby.negotiate(PRESENT, lambda peer: True, 2.0, has_legacy_peer=True) is None
+    assert lobby.negotiate(PRESENT, lambda peer: True, 2.0, has_legacy_peer=True) == KeepWaiting()
     assert lobby.negotiate(PRESENT[:1], lambda peer: True, 3.0) == Prepare({})
 
 

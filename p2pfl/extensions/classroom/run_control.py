@@ -212,7 +212,7 @@ class RunControl(ProtocolExtension):
         if self.delays_start or not was_held or lobby.prepared is None or lobby.running is not None:
             return []
         ready = lobby.ready_message(lobby.prepared)  # see `_is_withheld`
-        return [*self._components.messenger.broadcast(ready), *self._lifecycle.update_lobby(now)]
+        return [*self._components.messenger.broadcast(ready), *self._components.starter.update_lobby(now)]
 
     def _compute_status(self, notices: dict[PeerId, _RunNotice], members: dict[PeerId, MemberRecord]) -> RunStatus:
         names, ready = display_names(members.values()), {peer for peer in notices if notices[peer].is_ready}

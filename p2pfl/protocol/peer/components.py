@@ -15,6 +15,7 @@ from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.peer.lifecycle import Lifecycle
+from p2pfl.protocol.peer.run_starter import RunStarter
 from p2pfl.protocol.rounds.frontier import RoundFrontier
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.starting.connectivity_check import ConnectivityCheck
@@ -62,9 +63,11 @@ class PeerComponents(MembershipLayer):
             self.frontier,
             self.lobby,
             self.introducer,
-            self.connectivity_check,
             self.barrier,
             self.extensions,
+        )
+        self.starter = RunStarter(
+            self, self.lifecycle, self.lobby, self.introducer, self.barrier, self.connectivity_check, self.extensions
         )
         self.overlay.neighbors = self.lifecycle.upcoming_neighbors
         self.overlay.contacts = lambda: (*self.lifecycle.join_contacts(), *self.prober.verdicts.peers_to_check())
@@ -88,4 +91,4 @@ class PeerComponents(MembershipLayer):
         """Announce that a peer is dead, and continue the lobby or the run without it."""
         change_round = self.prober.verdicts.reported_end_round(peer) or self.lifecycle.earliest_change_round()
         effects = self.disseminator.declare_dead(peer, min(change_round, self.lifecycle.max_change_round()))
-        return effects + self.lifecycle.update_lobby(now) + self.lifecycle.leave_if_neighbors_done() if effects else []
+        return effects + self.starter.update_lobby(now) + self.lifecycle.leave_if_neighbors_done() if effects else []

@@ -1,15 +1,26 @@
-"""Updates a peer's components when a connection is established or lost, or when member records arrive."""
+"""Updates a peer's components when a connection opens or is lost, or when member records or join requests arrive."""
 
 from collections.abc import Sequence
 
 from p2pfl.errors import ProtocolError
 from p2pfl.events import Warned
 from p2pfl.protocol.frozen_weights import old_release_warning
+from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR
 from p2pfl.protocol.membership.dissemination import MembershipChanges
 from p2pfl.protocol.membership.handshake import HelloAccepted
-from p2pfl.protocol.messages import MemberRecord, MembershipUpdate, Message, ProgressUpdate, RunDescriptor
+from p2pfl.protocol.messages import (
+    MAX_ROUND,
+    Join,
+    MemberRecord,
+    MembershipUpdate,
+    Message,
+    ProgressUpdate,
+    RejectionNotice,
+    RunDescriptor,
+)
 from p2pfl.protocol.participant import Effect, Emit, LinkId, Send
 from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.protocol.starting.joining import assign_first_round
 from p2pfl.protocol.starting.recipe_agreement import has_noise
 from p2pfl.types import PeerId
 
@@ -45,9 +56,9 @@ def handle_handshake(components: PeerComponents, handshake: HelloAccepted, now: 
             + lifecycle.start_if_ready(now)
         )
     if hello.running is None:
-        return effects + lifecycle.update_lobby(now)
+        return effects + components.starter.update_lobby(now)
     # In a large network, a `Start` message follows, which shows whether this peer is an initial member.
-    return effects + ([] if hello.member_count else lifecycle.adopt_run(hello.running, now))
+    return effects + ([] if hello.member_count else components.starter.adopt_run(hello.running, now))
 
 
 def _catch_up_messages(components: PeerComponents, handshake: HelloAccepted) -> list[Message]:
@@ -91,7 +102,7 @@ def handle_link_lost(components: PeerComponents, link: LinkId, now: float) -> li
     components.progress.forget(peer)
     components.lifecycle.forget(peer)
     components.prober.handle_disconnect(peer, now, was_released=components.forget_link(peer, now))
-    return components.lifecycle.update_lobby(now) + components.lifecycle.leave_if_neighbors_done()
+    return components.starter.update_lobby(now) + components.lifecycle.leave_if_neighbors_done()
 
 
 def _resend_state(components: PeerComponents, peer: PeerId | None, now: float) -> list[Effect]:
@@ -116,7 +127,7 @@ def _resend_state(components: PeerComponents, peer: PeerId | None, now: float) -
         effects.append(Send(link, ProgressUpdate(lifecycle.round, lifecycle.rounds.finished)))
     if lifecycle.state == "lobby" and hello is not None and hello.running is not None:
         effects += merge_member_records(components, (hello.me, *hello.members), link, now, running=hello.running)
-        effects += lifecycle.adopt_run(hello.running, now)
+        effects += components.starter.adopt_run(hello.running, now)
     return effects
 
 
@@ -176,10 +187,43 @@ def apply_membership_changes(components: PeerComponents, changes: MembershipChan
             return effects + rejoin_run(components, now)
         effects += components.lifecycle.handle_local_record_change(before, components.table.me, now)
     if changes.has_changes and components.table.is_large and components.table.me.state == "lobby":
-        effects += components.lifecycle.update_lobby(now)
+        effects += components.starter.update_lobby(now)
     return effects + (components.lifecycle.leave_if_neighbors_done() if changes.has_changes else [])
 
 
 def rejoin_run(components: PeerComponents, now: float) -> list[Effect]:
     """Rejoin the run as a newcomer, because the other members are many rounds ahead."""
     return apply_membership_changes(components, components.disseminator.return_to_lobby(now), now)
+
+
+def handle_join_request(components: PeerComponents, peer: PeerId, request: Join) -> list[Effect]:
+    """Handle a join request by granting the newcomer a first round and announcing it to all connected peers.
+
+    The granted round is no earlier than the round that the newcomer has reached, unless the run ends before it.
+    """
+    lifecycle, table, messenger = components.lifecycle, components.table, components.messenger
+    prepared, member = components.lobby.prepared, table.get(peer)
+    if lifecycle.rounds is None or prepared is None or member is None or lifecycle.state == "joining":
+        return []
+    if request.layout != prepared.layout:
+        return messenger.send(peer, RejectionNotice("schema mismatch"))
+    run, members = components.lobby.running, table.view(MAX_ROUND)
+    if not request.common and run is not None and (run.joined or run.places or run.unlinked or members.unlinked):
+        # The newcomer runs release 0.1.0, so it cannot know this run's schema or neighbor assignment. That release
+        # prints only the reason code.
+        return messenger.send(peer, RejectionNotice("no common version"))
+    if run is not None and run.init_private and not (request.has_init or request.round):
+        # Only an earlier release sends this request, because it cannot show that it has the initial weights.
+        text = f"{member.name} cannot join with its earlier release of p2pfl: {NEEDS_SAME_FILE_ERROR}"
+        return [*lifecycle.warnings.warn(text), *messenger.send(peer, RejectionNotice("no common version"))]
+    if member.state in ("dead", "left"):
+        # Only the peer itself can refute this state. It then repeats its request.
+        return messenger.send(peer, MembershipUpdate((member,)))
+    if lifecycle.reviewers() and lifecycle.rounds.finished:
+        return messenger.send(peer, ProgressUpdate(lifecycle.rounds.round, finished=True))
+    since = assign_first_round(
+        member, max(lifecycle.earliest_change_round(), request.round), prepared.rules.exchange_rounds
+    )
+    if since is None:  # a round was already granted and announced
+        return messenger.send(peer, MembershipUpdate((member,)))
+    return messenger.broadcast(MembershipUpdate((table.update(peer, state="member", since=since, until=None),)))

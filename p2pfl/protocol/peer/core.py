@@ -291,12 +291,12 @@ class PeerCore:
             case Prepared(ledger=chain):
                 if chain is not None:
                     components.ledgers.record_release(chain)
-                return lifecycle.handle_model_built(event, now)
+                return components.starter.handle_model_built(event, now)
             case PrepareDeferred():
                 components.lobby.defer_model(event)
-                return lifecycle.update_lobby(now)
+                return components.starter.update_lobby(now)
             case ScalesMasked():
-                return lifecycle.broadcast_masked_scales(event, now)
+                return components.starter.broadcast_masked_scales(event, now)
             case Fetched(offer=ModelOffer(kind="snapshot")):
                 return lifecycle.handle_snapshot_fetched(event, now)
             case FetchFailed(offer=ModelOffer(kind="snapshot")):
@@ -305,7 +305,7 @@ class PeerCore:
                 self._components.lobby.schema_negotiation.own_refusal = refusal
                 return lifecycle.leave("stopped")
             case Tick():
-                return lifecycle.update_lobby(now)  # the first tick starts the lobby
+                return components.starter.update_lobby(now)  # the first tick starts the lobby
             case _:
                 return self._handle_round_event(event, now)
 

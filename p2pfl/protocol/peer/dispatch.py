@@ -30,7 +30,12 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Close, Effect, Emit, LinkId, MessageReceived, Send
 from p2pfl.protocol.peer.components import PeerComponents
-from p2pfl.protocol.peer.connections import apply_membership_changes, handle_handshake, merge_member_records
+from p2pfl.protocol.peer.connections import (
+    apply_membership_changes,
+    handle_handshake,
+    handle_join_request,
+    merge_member_records,
+)
 from p2pfl.protocol.rounds.frontier import ROUND_CLAIMS
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -101,16 +106,16 @@ def _handle_peer_message(
     components: PeerComponents, link: LinkId, peer: PeerId, message: Message, now: float
 ) -> list[Effect]:
     """Handle a message from a peer that has completed the handshake, according to the message type."""
-    lifecycle = components.lifecycle
+    lifecycle, starter = components.lifecycle, components.starter
     match message:
         case ModelReady():
             components.lobby.record_ready(peer, message)
             forwarded = components.introducer.on_ready(peer, message)
-            return forwarded + lifecycle.warn_if_same_data(peer, message.data) + lifecycle.update_lobby(now)
+            return forwarded + starter.warn_if_same_data(peer, message.data) + starter.update_lobby(now)
         case Start():
             return _handle_start(components, link, message, now)
         case Join():
-            return lifecycle.warn_if_same_data(peer, message.data) + lifecycle.handle_join_request(peer, message)
+            return starter.warn_if_same_data(peer, message.data) + handle_join_request(components, peer, message)
         case SnapshotRequest():
             return lifecycle.handle_snapshot_request(peer, message)
         case MembershipUpdate(members):
@@ -159,7 +164,7 @@ def _handle_extension(components: PeerComponents, peer: PeerId, message: Extensi
             return components.introducer.on_introduction_request(kind, peer, message.body)
         case kind if kind in (CONNECTIVITY_QUERY, CONNECTIVITY_REPLY):
             components.connectivity_check.on_message(kind, peer, message.body)
-            return components.lifecycle.update_lobby(now)
+            return components.starter.update_lobby(now)
         case kind if kind == RUN_QUERY and run is not None:
             return components.messenger.send(peer, components.lifecycle.announcer.start_message(peer))
         case kind if kind == ROUND_CLAIMS:
@@ -256,8 +261,8 @@ def _handle_start(components: PeerComponents, link: LinkId, start: Start, now: f
     unconfirmed = {m.peer for m in start.members if m.state == "member" and m.since == start.running.start}
     unconfirmed -= {m.peer for m in initial_members} | {components.table.me.peer}
     effects += components.introducer.request_introductions(frozenset(map(PeerId, unconfirmed)), PeerId(sender or ""))
-    components.lifecycle.wait_for_initial_members(start, len(initial_members) + len(unconfirmed), now)
-    return effects + components.lifecycle.adopt_run(start.running, now)
+    components.starter.wait_for_initial_members(start, len(initial_members) + len(unconfirmed), now)
+    return effects + components.starter.adopt_run(start.running, now)
 
 
 def _handle_compact_start(components: PeerComponents, sender: PeerId, start: Start, now: float) -> list[Effect]:
@@ -271,11 +276,9 @@ def _handle_compact_start(components: PeerComponents, sender: PeerId, start: Sta
     changes = components.disseminator.merge_records(
         expanded.members, sender, now, max_first_round=components.lifecycle.max_first_round(start.running), trusted=True
     )
-    components.lifecycle.wait_for_initial_members(expanded, member_count, now)
+    components.starter.wait_for_initial_members(expanded, member_count, now)
     return (
-        effects
-        + apply_membership_changes(components, changes, now)
-        + components.lifecycle.adopt_run(start.running, now)
+        effects + apply_membership_changes(components, changes, now) + components.starter.adopt_run(start.running, now)
     )
 
 
@@ -298,8 +301,8 @@ def _handle_introduction(components: PeerComponents, introducer: PeerId, body: b
     )
     if introduction.ready is not None:
         components.lobby.record_ready(peer, introduction.ready)
-        effects += components.lifecycle.warn_if_same_data(peer, introduction.ready.data)
-    return effects + components.lifecycle.update_lobby(now)
+        effects += components.starter.warn_if_same_data(peer, introduction.ready.data)
+    return effects + components.starter.update_lobby(now)
 
 
 def handle_lobby_notice(components: PeerComponents, peer: PeerId, body: bytes, now: float) -> list[Effect]:
@@ -311,9 +314,9 @@ def handle_lobby_notice(components: PeerComponents, peer: PeerId, body: bytes, n
         return []  # the sender only relayed it
     components.introducer.record_published_settings(peer, notice.asked)
     if notice.ready is None:
-        return components.lifecycle.update_lobby(now)
+        return components.starter.update_lobby(now)
     components.lobby.record_ready(peer, notice.ready)
-    return components.lifecycle.warn_if_same_data(peer, notice.ready.data) + components.lifecycle.update_lobby(now)
+    return components.starter.warn_if_same_data(peer, notice.ready.data) + components.starter.update_lobby(now)
 
 
 def _is_confirmed_initial_member(components: PeerComponents, record: MemberRecord, start: int) -> bool:

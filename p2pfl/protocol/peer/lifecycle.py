@@ -9,32 +9,26 @@ In the lobby, each peer builds a model for the settings that the peers present h
 ready. The peer with the lowest seat starts the run once enough peers are ready. A peer that arrives later asks a member
 for a first round, and downloads a snapshot of that round's model.
 
-All state transitions are in this module. Connection events and member records are processed in `connections`.
+All state transitions are in this module. `run_starter` acts in the lobby, and `connections` processes connection
+events, member records and join requests.
 """
 
 from collections.abc import Iterable, Sequence
 
-from p2pfl.events import INCOMPATIBLE, Finished, Started, StateChanged, Told, Warned
-from p2pfl.printable import printable
+from p2pfl.events import Finished, Started, StateChanged, Warned
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
-from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, unused_weights_warning
+from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, report_initial_weights
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
-    MAX_MESH_MEMBERS,
-    MAX_ROUND,
-    Join,
     MemberRecord,
     MembershipUpdate,
     ModelOffer,
-    ModelReady,
     ProgressUpdate,
-    RejectionNotice,
     RunDescriptor,
     Settings,
     SnapshotRequest,
-    Start,
 )
-from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, Prepare, SettingsMismatch, Terminated
+from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.extension import ProtocolExtension, RoundReview
 from p2pfl.protocol.peer.newcomer import RunJoiner
@@ -43,16 +37,13 @@ from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.early_offers import EarlyOffers
 from p2pfl.protocol.rounds.frontier import RoundFrontier
-from p2pfl.protocol.rounds.neighborhood import why_cannot_start
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.rounds.upcoming_neighbors import UpcomingNeighbors
-from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
-from p2pfl.protocol.starting.connectivity_check import ConnectivityCheck
 from p2pfl.protocol.starting.introducer import Introducer
-from p2pfl.protocol.starting.joining import assign_first_round, is_snapshot_recent
-from p2pfl.protocol.starting.lobby import Lobby, StartDecision, describe_tensor_difference
+from p2pfl.protocol.starting.joining import is_snapshot_recent
+from p2pfl.protocol.starting.lobby import Lobby, describe_tensor_difference
 from p2pfl.protocol.starting.lobby_gossip import LobbyAnnouncer
 from p2pfl.protocol.starting.start_barrier import StartBarrier
 from p2pfl.protocol.warnings import WarningDeduplicator
@@ -76,7 +67,6 @@ class Lifecycle:
         frontier: RoundFrontier,
         lobby: Lobby,
         introducer: Introducer,
-        connectivity_check: ConnectivityCheck,
         barrier: StartBarrier,
         extensions: Sequence[ProtocolExtension],
     ) -> None:
@@ -90,8 +80,6 @@ class Lifecycle:
         self._disseminator = disseminator
         self._progress = progress
         self._lobby = lobby
-        self._introducer = introducer
-        self._connectivity_check = connectivity_check
         self._barrier = barrier
         self.announcer = LobbyAnnouncer(layer, lobby)
         self._members = RunMembers(table, messenger, disseminator, progress, frontier, lobby)
@@ -104,7 +92,7 @@ class Lifecycle:
         self._linger_until: float | None = None
         self.is_ready_to_leave = False  # whether only an extension keeps the peer in the network
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
-        self._warnings = WarningDeduplicator(self._id)
+        self.warnings = WarningDeduplicator(self._id)
         self.rounds: RoundMachine | None = None  # None until the peer enters a run
         self.state = "lobby"
 
@@ -177,161 +165,15 @@ class Lifecycle:
             self._upcoming = UpcomingNeighbors(self._table, prepared.rules, running)
         return () if self._upcoming is None else self._upcoming.from_round(self.round)
 
+    def reset_upcoming_neighbors(self) -> None:
+        """Compute the upcoming neighbors anew, because the model's recipe or the run has changed."""
+        self._upcoming = None
+
     def join_contacts(self) -> Iterable[PeerId]:
         """Return the member from which this peer expects a first round or a model, if any."""
         return [self._joiner.contact] if self.state == "joining" and self._joiner.contact else []
 
-    def wait_for_initial_members(self, start: Start, member_count: int, now: float) -> None:
-        """Delay the first round until all initial members are known, and those that this peer needs are connected."""
-        links = self._layer.links
-
-        def is_complete() -> bool:
-            prepared = self._lobby.prepared
-            needs_all = prepared is not None and prepared.rules.totals  # one missing link would spoil the only round
-            return len(self._table.view(start.running.start)) >= member_count and all(
-                links.is_connected(p) or (links.is_unreachable(p) and not needs_all) for p in self.upcoming_neighbors()
-            )
-
-        self._barrier.record_start(start, now, is_complete if self._table.is_large else None)
-
-    # The lobby
-
-    def update_lobby(self, now: float) -> list[Effect]:
-        """Rebuild the model or start the run if needed, after the lobby's peers or their settings have changed."""
-        if self.state != "lobby" or self._lobby.running is not None:
-            return []
-        if not self.announcer.may_negotiate(now):
-            return []
-        is_large = self._table.is_large
-        present = self._table.select(
-            lambda m: m.peer == self._id or (m.state == "lobby" and self._introducer.is_present(m.peer))
-        )
-        requests = [(m, self._introducer.requested_settings(m.peer)) for m in present]
-        has_started = any(member.state == "member" for member in (self._table.me, *self._messenger.connected_members()))
-        check_requests: list[Effect] = []
-
-        def is_connectivity_known(peers: frozenset[PeerId]) -> bool:
-            if is_large:  # pairs that cannot connect are not known in advance
-                return True
-            check_requests.extend(self._connectivity_check.send_queries(peers))
-            return self._connectivity_check.is_complete(peers)
-
-        decision = self._lobby.negotiate(
-            requests,
-            self._introducer.is_present,
-            now,
-            run_has_started=has_started,
-            unreachable={} if is_large else self._introducer.unreachable_by_peer,
-            is_connectivity_known=is_connectivity_known,
-            is_delayed=any(extension.delays_start for extension in self._extensions),
-            has_legacy_peer=any(self._messenger.is_release_0_1_0(member.peer) for member in present),
-        )
-        self.announcer.publish_readiness(now)
-        warning_effects: list[Effect] = [*map(Emit, self._lobby.pop_warnings())]
-        return check_requests + warning_effects + self._apply_lobby_decision(decision, present, now)
-
-    def _apply_lobby_decision(
-        self,
-        decision: str | Prepare | MaskScales | ModelReady | StartDecision | None,
-        present: Sequence[MemberRecord],
-        now: float,
-    ) -> list[Effect]:
-        """Convert the lobby's decision into effects: fail, build a model, announce readiness or start the run."""
-        match decision:
-            case str():
-                return self.fail(decision, "others differ")
-            case Prepare() | MaskScales():
-                return [decision]
-            case ModelReady():
-                return [*self._messenger.broadcast(decision), *self.update_lobby(now)]
-            case StartDecision(running, initial_members):
-                assert self._lobby.prepared is not None  # the lobby only starts a run once the model is built
-                for extension in self._extensions:
-                    running = self._lobby.running = extension.describe_run(running)
-                text = why_cannot_start(self._lobby.prepared.rules, len(initial_members), running.start)
-                if text:
-                    return self.fail(text, "cannot begin")
-                members = tuple(
-                    self._table.update(m.peer, state="member", since=running.start)
-                    for m in present
-                    if m.peer in initial_members
-                )
-                start = Start(running, members)
-                if self._table.is_large:
-                    self.wait_for_initial_members(start, len(members), now)
-                    self._layer.overlay.invalidate(is_urgent=True)
-                    return [*self.announcer.send_start(self._layer.links.peers), *self._enter_run(now)]
-                return [*self._messenger.broadcast(start), *self._enter_run(now)]
-            case None:
-                text = self._lobby.model_mismatch_warning(len(present))
-                return [Emit(Warned(peer=self._id, text=text, reason=INCOMPATIBLE))] if text else []
-
-    def handle_model_built(self, prepared: Prepared, now: float) -> list[Effect]:
-        """Handle a newly built model: announce readiness in the lobby, or enter the run if it has already started."""
-        is_accepted = all(extension.accepts_model(prepared) for extension in self._extensions)
-        if not is_accepted or not self._lobby.accept_model(prepared):
-            return []
-        self._upcoming = None
-        self._layer.overlay.invalidate()
-        if prepared.rules.min_peers > MAX_MESH_MEMBERS:
-            self._table.mark_large()
-        if self._lobby.running is None:
-            text = why_cannot_start(prepared.rules, prepared.rules.min_peers, prepared.round)
-            if text and prepared.settings == self._messenger.requested_settings(self._id):
-                return self.fail(text, "cannot begin")
-            if text:  # the settings came partly from peers that may still leave, so keep waiting
-                self._lobby.discard_model()
-                return [Emit(Warned(peer=self._id, text=text, reason=INCOMPATIBLE))]
-        effects = [
-            effect
-            for peer, data in self._lobby.data_fingerprints.items()
-            for effect in self.warn_if_same_data(peer, data)
-        ]
-        if self._lobby.running is not None:
-            return effects + self._enter_run(now)
-        linked = self._messenger.connected_members() if prepared.frozen.digest else ()
-        if any(self._messenger.is_release_0_1_0(member.peer) for member in linked):
-            effects += self.update_lobby(now)
-            if self._lobby.prepared is None:
-                return effects  # it is rebuilt with its frozen parameters, and that release would report a mismatch
-        return [*effects, *self._messenger.broadcast(self._lobby.ready_message(prepared)), *self.update_lobby(now)]
-
-    def broadcast_masked_scales(self, contribution: ScalesMasked, now: float) -> list[Effect]:
-        """Broadcast this peer's masked contribution to the secure sum of column scaling statistics."""
-        ready = self._lobby.on_scales_added(contribution)
-        return [] if ready is None else [*self._messenger.broadcast(ready), *self.update_lobby(now)]
-
-    def warn_if_same_data(self, peer: PeerId, data_fingerprint: str) -> list[Effect]:
-        """Warn the user if another peer's data fingerprint shows that it trains on the same data."""
-        if not self._lobby.detect_duplicate_data(peer, data_fingerprint):
-            return []
-        text = (
-            f"{self._disseminator.display_name(peer)} trains on the same data as this peer. "
-            "Give each peer different data with --part I/N or --data."
-        )
-        return [Emit(Warned(peer=self._id, text=text))]
-
-    def adopt_run(self, running: RunDescriptor, now: float) -> list[Effect]:
-        """Adopt the training settings of a run that is starting or already in progress."""
-        current_run = self._lobby.running
-        schemas_differ = current_run is not None and b"" != current_run.meaning != running.meaning != b""
-        if self.state == "running" and schemas_differ:
-            text = (
-                "two runs in this network have connected and are averaging their models, although their data have "
-                "different classes, columns or scales. Stop one run and restart it with a different --network."
-            )
-            return self._warnings.warn(text)
-        if self.state != "lobby" or (self._lobby.running is not None and self._lobby.prepared is None):
-            return []
-        decision, self._upcoming = self._lobby.adopt_run(running), None
-        self._layer.overlay.invalidate(is_urgent=True)
-        match decision:
-            case str():
-                return self.fail(decision, "run differs")
-            case Prepare():
-                return [*map(Emit, self._lobby.pop_warnings()), decision]
-            case None:
-                return self._enter_run(now)
+    # Entering a run
 
     def start_if_ready(self, now: float) -> list[Effect]:
         """Enter the run once all initial members are connected or the wait for them has timed out."""
@@ -343,9 +185,9 @@ class Lifecycle:
         )
         if others_advanced and self._table.me.since is None:
             self._barrier.clear()  # the others started without this peer and would otherwise wait for it at the end
-        return [] if self._barrier.should_wait(now) else self._enter_run(now)
+        return [] if self._barrier.should_wait(now) else self.enter_run(now)
 
-    def _enter_run(self, now: float) -> list[Effect]:
+    def enter_run(self, now: float) -> list[Effect]:
         """Enter the run as an initial member, a joining peer or an observer, once the settings and model are ready."""
         prepared, running = self._lobby.prepared, self._lobby.running
         if prepared is None or running is None or (self.state == "lobby" and self._barrier.should_wait(now)):
@@ -372,25 +214,13 @@ class Lifecycle:
             return self.fail(NEEDS_SAME_FILE_ERROR, "run differs")
         if text := prepared.frozen.buffers_error(running):
             return self.fail(text, "run differs")
-        report = self._report_initial_weights(prepared, running, is_late=not is_initial_member)
+        owner = self._disseminator.display_name(running.init_from) if running.init_from else ""
+        is_late, is_contested = not is_initial_member, self._lobby.has_competing_weights()
+        report = report_initial_weights(self._id, prepared.initial, running, owner, is_late, is_contested)
         can_start = is_initial_member and same_init and prepared.vector is not None
-        effects = report + self._create_rounds(prepared, running, now, can_start=can_start)
+        effects = [*map(Emit, report), *self._create_rounds(prepared, running, now, can_start=can_start)]
         requests, self._early_requests = self._early_requests, {}
         return effects + [e for peer, request in requests.items() for e in self.handle_snapshot_request(peer, request)]
-
-    def _report_initial_weights(self, prepared: Prepared, running: RunDescriptor, *, is_late: bool) -> list[Effect]:
-        """Report whose initial weights the run starts from, and warn if this peer's weights are not used."""
-        owner = self._disseminator.display_name(running.init_from) if running.init_from else ""
-        effects: list[Effect] = []
-        if running.revision:
-            text = f"the run uses the pretrained weights {printable(running.revision)}"
-            effects.append(Emit(Told(peer=self._id, text=text)))
-        if owner and not is_late:
-            event = Warned if self._lobby.has_competing_weights() else Told
-            effects.append(Emit(event(peer=self._id, text=f"the run starts from the initial weights of {owner}")))
-        if prepared.initial and (text := unused_weights_warning(prepared.initial, running, owner, is_late=is_late)):
-            effects.append(Emit(Warned(peer=self._id, text=text)))
-        return effects
 
     def _create_rounds(
         self, prepared: Prepared, running: RunDescriptor, now: float, *, can_start: bool
@@ -459,7 +289,7 @@ class Lifecycle:
             return self._messenger.broadcast(MembershipUpdate((self._table.update(self._id, state="observer"),)))
         if self.state == "running" and (new.since is None or new.since > self.round):
             self._is_rejoining = True
-            return self._enter_run(now)  # the run continued without this peer, so rejoin as a newcomer
+            return self.enter_run(now)  # the run continued without this peer, so rejoin as a newcomer
         return []
 
     # Joining
@@ -522,39 +352,6 @@ class Lifecycle:
     def handle_snapshot_failure(self, now: float) -> list[Effect]:
         """Try to join again after the download of the model snapshot has failed."""
         return self._repeat_join(now) if self.state == "joining" else []
-
-    def handle_join_request(self, peer: PeerId, request: Join) -> list[Effect]:
-        """Handle a join request by granting the newcomer a first round and announcing it to all connected peers.
-
-        The granted round is no earlier than the round that the newcomer has reached, unless the run ends before it.
-        """
-        prepared, member = self._lobby.prepared, self._table.get(peer)
-        if self.rounds is None or prepared is None or member is None or self.state == "joining":
-            return []
-        if request.layout != prepared.layout:
-            return self._messenger.send(peer, RejectionNotice("schema mismatch"))
-        run, members = self._lobby.running, self._table.view(MAX_ROUND)
-        if not request.common and run is not None and (run.joined or run.places or run.unlinked or members.unlinked):
-            # The newcomer runs release 0.1.0, so it cannot know this run's schema or neighbor assignment. That release
-            # prints only the reason code.
-            return self._messenger.send(peer, RejectionNotice("no common version"))
-        if run is not None and run.init_private and not (request.has_init or request.round):
-            # Only an earlier release sends this request, because it cannot show that it has the initial weights.
-            text = f"{member.name} cannot join with its earlier release of p2pfl: {NEEDS_SAME_FILE_ERROR}"
-            return [*self._warnings.warn(text), *self._messenger.send(peer, RejectionNotice("no common version"))]
-        if member.state in ("dead", "left"):
-            # Only the peer itself can refute this state. It then repeats its request.
-            return self._messenger.send(peer, MembershipUpdate((member,)))
-        if self._reviewers() and self.rounds.finished:
-            return self._messenger.send(peer, ProgressUpdate(self.rounds.round, finished=True))
-        since = assign_first_round(
-            member, max(self.earliest_change_round(), request.round), prepared.rules.exchange_rounds
-        )
-        if since is None:  # a round was already granted and announced
-            return self._messenger.send(peer, MembershipUpdate((member,)))
-        return self._messenger.broadcast(
-            MembershipUpdate((self._table.update(peer, state="member", since=since, until=None),))
-        )
 
     def resume_if_others_caught_up(self, now: float) -> list[Effect]:
         """Resume training with the local model if this peer is rejoining and the others have reached its first round.
@@ -628,7 +425,7 @@ class Lifecycle:
     def _start_training(
         self, round: int, vector: Vector, now: float, *, alone: bool = False, joined: bool = True
     ) -> list[Effect]:
-        assert self.rounds is not None  # created by `_enter_run`
+        assert self.rounds is not None  # created by `enter_run`
         assert self._lobby.running is not None
         self.state = "running"
         self._members.mark_caught_up()
@@ -645,14 +442,14 @@ class Lifecycle:
         waiting = [member.peer for member in self._messenger.connected_members() if member.state == "lobby"]
         return [Emit(started), *self.announcer.send_start(waiting), *self.after_round(effects, now)]
 
-    def _reviewers(self) -> list[ProtocolExtension]:
+    def reviewers(self) -> list[ProtocolExtension]:
         """Return the extensions that review each round. With any of them, the run may end before its last round."""
         return [extension for extension in self._extensions if extension.reviews_rounds]
 
     def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
         """End a round with its averaged model. If extensions review it, `run_timers` does so once they have decided."""
         assert self.rounds is not None  # only rounds request averaging
-        if not (reviewers := self._reviewers()):
+        if not (reviewers := self.reviewers()):
             return self.after_round(self.rounds.on_mixed(event, now), now)
         if self.state == "running" and event.round == self.rounds.round:
             self._review = RoundReview(event, reviewers)
@@ -676,7 +473,7 @@ class Lifecycle:
         for extension in self._extensions:
             extension.on_member_finished(peer, rounds)
         others = (m.peer for m in self._messenger.connected_members() if m.state != "observer")
-        if self.state != "joining" or not self._reviewers() or not self._progress.all_done(others):
+        if self.state != "joining" or not self.reviewers() or not self._progress.all_done(others):
             return []
         if self._is_rejoining:
             return self.leave("rounds")

@@ -1,27 +1,22 @@
 """Negotiates a recipe with the waiting peers, requests a model for it, and decides when to start the run."""
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 
-from p2pfl.errors import UsageError
 from p2pfl.events import Warned
 from p2pfl.printable import format_names
-from p2pfl.protocol.initial_weights import ALREADY_LOADED_ERROR, select_initial_weights
-from p2pfl.protocol.messages import MAX_UNLINKED_PAIRS, MemberRecord, ModelReady, RunDescriptor, Settings
+from p2pfl.protocol.initial_weights import ALREADY_LOADED_ERROR
+from p2pfl.protocol.messages import MemberRecord, ModelReady, RunDescriptor, Settings
 from p2pfl.protocol.participant import LoadInitialWeights, Prepare, PrepareDeferred
 from p2pfl.protocol.prepared import Prepared
-from p2pfl.protocol.rounds.placement import UnreachableByPeer, choose_placement, unlinked_seats
-from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
+from p2pfl.protocol.rounds.placement import UnreachableByPeer
+from p2pfl.protocol.schema_types import ScalesMasked
+from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, LobbyConflict, StartDecision
+from p2pfl.protocol.starting.ready_peers import ReadyPeers
 from p2pfl.protocol.starting.recipe_agreement import code_mismatch_message, find_conflict, has_noise, merge_settings
-from p2pfl.protocol.starting.schema_agreement import (
-    UNSPECIFIED_SCHEMA,
-    SchemaNegotiation,
-    have_same_schema,
-    is_legacy_peer,
-)
+from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, SchemaNegotiation, have_same_schema
 from p2pfl.types import AUTO, PeerId
 
 # Time for which the set of peers must be stable before a run starts. Another peer may be about to start a run with the
@@ -31,14 +26,6 @@ _MAX_QUIET_WAIT_S = 3.0  # maximum wait for the set of peers to become stable
 _CODE_MISMATCH_GRACE_S = 5.0  # grace period in which other peers may still build a model for a new peer's settings
 SETTINGS_WAIT_S = 30.0  # time for finding a peer that requests a setting without which the model cannot be built
 CONNECTIVITY_TIMEOUT_S = 12.0  # timeout of the connectivity check: two unanswered connection attempts plus a margin
-
-
-@dataclass(frozen=True)
-class StartDecision:
-    """The decision that this peer, which has the lowest seat, starts the run with the given members."""
-
-    running: RunDescriptor
-    members: frozenset[PeerId]
 
 
 @dataclass(frozen=True)
@@ -129,10 +116,11 @@ class Lobby:
         is_connectivity_known: Callable[[frozenset[PeerId]], bool] = lambda peers: True,
         has_legacy_peer: bool = False,
         is_delayed: bool = False,
-    ) -> str | Prepare | MaskScales | ModelReady | StartDecision | None:
+    ) -> LobbyAction:
         """Negotiate the settings with the waiting peers, and return the next action toward starting the run.
 
-        This peer starts the run if it has the lowest seat and enough peers are ready.
+        The stages are the settings, the frozen parameters, custom code, the schema, the members and the start time.
+        Each stage either returns an action or passes. This peer starts the run if all pass and it has the lowest seat.
 
         Args:
             present: The waiting members, including this peer, in seat order, each with its requested settings.
@@ -143,191 +131,141 @@ class Lobby:
                 can connect to.
             has_legacy_peer: Whether any waiting peer runs release 0.1.0.
             is_delayed: Whether an extension delays the start.
-
-        Returns:
-            An error message for the user if this peer's settings or data conflict with those of the others. Otherwise
-            an effect for the driver, a `ModelReady` message to broadcast, the decision to start, or None to keep
-            waiting.
         """
         startable_since, self._startable_since, self.next_check_time = self._startable_since, None, None
-        all_peers = [member.peer for member, _ in present]
-        present = self._exclude_peers_with_unknown_code(present)
-        order = [member.peer for member, _ in present]
-        if order != self._present:
+        accepted = self._exclude_peers_with_unknown_code(present)
+        if (order := [member.peer for member, _ in accepted]) != self._present:
             self._present, self._last_change_time = order, now
-        requests = [(member.name, peer_settings) for member, peer_settings in present]
+        requests = [(member.name, peer_settings) for member, peer_settings in accepted]
         settings = merge_settings(requests)
-        setting_conflict = find_conflict(self._config.required_settings, settings, requests)
-        if setting_conflict is not None:
-            return str(setting_conflict)
-        if settings != self.target_settings:
-            self._discard_data_statistics(settings)
-            self.target_settings, self._summed_columns, self._shares_frozen_parameters, self.prepared = (
-                settings,
-                (),
-                has_legacy_peer,
-                None,
-            )
-            return self._build_request(settings)
-        if self._deferred is not None:
-            is_decided = len(present) >= self._deferred.min_peers and not run_has_started
-            final_at = self._last_change_time + (QUIET_PERIOD_S if is_decided else SETTINGS_WAIT_S)
-            if now >= final_at:
-                return self._build_request(settings, is_final=True)  # no peer has requested the missing setting
-            self.next_check_time = final_at
+        if conflict := find_conflict(self._config.required_settings, settings, requests):
+            return LobbyConflict(str(conflict))
+        if request := self._request_model(settings, now, run_has_started, has_legacy_peer):
+            return request
         prepared = self.prepared
         if prepared is None or prepared.settings != settings:
-            return None
-        ready_by_peer = {peer: self._ready_messages[peer] for peer in order if peer in self._ready_messages}
-        ready_by_peer = {peer: ready for peer, ready in ready_by_peer.items() if reachable(peer)}
-        ready_by_peer[self._me] = local_ready = self.ready_message(prepared)
-        self._has_sent_ready |= len(present) > 1
-        same_recipe = [ready for ready in ready_by_peer.values() if self._has_same_recipe(ready, prepared)]
-        if (
-            prepared.frozen.complete
-            and prepared.frozen.must_be_sent(same_recipe, has_old_release=has_legacy_peer)
-            != self._shares_frozen_parameters
-        ):
-            self._shares_frozen_parameters, self.prepared = not self._shares_frozen_parameters, None
-            return self._build_request(settings)
-        if any(peer not in ready_by_peer for peer in order[: order.index(self._me)]):
-            return None  # a peer with a lower seat is still building its model
-        named_ready = [
-            (member.name, ready_by_peer[member.peer]) for member, _ in present if member.peer in ready_by_peer
-        ]
-        code_digests = [
-            (name, ready.code) for name, ready in named_ready if self._has_same_recipe(ready, prepared) and ready.code
-        ]
-        if code_digests and (
-            text := code_mismatch_message(code_digests[0][0], settings, prepared.code, code_digests[0][1])
-        ):
-            if now >= self._last_change_time + _CODE_MISMATCH_GRACE_S:
-                return text  # the lowest seat's code takes precedence, like its settings
-            self.next_check_time = (
-                self._last_change_time + _CODE_MISMATCH_GRACE_S
-            )  # a lower seat with the same code may still appear
-            return None
-        other_recipe_names = [
-            m.name
-            for m, _ in present
-            if m.peer in ready_by_peer and not self._has_same_recipe(ready_by_peer[m.peer], prepared)
-        ]
-        self._warn_if_code_unshared(other_recipe_names, now)
-        refused: set[PeerId] = set()
-        if prepared.local_schema is not None:
-            same_recipe_members = [
-                member for member, _ in present if self._has_same_recipe(ready_by_peer.get(member.peer), prepared)
-            ]
-            step = self.schema_negotiation.negotiate(
-                prepared.local_schema,
-                [member.peer for member in same_recipe_members].index(self._me),
-                [(member, ready_by_peer[member.peer]) for member in same_recipe_members],
-                has_enough_peers=len(same_recipe_members) >= prepared.rules.min_peers and not is_delayed,
-                is_stable=now >= self._last_change_time + QUIET_PERIOD_S,
-            )
-            if step.should_wait:
-                self.next_check_time = self._last_change_time + QUIET_PERIOD_S
-            if step.refusal:
-                return step.refusal
-            if step.sum_request is not None:
-                return step.sum_request
-            if step.common_schema not in (b"", prepared.local_schema.common):
-                self._common_schema, self._summed_columns, self.prepared = (
-                    step.common_schema,
-                    self.schema_negotiation.summed_columns,
-                    None,
-                )
-                return self._build_request(settings)
-            if (updated_ready := self.ready_message(prepared)) != local_ready:
-                return updated_ready
-            if not step.common_schema:
-                return None  # the conflict is undecided, or other peers have yet to send more information
-            refused = {same_recipe_members[index].peer for index in step.refused_indices}
-        groups: dict[str, list[PeerId]] = {}  # peers by model layout, in seat order
-        for peer in order:
-            is_compatible = (
-                self._has_same_recipe(ready_by_peer.get(peer), prepared)
-                and have_same_schema(ready_by_peer[peer], local_ready)
-                and peer not in refused
-            )
-            if is_compatible and not code_mismatch_message("", settings, prepared.code, ready_by_peer[peer].code):
-                groups.setdefault(ready_by_peer[peer].layout, []).append(peer)
-        # The network uses the most common layout. Ties go to the lowest seat.
-        chosen = max(groups.values(), key=lambda peers: (len(peers), -order.index(peers[0])))
+            return KeepWaiting()
+        ready = {peer: self._ready_messages[peer] for peer in order if peer in self._ready_messages and reachable(peer)}
+        ready[self._me] = self.ready_message(prepared)
+        self._has_sent_ready |= len(order) > 1
+        peers = ReadyPeers(self._me, settings, prepared, [member for member, _ in accepted], ready)
+        if action := self._agree_on_frozen_parameters(peers, has_legacy_peer) or self._agree_on_code(peers, now):
+            return action
+        refused = self._agree_on_schema(peers, now, is_delayed)
+        if not isinstance(refused, set):
+            return refused
+        chosen = peers.largest_compatible_group(refused)
         if chosen[0] != self._me or len(chosen) < prepared.rules.min_peers or is_delayed:
-            return None
-        if self._other_group_should_start(
-            [peer for peer in all_peers if peer == self._me or reachable(peer)], prepared
-        ):
-            return None
+            return KeepWaiting()
+        linked = [member.peer for member, _ in present if member.peer == self._me or reachable(member.peer)]
+        if self._other_group_should_start(linked, prepared):
+            return KeepWaiting()
         if not prepared.suits_peers(len(chosen)):
             self.prepared = None
             return replace(self._build_request(settings), peers=len(chosen))
         self._startable_since = now if startable_since is None else startable_since
-        stable_at = inf if run_has_started else self._last_change_time + QUIET_PERIOD_S
-        start_at = min(stable_at, self._startable_since + _MAX_QUIET_WAIT_S)
-        includes_legacy_peer = any(
-            is_legacy_peer(ready_by_peer[peer]) for peer in chosen
-        )  # release 0.1.0 supports only seat order
-        query_at = min(
-            start_at, self._last_change_time + QUIET_PERIOD_S / 3
-        )  # send one query if many peers join together
-        if not includes_legacy_peer and now < query_at:
-            self.next_check_time = query_at
-            return None
-        if not includes_legacy_peer and not is_connectivity_known(frozenset(chosen)):
-            start_at = max(
-                start_at,
-                min(self._startable_since + CONNECTIVITY_TIMEOUT_S, (self._config.wait_until or inf) - QUIET_PERIOD_S),
-            )
-        if now < start_at:
+        is_checked = None if peers.has_legacy_peer(chosen) else partial(is_connectivity_known, frozenset(chosen))
+        if now < (start_at := self._earliest_start(self._startable_since, now, run_has_started, is_checked)):
             self.next_check_time = start_at
+            return KeepWaiting()
+        return self._start(peers, chosen, unreachable or {})
+
+    def _request_model(
+        self, settings: Settings, now: float, run_has_started: bool, has_legacy_peer: bool
+    ) -> Prepare | None:
+        """Request a model if the settings have changed, or if the wait for a missing setting is over."""
+        if settings != self.target_settings:
+            self._discard_data_statistics(settings)
+            self.target_settings, self.prepared = settings, None
+            self._summed_columns, self._shares_frozen_parameters = (), has_legacy_peer
+            return self._build_request(settings)
+        if self._deferred is not None:
+            is_decided = len(self._present) >= self._deferred.min_peers and not run_has_started
+            final_at = self._last_change_time + (QUIET_PERIOD_S if is_decided else SETTINGS_WAIT_S)
+            if now >= final_at:
+                return self._build_request(settings, is_final=True)  # no peer has requested the missing setting
+            self.next_check_time = final_at
+        return None
+
+    def _agree_on_frozen_parameters(self, peers: ReadyPeers, has_legacy_peer: bool) -> Prepare | None:
+        """Request a new model if the decision whether frozen parameters are sent has changed."""
+        frozen, messages = peers.prepared.frozen, [ready for _, ready in peers.with_same_recipe()]
+        is_shared = self._shares_frozen_parameters
+        if not frozen.complete or frozen.must_be_sent(messages, has_old_release=has_legacy_peer) == is_shared:
             return None
-        ready = {peer: ready_by_peer[peer].round for peer in chosen if peer != self._me}
-        start_round = max([prepared.round, *ready.values()])
-        # Include the defaults, so that a later peer that requests another value is notified even if no user set that
-        # value.
-        full_settings = prepared.effective_settings or settings
-        chosen_peers = frozenset(chosen)
-        seats = tuple(sorted(member.seat for member, _ in present if member.peer in chosen_peers))
-        is_in_sync = prepared.seats == seats and {prepared.round, *ready.values()} == {start_round}
-        members_changed = start_round > 0 and not is_in_sync
-        initial_members = [(member.peer, member.seat) for member, _ in present if member.peer in chosen_peers]
-        placement: tuple[str, ...] = ()
-        unlinked: tuple[tuple[str, str], ...] = ()
-        if not includes_legacy_peer:
-            with suppress(UsageError):  # the caller rejects a run whose topology is invalid
-                topology = partial(prepared.rules.topology_for, tuple(seat for _, seat in initial_members))
-                placement = choose_placement(lambda r: topology(start_round + r), initial_members, unreachable or {})
-                if prepared.rules.secure and not prepared.rules.totals:
-                    unlinked = unlinked_seats(topology(start_round), initial_members, placement, unreachable or {})
-        running = RunDescriptor(
-            full_settings,
-            prepared.fingerprint,
-            prepared.layout,
-            prepared.tensors,
-            start_round,
-            members_changed,
-            prepared.init,
-            prepared.local_schema.common if prepared.local_schema is not None else b"",
-            self.schema_negotiation.is_merged,
-            placement,
-            unlinked if len(unlinked) <= MAX_UNLINKED_PAIRS else (),
-            prepared.frozen.digest,
-            dict(prepared.code),
-            buffers=prepared.frozen.buffers,
-            revision=prepared.frozen.revision,
+        self._shares_frozen_parameters, self.prepared = not is_shared, None
+        return self._build_request(peers.settings)
+
+    def _agree_on_code(self, peers: ReadyPeers, now: float) -> KeepWaiting | LobbyConflict | None:
+        """Compare this peer's custom code with that of the lowest seat, which takes precedence like its settings."""
+        if not peers.are_lower_seats_ready():
+            return KeepWaiting()
+        name, code = next(((m.name, ready.code) for m, ready in peers.with_same_recipe() if ready.code), ("", None))
+        if code and (text := code_mismatch_message(name, peers.settings, peers.prepared.code, code)):
+            if now >= self._last_change_time + _CODE_MISMATCH_GRACE_S:
+                return LobbyConflict(text)
+            self.next_check_time = self._last_change_time + _CODE_MISMATCH_GRACE_S  # a lower seat may still appear
+            return KeepWaiting()
+        others = {peer for peer, ready in peers.ready.items() if ready.fingerprint != peers.prepared.lobby_fingerprint}
+        self._warn_if_code_unshared([member.name for member in peers.members if member.peer in others], now)
+        return None
+
+    def _agree_on_schema(self, peers: ReadyPeers, now: float, is_delayed: bool) -> LobbyAction | set[PeerId]:
+        """Return the next action toward a common data schema or, once it is agreed, the peers whose data do not fit."""
+        prepared, members = peers.prepared, peers.with_same_recipe()
+        if prepared.local_schema is None:
+            return set()
+        order = [member.peer for member, _ in members]
+        step = self.schema_negotiation.negotiate(
+            prepared.local_schema,
+            order.index(self._me),
+            members,
+            has_enough_peers=len(members) >= prepared.rules.min_peers and not is_delayed,
+            is_stable=now >= self._last_change_time + QUIET_PERIOD_S,
         )
-        initial = prepared.initial
-        running = select_initial_weights(running, initial, {peer: ready_by_peer[peer] for peer in chosen})
-        if (
-            initial
-            and not (start_round or running.init_from or running.init_private)
-            and initial.digest == running.init
-        ):
-            return ALREADY_LOADED_ERROR
+        if step.should_wait:
+            self.next_check_time = self._last_change_time + QUIET_PERIOD_S
+        if step.refusal:
+            return LobbyConflict(step.refusal)
+        if step.sum_request is not None:
+            return step.sum_request
+        if step.common_schema not in (b"", prepared.local_schema.common):
+            self._common_schema, self.prepared = step.common_schema, None
+            self._summed_columns = self.schema_negotiation.summed_columns
+            return self._build_request(peers.settings)
+        if (updated_ready := self.ready_message(prepared)) != peers.ready[self._me]:
+            return updated_ready
+        if not step.common_schema:
+            return KeepWaiting()  # the conflict is undecided, or other peers have yet to send more information
+        return {order[index] for index in step.refused_indices}
+
+    def _earliest_start(
+        self, startable_since: float, now: float, run_has_started: bool, is_checked: Callable[[], bool] | None
+    ) -> float:
+        """Return the time before which the run must not start.
+
+        Args:
+            is_checked: Starts the connectivity check and returns whether it is complete. None if there is no check.
+        """
+        stable_at = inf if run_has_started else self._last_change_time + QUIET_PERIOD_S
+        start_at = min(stable_at, startable_since + _MAX_QUIET_WAIT_S)
+        if is_checked is None:
+            return start_at
+        query_at = min(start_at, self._last_change_time + QUIET_PERIOD_S / 3)  # one query if many peers join together
+        if now < query_at:
+            return query_at
+        timeout_at = min(startable_since + CONNECTIVITY_TIMEOUT_S, (self._config.wait_until or inf) - QUIET_PERIOD_S)
+        return start_at if is_checked() else max(start_at, timeout_at)
+
+    def _start(
+        self, peers: ReadyPeers, chosen: Sequence[PeerId], unreachable: UnreachableByPeer
+    ) -> StartDecision | LobbyConflict:
+        running = peers.describe_run(chosen, unreachable, self.schema_negotiation.is_merged)
+        initial, is_permitted = peers.prepared.initial, running.start or running.init_from or running.init_private
+        if initial and not is_permitted and initial.digest == running.init:
+            return LobbyConflict(ALREADY_LOADED_ERROR)
         self.running = running
-        return StartDecision(running, chosen_peers)
+        return StartDecision(running, frozenset(chosen))
 
     def load_initial_weights(self, members: Sequence[PeerId]) -> LoadInitialWeights | None:
         """Return the effect that loads this peer's `--init` weights for the run, or None if there is nothing to load.
@@ -440,10 +378,6 @@ class Lobby:
                     f"{deferred.error} Waiting {SETTINGS_WAIT_S:g} s for a peer that sets this."
                 )
 
-    @staticmethod
-    def _has_same_recipe(ready: ModelReady | None, prepared: Prepared) -> bool:
-        return ready is not None and ready.fingerprint == prepared.lobby_fingerprint
-
     def pop_warnings(self) -> list[Warned]:
         """Return and clear the pending warnings about the waiting peers."""
         pending = [*((text, "") for text in self._pending_warnings), *self.schema_negotiation.warnings]
@@ -531,16 +465,17 @@ class Lobby:
             frozen = replace(self.prepared.frozen, digest=self.running.frozen)
             self.prepared = replace(self.prepared, vector=None, frozen=frozen)
 
-    def adopt_run(self, running: RunDescriptor) -> str | Prepare | None:
+    def adopt_run(self, running: RunDescriptor) -> LobbyConflict | Prepare | None:
         """Adopt the recipe of a run that has started, and return a request to build its model if one is needed.
 
         Returns:
-            An error message if the run conflicts with the user's settings, a `Prepare` effect if a model must be built,
-            or None if the existing model is suitable.
+            The conflict between the run and the user's settings, a `Prepare` effect if a model must be built, or None
+            if the existing model is suitable.
         """
         setting_conflict = find_conflict(self._config.required_settings, running.settings, [])
         if setting_conflict is not None:
-            return str(setting_conflict).replace("the network asked for", f"network {self._network!r} runs with")
+            subject = f"network {self._network!r} runs with"
+            return LobbyConflict(str(setting_conflict).replace("the network asked for", subject))
         self.running = running
         if self.prepared is not None and self._model_matches_run(self.prepared, running):
             return None

@@ -1,0 +1,200 @@
+"""Leads a waiting peer to its run: applies the lobby's decisions, or adopts a run that another peer has started."""
+
+from collections.abc import Sequence
+
+from p2pfl.events import INCOMPATIBLE, Warned
+from p2pfl.protocol.membership.membership import MembershipLayer
+from p2pfl.protocol.messages import (
+    MAX_MESH_MEMBERS,
+    MemberRecord,
+    ModelReady,
+    RunDescriptor,
+    Start,
+)
+from p2pfl.protocol.participant import Effect, Emit, Prepare
+from p2pfl.protocol.peer.extension import ProtocolExtension
+from p2pfl.protocol.peer.lifecycle import Lifecycle
+from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.rounds.neighborhood import why_cannot_start
+from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
+from p2pfl.protocol.starting.connectivity_check import ConnectivityCheck
+from p2pfl.protocol.starting.introducer import Introducer
+from p2pfl.protocol.starting.lobby import Lobby
+from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, LobbyConflict, StartDecision
+from p2pfl.protocol.starting.start_barrier import StartBarrier
+from p2pfl.types import PeerId
+
+
+class RunStarter:
+    """The component that acts in the lobby state, until the lifecycle can enter a run."""
+
+    def __init__(
+        self,
+        layer: MembershipLayer,
+        lifecycle: Lifecycle,
+        lobby: Lobby,
+        introducer: Introducer,
+        barrier: StartBarrier,
+        connectivity_check: ConnectivityCheck,
+        extensions: Sequence[ProtocolExtension],
+    ) -> None:
+        self._layer, self._table, self._messenger = layer, layer.table, layer.messenger
+        self._id = layer.table.me.peer
+        self._lifecycle, self._announcer = lifecycle, lifecycle.announcer
+        self._lobby = lobby
+        self._introducer = introducer
+        self._barrier = barrier
+        self._connectivity_check = connectivity_check
+        self._extensions = extensions
+
+    def wait_for_initial_members(self, start: Start, member_count: int, now: float) -> None:
+        """Delay the first round until all initial members are known, and those that this peer needs are connected."""
+        links = self._layer.links
+
+        def is_complete() -> bool:
+            prepared = self._lobby.prepared
+            needs_all = prepared is not None and prepared.rules.totals  # one missing link would spoil the only round
+            return len(self._table.view(start.running.start)) >= member_count and all(
+                links.is_connected(p) or (links.is_unreachable(p) and not needs_all)
+                for p in self._lifecycle.upcoming_neighbors()
+            )
+
+        self._barrier.record_start(start, now, is_complete if self._table.is_large else None)
+
+    def update_lobby(self, now: float) -> list[Effect]:
+        """Rebuild the model or start the run if needed, after the lobby's peers or their settings have changed."""
+        if self._lifecycle.state != "lobby" or self._lobby.running is not None:
+            return []
+        if not self._announcer.may_negotiate(now):
+            return []
+        is_large = self._table.is_large
+        present = self._table.select(
+            lambda m: m.peer == self._id or (m.state == "lobby" and self._introducer.is_present(m.peer))
+        )
+        requests = [(m, self._introducer.requested_settings(m.peer)) for m in present]
+        has_started = any(member.state == "member" for member in (self._table.me, *self._messenger.connected_members()))
+        check_requests: list[Effect] = []
+
+        def is_connectivity_known(peers: frozenset[PeerId]) -> bool:
+            if is_large:  # pairs that cannot connect are not known in advance
+                return True
+            check_requests.extend(self._connectivity_check.send_queries(peers))
+            return self._connectivity_check.is_complete(peers)
+
+        decision = self._lobby.negotiate(
+            requests,
+            self._introducer.is_present,
+            now,
+            run_has_started=has_started,
+            unreachable={} if is_large else self._introducer.unreachable_by_peer,
+            is_connectivity_known=is_connectivity_known,
+            is_delayed=any(extension.delays_start for extension in self._extensions),
+            has_legacy_peer=any(self._messenger.is_release_0_1_0(member.peer) for member in present),
+        )
+        self._announcer.publish_readiness(now)
+        warning_effects: list[Effect] = [*map(Emit, self._lobby.pop_warnings())]
+        return check_requests + warning_effects + self._apply_lobby_decision(decision, present, now)
+
+    def _apply_lobby_decision(
+        self,
+        decision: LobbyAction,
+        present: Sequence[MemberRecord],
+        now: float,
+    ) -> list[Effect]:
+        """Convert the lobby's decision into effects: fail, build a model, announce readiness or start the run."""
+        match decision:
+            case LobbyConflict(message):
+                return self._lifecycle.fail(message, "others differ")
+            case Prepare() | MaskScales():
+                return [decision]
+            case ModelReady():
+                return [*self._messenger.broadcast(decision), *self.update_lobby(now)]
+            case StartDecision(running, initial_members):
+                assert self._lobby.prepared is not None  # the lobby only starts a run once the model is built
+                for extension in self._extensions:
+                    running = self._lobby.running = extension.describe_run(running)
+                text = why_cannot_start(self._lobby.prepared.rules, len(initial_members), running.start)
+                if text:
+                    return self._lifecycle.fail(text, "cannot begin")
+                members = tuple(
+                    self._table.update(m.peer, state="member", since=running.start)
+                    for m in present
+                    if m.peer in initial_members
+                )
+                start = Start(running, members)
+                if self._table.is_large:
+                    self.wait_for_initial_members(start, len(members), now)
+                    self._layer.overlay.invalidate(is_urgent=True)
+                    return [*self._announcer.send_start(self._layer.links.peers), *self._lifecycle.enter_run(now)]
+                return [*self._messenger.broadcast(start), *self._lifecycle.enter_run(now)]
+            case KeepWaiting():
+                text = self._lobby.model_mismatch_warning(len(present))
+                return [Emit(Warned(peer=self._id, text=text, reason=INCOMPATIBLE))] if text else []
+
+    def handle_model_built(self, prepared: Prepared, now: float) -> list[Effect]:
+        """Handle a newly built model: announce readiness in the lobby, or enter the run if it has already started."""
+        is_accepted = all(extension.accepts_model(prepared) for extension in self._extensions)
+        if not is_accepted or not self._lobby.accept_model(prepared):
+            return []
+        self._lifecycle.reset_upcoming_neighbors()
+        self._layer.overlay.invalidate()
+        if prepared.rules.min_peers > MAX_MESH_MEMBERS:
+            self._table.mark_large()
+        if self._lobby.running is None:
+            text = why_cannot_start(prepared.rules, prepared.rules.min_peers, prepared.round)
+            if text and prepared.settings == self._messenger.requested_settings(self._id):
+                return self._lifecycle.fail(text, "cannot begin")
+            if text:  # the settings came partly from peers that may still leave, so keep waiting
+                self._lobby.discard_model()
+                return [Emit(Warned(peer=self._id, text=text, reason=INCOMPATIBLE))]
+        effects = [
+            effect
+            for peer, data in self._lobby.data_fingerprints.items()
+            for effect in self.warn_if_same_data(peer, data)
+        ]
+        if self._lobby.running is not None:
+            return effects + self._lifecycle.enter_run(now)
+        linked = self._messenger.connected_members() if prepared.frozen.digest else ()
+        if any(self._messenger.is_release_0_1_0(member.peer) for member in linked):
+            effects += self.update_lobby(now)
+            if self._lobby.prepared is None:
+                return effects  # it is rebuilt with its frozen parameters, and that release would report a mismatch
+        return [*effects, *self._messenger.broadcast(self._lobby.ready_message(prepared)), *self.update_lobby(now)]
+
+    def broadcast_masked_scales(self, contribution: ScalesMasked, now: float) -> list[Effect]:
+        """Broadcast this peer's masked contribution to the secure sum of column scaling statistics."""
+        ready = self._lobby.on_scales_added(contribution)
+        return [] if ready is None else [*self._messenger.broadcast(ready), *self.update_lobby(now)]
+
+    def warn_if_same_data(self, peer: PeerId, data_fingerprint: str) -> list[Effect]:
+        """Warn the user if another peer's data fingerprint shows that it trains on the same data."""
+        if not self._lobby.detect_duplicate_data(peer, data_fingerprint):
+            return []
+        text = (
+            f"{self._layer.disseminator.display_name(peer)} trains on the same data as this peer. "
+            "Give each peer different data with --part I/N or --data."
+        )
+        return [Emit(Warned(peer=self._id, text=text))]
+
+    def adopt_run(self, running: RunDescriptor, now: float) -> list[Effect]:
+        """Adopt the training settings of a run that is starting or already in progress."""
+        current_run = self._lobby.running
+        schemas_differ = current_run is not None and b"" != current_run.meaning != running.meaning != b""
+        if self._lifecycle.state == "running" and schemas_differ:
+            text = (
+                "two runs in this network have connected and are averaging their models, although their data have "
+                "different classes, columns or scales. Stop one run and restart it with a different --network."
+            )
+            return self._lifecycle.warnings.warn(text)
+        if self._lifecycle.state != "lobby" or (self._lobby.running is not None and self._lobby.prepared is None):
+            return []
+        decision = self._lobby.adopt_run(running)
+        self._lifecycle.reset_upcoming_neighbors()
+        self._layer.overlay.invalidate(is_urgent=True)
+        match decision:
+            case LobbyConflict(message):
+                return self._lifecycle.fail(message, "run differs")
+            case Prepare():
+                return [*map(Emit, self._lobby.pop_warnings()), decision]
+            case None:
+                return self._lifecycle.enter_run(now)
