@@ -298,12 +298,23 @@ def test_compliant_module_has_no_violations() -> None:
     assert violations("p2pfl.vectors.layout", ast.parse(source)) == []
 
 
-@pytest.mark.parametrize("module", ["p2pfl", "p2pfl.analysis", "p2pfl.cli.app", "p2pfl.live.processes.pool"])
+@pytest.mark.parametrize("module", ["p2pfl", "p2pfl.analysis", "p2pfl.live.processes.pool"])
 def test_import_loads_no_heavy_library(module: str) -> None:
     heavy = ("torch", "torchvision", "pandas", "scipy", "networkx", "numpy", "aiohttp", "zeroconf", "matplotlib")
     program = f"import sys, {module}; print([name for name in {heavy} if name in sys.modules])"
     process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert (process.stdout, process.stderr) == ("[]\n", "")
+
+
+def test_command_is_imported_on_first_use_and_loads_no_heavy_library() -> None:
+    heavy = ("torch", "torchvision", "pandas", "scipy", "networkx", "numpy", "aiohttp", "zeroconf", "matplotlib")
+    program = (
+        "import sys, typer, p2pfl.cli.app; commands = typer.main.get_command(p2pfl.cli.app.app).commands\n"
+        "commands['start']; print([name in sys.modules for name in ('p2pfl.cli.peer.start', 'p2pfl.cli.grid')])\n"
+        f"dict(commands); print([name for name in {heavy} if name in sys.modules])"
+    )
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (process.stdout, process.stderr) == ("[True, False]\n[]\n", "")
 
 
 def test_importing_a_peer_loads_no_analysis_library() -> None:

@@ -1,37 +1,19 @@
-"""Assembles the `p2pfl` command from its subcommands, and provides the entry point `main`."""
+"""Defines the global options of the `p2pfl` command, and its entry point `main`."""
 
 import sys
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import cache
 from types import TracebackType
 from typing import Annotated, Any
 
 import typer
 
-from p2pfl.cli.bench import chaos
-from p2pfl.cli.bench import command as bench
-from p2pfl.cli.demo import command as demo
-from p2pfl.cli.experiments import (
-    algorithm,
-    analyze,
-    average,
-    leakage,
-    recipe,
-    simulate,
-    sweep,
-    topology,
-    topology_compare,
-)
-from p2pfl.cli.grid import ask, dataset, forward, log, model, policy, propose, requests, runs, search, serve
-from p2pfl.cli.models import describe, evaluate, export, predict
+from p2pfl.cli.commands import RootGroup
 from p2pfl.cli.options.join_code import merge_code_arguments
 from p2pfl.cli.options.service import exit_status
 from p2pfl.cli.output.help import CommandApp
-from p2pfl.cli.output.main_help import LEGACY_ALIASES, TopicGroup, help_settings
 from p2pfl.cli.output.shutdown import graceful_shutdown
-from p2pfl.cli.peer import doctor, network, page, peers, relay, start, statistics
-from p2pfl.cli.privacy import audit, epsilon, ledger
 from p2pfl.errors import P2pflError, UnusedInput
 from p2pfl.printable import printable_lines
 from p2pfl.specs import plugins
@@ -39,68 +21,12 @@ from p2pfl.telemetry.streams import escaping_streams
 
 app = CommandApp(
     name="p2pfl",
-    cls=TopicGroup,
+    cls=RootGroup,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-_COMMANDS = {
-    "demo": demo,
-    "start": start,
-    "forward": forward,
-    "page": page,
-    "peers": peers,
-    "doctor": doctor,
-    "describe": describe,
-    "evaluate": evaluate,
-    "predict": predict,
-    "export": export,
-    "analyze": analyze,
-    "average": average,
-    "statistics": statistics,
-    "serve": serve,
-    "search": search,
-    "ask": ask,
-    "propose": propose,
-    "simulate": simulate,
-    "sweep": sweep,
-    "audit": audit,
-    "log": log,
-}
-_GROUPS = {
-    "network": network,
-    "recipe": recipe,
-    "bench": bench,
-    "algorithm": algorithm,
-    "topology": topology,
-    "privacy": epsilon,
-    "relay": relay,
-    "dataset": dataset,
-    "model": model,
-    "policy": policy,
-    "requests": requests,
-    "runs": runs,
-}
-for name, module in _COMMANDS.items():
-    app.command(name, epilog=module.EXAMPLES, **help_settings(name))(module.command)
-topology.app.command("compare", epilog=topology_compare.EXAMPLES)(topology_compare.command)
-topology.app.command("leakage", epilog=leakage.EXAMPLES)(leakage.command)
-ledger.register_commands(epsilon.app)
-bench.app.command("chaos", epilog=chaos.EXAMPLES)(chaos.command)
-for name, group in _GROUPS.items():
-    app.add_typer(group.app, name=name, **help_settings(name))
-_DEPRECATED_COMMANDS: Mapping[str, Callable[..., None]] = {
-    "approve": requests.approve,
-    "deny": requests.deny,
-    "revoke": requests.revoke,
-    "run": runs.show,
-    "chaos": chaos.command,
-}
-for name, command in _DEPRECATED_COMMANDS.items():
-    app.command(name, epilog=f"This command has been renamed to: p2pfl {LEGACY_ALIASES[name]}", **help_settings(name))(
-        command
-    )
 
 
 def _version(asked: bool) -> None:

@@ -27,6 +27,7 @@ PRELOADED = [
     "p2pfl.live.peer",
     "p2pfl.learning.training.learner_builder",
     "p2pfl.cli.app",
+    "p2pfl.cli.peer.start",
     "aiohttp",
     "zeroconf",
     "opacus",
