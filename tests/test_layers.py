@@ -232,6 +232,13 @@ def test_folders_have_no_import_cycle(depth: int) -> None:
     assert order.index("p2pfl.graphs") < order.index("p2pfl.cli")
 
 
+def test_protocol_imports_no_extension() -> None:
+    imported = {
+        name for module, names in import_graph().items() if top_level_name(module) == "protocol" for name in names
+    }
+    assert [name for name in imported if top_level_name(name) == "extensions"] == []
+
+
 def test_no_test_file_imports_another() -> None:
     """Shared test code belongs in `tests.support`."""
     importing = re.compile(r"^ *(?:from [\w.]+ import (?:\(\s*)?|from |import )(?:\w+\.)*test_\w+", re.MULTILINE)
