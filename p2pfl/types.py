@@ -1,6 +1,7 @@
-"""Defines the type aliases that many modules share, without importing any heavy dependencies."""
+"""Defines the types that many modules share, without importing any heavy dependencies."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 PeerId: TypeAlias = str  # hash of a public key as 52 base32 characters, never used to order peers
@@ -11,8 +12,20 @@ Task: TypeAlias = Literal["classification", "regression"]
 JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"  # any JSON value
 Missing: TypeAlias = Literal["refuse", "drop", "mean", "category"]  # how to treat empty cells in a table
 Unit: TypeAlias = Literal["sample", "peer"]  # what differential privacy protects: one sample or all of a peer's data
+RunOrder: TypeAlias = Literal["", "held", "started", "ended"]
 
 AUTO = "auto"  # the value of `model` or `rounds` that leaves the choice to p2pfl
+
+
+@dataclass(frozen=True)
+class RunStatus:
+    """The state of a run that one member, the opener, starts and ends."""
+
+    state: RunOrder = ""  # empty for a run without an opener
+    opener: str = ""  # the opener's name, if it is known
+    is_opener: bool = False  # whether this peer may start and end the run
+    ready: tuple[str, ...] = ()  # the names of the peers that have built their model
+    unready: tuple[str, ...] = ()  # the names of the other peers that are present
 
 
 def seat_order(seat: Seat) -> tuple[int, int, str]:

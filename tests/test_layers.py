@@ -31,7 +31,6 @@ LAYERS = {
     "trust": 1,
     "vectors": 1,
     # peer logic without I/O
-    "extensions": 2,
     "protocol": 2,
     # sockets, processes and threads
     "network": 3,
@@ -48,6 +47,7 @@ LAYERS = {
     "live": 5,
     "relay": 5,
     "simulation": 5,
+    "extensions": 5,  # but see `EXTENSION_LAYERS`
     # features built on peers and runs
     "analysis": 6,
     "audit": 6,
@@ -66,6 +66,7 @@ LAYERS = {
     "schedules": 8,
     "": 8,  # the package itself, which imports the public names lazily
 }
+EXTENSION_LAYERS = {"protocol": 2, "command": 7}  # by the name of a module in an extension's folder
 SIBLINGS = {"live", "simulation"}
 MAX_PURE_LAYER = 2  # layers up to this one do no I/O, and receive time and randomness as arguments
 IMPURE_MODULES = {
@@ -107,6 +108,8 @@ def top_level_name(module: str) -> str:
 
 def layer_of(module: str) -> int | None:
     """Return the layer of a p2pfl module, or None if it is not in `LAYERS`."""
+    if top_level_name(module) == "extensions":
+        return EXTENSION_LAYERS.get(module.rpartition(".")[2], LAYERS["extensions"])
     return LAYERS.get(top_level_name(module))
 
 
@@ -205,7 +208,7 @@ def topological_order(graph: Mapping[str, Collection[str]]) -> list[str]:
 
 def test_torch_load_reads_only_weights_of_init_file() -> None:
     importers = [module for module, imported in import_graph().items() if WEIGHTS_READER in imported]
-    assert importers == ["p2pfl.live.driver.initial_weights"]
+    assert importers == ["p2pfl.extensions.initial_weights.live"]
     source = ast.unparse(modules()[WEIGHTS_READER])
     assert source.count("torch.load(") == source.count("weights_only=True)") == 1
 
@@ -232,9 +235,9 @@ def test_folders_have_no_import_cycle(depth: int) -> None:
     assert order.index("p2pfl.graphs") < order.index("p2pfl.cli")
 
 
-def test_protocol_imports_no_extension() -> None:
+def test_only_extensions_import_extensions() -> None:
     imported = {
-        name for module, names in import_graph().items() if top_level_name(module) == "protocol" for name in names
+        name for module, names in import_graph().items() if top_level_name(module) != "extensions" for name in names
     }
     assert [name for name in imported if top_level_name(name) == "extensions"] == []
 

@@ -1,1 +1,1 @@
-"""Optional features that attach to a peer through `protocol.peer.extension`, each in its own folder."""
+"""Contains the optional features of a peer, one in each folder. The architecture page shows how to write one."""

@@ -2,29 +2,23 @@
 
 import asyncio
 import base64
-import re
 import secrets
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-import torch
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.examples import JSON, Data, Task
-from p2pfl.data.sources.load import to_data
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import (
-    ATTACKS,
     CHECK_DATA,
-    NOT_ENCRYPTED,
     Sink,
 )
-from p2pfl.extensions.classroom.run_control import RunOrder, RunStatus
 from p2pfl.learning.devices import choose_device
 from p2pfl.learning.learner import (
     DatasetLike,
@@ -32,8 +26,6 @@ from p2pfl.learning.learner import (
     OptimizerFactory,
     ScheduleFactory,
 )
-from p2pfl.learning.modules import check_is_model, copy_module
-from p2pfl.learning.step.loss import check_mixed_precision
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
     SINGLE_PEER_KINDS,
@@ -42,25 +34,22 @@ from p2pfl.learning.training.custom_metrics import (
 )
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.live import peer_arguments as arguments
 from p2pfl.live.access.config import ConnectionConfig
-from p2pfl.live.access.credentials import NetworkAccess, as_key_ring
+from p2pfl.live.access.credentials import as_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory, no_discovery
-from p2pfl.live.comparison import Comparison
-from p2pfl.live.driver.attacker import attack_warning
 from p2pfl.live.driver.learner_setup import Build, LearnerSetup
 from p2pfl.live.local_progress import PeerProgressSink, log_data_warning
 from p2pfl.live.result import Result
-from p2pfl.live.run import LivePeerRun
+from p2pfl.live.run import LivePeerRun, acquire_access
 from p2pfl.live.state.config import OutputConfig, PeerConfig, ReleaseConfig
 from p2pfl.live.state.peer_files import PeerFiles
-from p2pfl.network.addresses.interfaces import insecure_warning, listening_hosts
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
-from p2pfl.recipe.checks import check_attack
-from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
-from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
-from p2pfl.recipe.recipe import learning_rate_increase_warning
+from p2pfl.recipe.extensions import extension_options, load_extensions
+from p2pfl.recipe.from_settings import RequestedSettings
+from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.topology_files import TopologyLike
 from p2pfl.recipe.topology_writing import portable_topology
@@ -76,7 +65,7 @@ from p2pfl.telemetry.trackers.tracker import Tracker
 from p2pfl.telemetry.trackers.tracker_sink import TrackerSink
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
-from p2pfl.types import Missing, PeerId, Seat, Setting
+from p2pfl.types import Missing, PeerId, RunOrder, RunStatus, Setting
 from p2pfl.vectors.layout import Vector
 from p2pfl.vectors.state import State
 
@@ -254,40 +243,23 @@ class Peer:
             metrics, allowed_kinds=SINGLE_PEER_KINDS, unsupported_hint=SINGLE_PEER_HINT
         )
         rounds_to_keep = parse_keep_setting(keep, validation or getattr(model, "validation", 0.0))
-        if keep and out is None:
-            raise UsageError(f"keep = {keep} requires a folder for the saved models. Pass the folder as out.")
-        if mixed_precision and not isinstance(model, nn.Module | str):
-            raise UsageError("mixed_precision has no effect if model is a function. Pass it to TorchLearner there.")
+        arguments.check_folder(out, keep, resume=resume)
         table = {"target": target, "task": task, "missing": missing, "ignore": ignore, "preparation": preparation}
         options = read_options({**asked, **table})
+        extras = {key: asked.pop(key, option.default) for key, option in extension_options().items()}
+        extras |= {"alone": alone, "share_scores": share_scores, "hold": hold, "init": init, "share_init": share_init}
+        extras["attack_the_network"] = attack_the_network
         asked = {key: value for key, value in asked.items() if key not in READ_SETTINGS}
+        has_objects = any(item is not None for item in (loss, optimizer, schedule))
+        reads_file = isinstance(train, str) or bool(options)
+        arguments.check_model(model, mixed_precision, reads_file=reads_file, has_training_objects=has_objects)
+        arguments.check_names(name, run_name)
         if isinstance(model, str):
-            builder = _named_model_builder(model, train, test, device, seat or name, options)
-            if any(item is not None for item in (loss, optimizer, schedule)):
-                raise UsageError(
-                    "loss, optimizer and schedule objects cannot be used with a model name. Pass a torch module as "
-                    "model."
-                )
+            builder = arguments.named_model_builder(model, train, test, device, seat or name, options)
             builder.metrics, builder.validation, builder.mixed_precision = custom_metrics, validation, mixed_precision
             builder.reports_file_notes = True
             asked, facts = {"model": model, **asked}, facts or builder.facts
             model, train, test = builder, None, None
-        elif isinstance(train, str) or options:
-            raise UsageError(
-                'a dataset name and table options can only be used with a model name such as "mlp". For a torch '
-                "module, pass tensors or a Dataset as train."
-            )
-        check_is_model(model)
-        if alone and not isinstance(model, nn.Module | LearnerBuilder):
-            raise UsageError("alone=True cannot be used if model is a function. Pass a module or a model name.")
-        self._trains_alone, self._cancels_alone = alone, threading.Event()
-        check_mixed_precision(mixed_precision, torch.float32)  # the model's dtype is checked when it is built
-        if not name or len(name) > 64:
-            raise UsageError("the peer name must have 1 to 64 characters")
-        if run_name and not re.fullmatch(r"\w[\w.-]{0,47}", run_name):
-            raise UsageError(f"{run_name!r} is not a valid run name. Use up to 48 letters, digits, dots and hyphens.")
-        if attack_the_network is not None:
-            attack_warning(attack_the_network)  # raises if the attack is unknown
         connection = ConnectionConfig(
             ring=as_key_ring(key),
             identity=Path(identity) if isinstance(identity, str) else identity,
@@ -303,22 +275,18 @@ class Peer:
             allowed_peers=only,
             process=process,
         ).resolve(network)
-        if connection.uses_http:
-            listening_hosts(connection.interface)  # raises if the interface does not exist
+        arguments.check_interface(connection)
         self.name, self.network = name, connection.network
         self.attacks = attack_the_network or ""
         if topology is not None:
             asked["topology"] = portable_topology(topology)
         self._requested_settings = RequestedSettings.from_arguments(**asked).settings
         self._run: LivePeerRun | None = None  # the current or most recent run
-        self._is_running = False
-        self._stop_requested = False
-        self._stopped_by = ""
+        self._is_running = self._stop_requested = False
+        self._stopped_by, self._stopped = "", threading.Event()
         self._pending_warnings: list[tuple[str, str]] = []  # warnings queued before the run starts
         self._pending_warnings += ((note, CHECK_DATA) for note in (train.notes if isinstance(train, Data) else ()))
         files = PeerFiles(Path(out), name, self._warn) if out is not None else None
-        if resume and files is None:
-            raise UsageError("--resume requires --out, the folder of the run to resume")
         self._tracker_sink = (
             None if track is None else TrackerSink(resolve_tracker(track), self._warn, files.folder if files else None)
         )
@@ -327,11 +295,10 @@ class Peer:
         self.seat = checkpoint.seat if checkpoint else (seat if seat is not None else name)
         counted = (counted and connection.uses_http) or gate is not None
         resumed_file = files.generations.latest_valid_path if checkpoint and files else None
-        earlier = EarlierModel.read(resumed_file, None if init is None else Path(init), share_init)
-        part = model.part if isinstance(model, LearnerBuilder) else None
+        init = None if init is None else Path(init)
+        earlier = EarlierModel.read(resumed_file, init, share_init)
         if isinstance(model, LearnerBuilder):
             model.continue_from(earlier)
-            model.part = checkpoint.part if checkpoint and part and not part[0] else part
         setup = LearnerSetup(
             model=model,
             datasets=(train, test),
@@ -344,9 +311,7 @@ class Peer:
                 "mixed_precision": mixed_precision,
             },
             seat=self.seat,
-            init=Path(init) if init is not None else None,
-            share_init=share_init,
-            warn=self._warn,
+            init=init,
             resumed=(checkpoint, files.generations) if checkpoint and files else None,
             encrypted=not insecure,
             has_real_data=counted,
@@ -357,8 +322,6 @@ class Peer:
         sinks = sinks or (partial(log_data_warning, name),)
         sinks = (*sinks, *filter(None, [self._tracker_sink]), PeerProgressSink(progress, name, self.network))
         run_id = (checkpoint.run if checkpoint else "") or _random_id()
-        has_baseline = alone is not False and isinstance(model, nn.Module | LearnerBuilder)
-        scores = () if not share_scores else ("together", "alone") if has_baseline else ("together",)
         self._config = PeerConfig(
             name=name,
             training=setup,
@@ -366,15 +329,15 @@ class Peer:
             output=OutputConfig(
                 files=files, sinks=sinks, facts=facts or ModelMetadata, keep=rounds_to_keep, history_size=remembered
             ),
-            release=ReleaseConfig(uses_gate=counted, run_name=run_id, dataset=dataset, gate=gate, scores=scores),
-            attack=self.attacks,
+            release=ReleaseConfig(uses_gate=counted, run_name=run_id, dataset=dataset, gate=gate),
+            options=extras,
+            status={"attacks": self.attacks[:128]},
             share_cores=share_cores,
             run_name=run_name,
-            holds=hold,
-            part=part,
             earlier=earlier,
-            untrained=copy_module(model) if (alone or "alone" in scores) and isinstance(model, nn.Module) else None,
         )
+        for extension in load_extensions("live", extras).values():
+            self._config = extension.configure(self._config)
 
     def run_sync(self, rounds: int | None = None) -> Result:
         """Join the network, train, and return the result. This is the blocking form of `run`.
@@ -402,40 +365,33 @@ class Peer:
             UsageError: If this machine has no key for the network, or another process is using this peer's identity.
             FolderInUse: If another peer with the same name is using the folder `out`.
         """
-        self._cancels_alone.clear()
-        checkpoint, files = self._config.checkpoint, self._config.output.files
+        self._stopped.clear()
         required = dict(self._requested_settings) if rounds is None else {**self._requested_settings, "rounds": rounds}
-        settings = files.resume_settings(checkpoint, required) if checkpoint and files else required
-        recipe = build_network_recipe(settings)
-        if checkpoint and (
-            warning := learning_rate_increase_warning(
-                build_network_recipe(checkpoint.settings), recipe, checkpoint.round
-            )
-        ):
-            self._warn(warning)
-        if self.attacks:
-            check_attack(recipe, recipe.method, self.attacks)
-            self._warn(attack_warning(self.attacks), ATTACKS)
+        settings, files = arguments.proposed_settings(self._config, required, self._warn), self._config.output.files
         with nullcontext() if files is None else files.locked():
             result = await self._run_with_identity_retry(settings, required, on_result)
-            if self._trains_alone and not self._cancels_alone.is_set() and result.verdict is not None:
-                comparison = self.comparison()
-                training = asyncio.to_thread(comparison.add_alone, self._cancels_alone.is_set)
-                with comparison.warning_on_error():
-                    await run_with_graceful_stop(training, self._cancels_alone.set)
-                result = replace(result, verdict=comparison.verdict() or result.verdict)
+            for extension in self._extensions.values():
+                result = await extension.after_run(result, self._stopped)
             return result
 
-    def comparison(self) -> Comparison:
+    @property
+    def _extensions(self) -> Mapping[str, Any]:
+        """The extensions of the current or most recent run, by name."""
+        return self._run.state.extensions if self._run is not None else {}
+
+    def comparison(self) -> Any:
         """Return the scores behind `Result.verdict`: those of the last run, or else of the saved run to resume."""
-        return self._run.comparison if self._run is not None else Comparison.of_saved_run(self._config, self._warn)
+        if self._run is not None:
+            return self._extensions["verdict"].comparison
+        return load_extensions("live", self._config.options)["verdict"].of_saved_run(self._config, self._warn)
 
     async def _run_with_identity_retry(
         self, settings: dict[str, Setting], required: dict[str, Setting], on_result: Callable[[Result], None] | None
     ) -> Result:
         """Run the peer, restarting it with a new identity if another running peer has the same identity."""
         while True:
-            access = self._acquire_access()
+            access = acquire_access(self._config, self._warn)
+            self.id = access.peer
             try:
                 transport = self._config.connection.make_transport(access)
                 run = self._run = LivePeerRun(
@@ -455,27 +411,6 @@ class Peer:
                 access.release()
             self._warn(_IDENTITY_RENEWED_WARNING)
 
-    def _acquire_access(self) -> NetworkAccess:
-        """Acquire the peer's identity and the network keys for one run."""
-        connection, checkpoint = self._config.connection, self._config.checkpoint
-        access = NetworkAccess(
-            connection.network,
-            self._config.name,
-            key=connection.ring,
-            identity=connection.identity,
-            encrypted=connection.needs_key,
-            use_stored_identity=(connection.uses_http and connection.ring is None)
-            or self._config.output.files is not None,
-            warn=self._warn,
-            resumed_id=checkpoint.peer if checkpoint is not None else "",
-            last_incarnation=checkpoint.incarnation if checkpoint is not None else -1,
-            allowed_peers=connection.allowed_peers,
-        )
-        if connection.uses_http and connection.insecure:
-            self._warn(insecure_warning(listening_hosts(connection.interface)), NOT_ENCRYPTED)
-        self.id = access.peer
-        return access
-
     def stop(self, by: str = "") -> None:
         """Leave the network gracefully: notify the other peers and keep the model from the last completed round.
 
@@ -486,7 +421,7 @@ class Peer:
             by: The source of the stop request, such as a signal name. It is recorded in the run's final event.
         """
         self._stopped_by = by
-        self._cancels_alone.set()
+        self._stopped.set()
         if self._is_running and self._run is not None:
             self._stop_requested = True
             self._run.driver.stop(by)
@@ -496,7 +431,8 @@ class Peer:
     @property
     def run_status(self) -> RunStatus:
         """The state of a held run, its opener and the peers that are ready. May be read from any thread."""
-        return self._run.control.status if self._run is not None and self._run.control else RunStatus()
+        control = getattr(self._extensions.get("classroom"), "control", None)
+        return control.status if control is not None else RunStatus()
 
     def start_run(self) -> None:
         """Start the run that this peer holds, from any thread. Raises `UsageError` unless it is the opener."""
@@ -507,14 +443,14 @@ class Peer:
         self._give_order("ended")
 
     def _give_order(self, order: RunOrder) -> None:
-        if self._run is None or self._run.control is None or not self.run_status.is_opener:
+        if not self.run_status.is_opener:
             raise UsageError("only a running peer that has opened the run with --hold can start or end it")
-        self._run.control.give_order(order)
+        self._extensions["classroom"].control.give_order(order)
 
     @property
     def ready(self) -> bool:
         """Whether the model and data have been built, so that the peer can start training with the network."""
-        return self._run is not None and self._run.recipe is not None
+        return self._run is not None and self._run.state.recipe is not None
 
     @property
     def is_idle(self) -> bool:
@@ -558,7 +494,7 @@ class Peer:
         """
         if self._run is None:
             raise UsageError("cannot create a checkpoint before the peer has started. Call run() first.")
-        return self._run.take(round, vector, state, algorithm)
+        return self._run.checkpoints.take(round, vector, state, algorithm)
 
     @property
     def resumed_from(self) -> tuple[Path, int] | None:
@@ -575,9 +511,7 @@ class Peer:
             UsageError: If the run has already completed the requested number of rounds.
             RecipeError: If the run was trained with different settings.
         """
-        checkpoint, files = self._config.checkpoint, self._config.output.files
-        if checkpoint is not None and files is not None:
-            files.resume_settings(checkpoint, self._requested_settings)
+        arguments.proposed_settings(self._config, self._requested_settings, lambda warning: None)
 
     def completed_model_path(self, rounds: int | None) -> Path | None:
         """Return the final model's path if the run to resume has already completed all rounds, or else None.
@@ -608,23 +542,6 @@ class Peer:
     ask = request_settings  # name in release 0.1.0
     take = capture_checkpoint  # name in release 0.1.0
     finished = completed_model_path  # name in release 0.1.0
-
-
-def _named_model_builder(
-    model: str, train: DatasetLike | str | None, test: DatasetLike | None, device: str, seat: Seat, options: ReadOptions
-) -> LearnerBuilder:
-    """Return a learner builder for a model given by name, with data given in memory or by name."""
-    if train is None:
-        raise UsageError('a model given by name requires training data. Pass it as train, for example "patients.csv".')
-    if isinstance(train, str) and test is not None:
-        raise UsageError(f"the dataset {train} provides its own test split. Remove the test argument.")
-    if not isinstance(train, str) and (unused := sorted(options.keys() - {"target", "task", "missing", "ignore"})):
-        raise UsageError(
-            f"{unused[0]} only applies to a dataset given by name, but train is already loaded. Pass {unused[0]} to "
-            "load_data instead."
-        )
-    data = train if isinstance(train, str) else to_data(train, test)
-    return LearnerBuilder(data=data, device=choose_device(device), seat=seat, own_model=model, options=options)
 
 
 def _random_id() -> str:

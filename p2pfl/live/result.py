@@ -12,7 +12,7 @@ from p2pfl.learning.verdict.record import Verdict
 from p2pfl.printable import html_table
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.storage.models.model_files import RunTotals
-from p2pfl.types import Setting
+from p2pfl.types import JSON, Setting
 from p2pfl.vectors.layout import Vector
 
 _TRAILING_COLUMNS = ("models lost", "note")  # columns shown after the custom metrics
@@ -52,6 +52,7 @@ class Result:
             round.
         budget: `epsilon` and `epsilon_left` at the end of the run, including a round that was sent but not completed.
             Empty without differential privacy or a privacy ledger.
+        extras: The entries that extensions add to summary.json.
     """
 
     name: str
@@ -77,6 +78,7 @@ class Result:
     verdict: Verdict | None = None
     undelivered: bool = False
     budget: Mapping[str, float] = field(default_factory=dict)
+    extras: Mapping[str, JSON] = field(default_factory=dict)
 
     @property
     def accuracy(self) -> float | None:

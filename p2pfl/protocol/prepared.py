@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 from p2pfl.averaging.timetable import Timetable
 from p2pfl.protocol.frozen_weights import NO_FROZEN_WEIGHTS, FrozenWeights
 from p2pfl.protocol.initial_weights import InitialWeights
-from p2pfl.protocol.messages import Settings
+from p2pfl.protocol.messages import RunDescriptor, Settings
 from p2pfl.protocol.schema_types import LocalSchema
 from p2pfl.types import PeerId, Seat
 
@@ -162,6 +162,10 @@ class Prepared:
     def lobby_fingerprint(self) -> str:
         """The fingerprint by which waiting peers recognize that they have built a model for the same settings."""
         return self.request_fingerprint or self.fingerprint
+
+    def has_start_of(self, running: RunDescriptor) -> bool:
+        """Return whether this is the model that a run starts from. For a resumed run, only frozen parameters tell."""
+        return (running.start > 0 or self.init == running.init) and self.frozen.digest == running.frozen
 
     def is_valid_share_size(self, size: int) -> bool:
         """Return whether `size` is a valid size in bytes for a model share in this run."""

@@ -21,6 +21,7 @@ NETWORK = "Network"
 PRIVACY = "Privacy"
 ATTACK = "Byzantine attack"
 SIMULATOR = "Simulator"
+OUTPUT = "Output"
 
 # Groups of commands that accept a setting as a flag.
 SIMULATION_COMMANDS = ("simulate", "sweep", "audit")  # these accept every setting

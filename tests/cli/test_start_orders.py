@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pfl.cli.peer.start_orders import take_orders
 from p2pfl.errors import UsageError
+from p2pfl.extensions.classroom.command import take_orders
 
 
 def test_early_order_is_repeated_and_one_from_an_earlier_run_is_dropped(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from p2pfl.cli.peer import start_verdict
-from p2pfl.cli.peer.start_verdict import add_baseline, print_verdict, record_verdict, wants_baseline
+from p2pfl.extensions.verdict import command
+from p2pfl.extensions.verdict.command import add_baseline, print_verdict, record_verdict, wants_baseline
+from p2pfl.extensions.verdict.comparison import Comparison
 from p2pfl.learning.verdict.record import Difference, Verdict
-from p2pfl.live.comparison import Comparison
 from tests.support.messages import mentions
 
 GAIN = Difference(0.1, 0.05, 0.15, "better")
@@ -58,7 +58,7 @@ def test_interrupted_baseline_leaves_verdict_with_command(tmp_path):
 
 @pytest.mark.parametrize(("alone", "gives_up"), [("auto", True), ("yes", False)])
 def test_only_automatic_baseline_gives_up_and_keeps_command(tmp_path, monkeypatch, alone, gives_up):
-    monkeypatch.setattr(start_verdict, "_DEADLINE_S", 0)
+    monkeypatch.setattr(command, "_DEADLINE_S", 0)
     scores, summary = {"together": 0.9, "trivial": 0.5}, {"accuracy": None}
     record_verdict(summary, verdict(**scores), "p2pfl start --alone only")
     comparison = SimpleNamespace(

@@ -2,8 +2,9 @@
 
 from functools import partial
 
-from p2pfl.extensions.classroom.run_control import RunControl, RunRole
-from p2pfl.extensions.stopping.extension import StoppingExtension
+from p2pfl.extensions.classroom.protocol import RunControl, RunRole
+from p2pfl.extensions.initial_weights.protocol import WeightSelection
+from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.protocol.membership.membership import MemberConfig
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.core import PeerCore
@@ -26,5 +27,6 @@ def make_core() -> PeerCore:
     )
     core = PeerCore(CoreConfig(member, LobbyConfig(REQUESTED_SETTINGS)))
     core.attach(partial(RunControl, RunRole()))
+    core.attach(WeightSelection)
     core.attach(StoppingExtension)
     return core

@@ -8,9 +8,9 @@ import torch
 from rich.console import Console
 from torch import nn
 
-from p2pfl.cli.peer.start_verdict import print_verdict
 from p2pfl.data.examples import NO_CLASS, Data, Examples
 from p2pfl.errors import ModelError
+from p2pfl.extensions.verdict.command import print_verdict
 from p2pfl.learning.decision import compute_decision_weights, decide, describe_decision
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.difference import paired_difference

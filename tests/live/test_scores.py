@@ -11,7 +11,7 @@ import torch
 from p2pfl import LocalNetwork
 from p2pfl.desk.shared.release_summary import describe_log_entry
 from p2pfl.events import Finished, ScoreShared, Warned
-from p2pfl.live import scores
+from p2pfl.extensions.classroom import scores
 from p2pfl.live.state.config import ReleaseConfig
 from p2pfl.release.log import open_release_log
 

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from p2pfl.extensions.stopping.convergence import VALIDATION_LOSS, LossReport, decode_report
+from p2pfl.protocol.loss_reports import VALIDATION_LOSS, LossReport, decode_report
 from p2pfl.protocol.messages import Extension
 from tests.support.virtual import VirtualNetwork, network
 

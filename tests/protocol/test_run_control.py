@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.events import Told
-from p2pfl.extensions.classroom.run_control import RUN_TOPIC
+from p2pfl.extensions.classroom.protocol import RUN_TOPIC
 from p2pfl.protocol.participant import PostNotice
 from tests.support.messages import mentions
 from tests.support.virtual import VirtualNetwork

@@ -14,8 +14,9 @@ from functools import lru_cache, partial
 import torch
 
 from p2pfl.averaging.mixing.kernel import finite_and_norm, mix, mix_with_sum
-from p2pfl.extensions.classroom.run_control import RunControl, RunRole
-from p2pfl.extensions.stopping.extension import StoppingExtension
+from p2pfl.extensions.classroom.protocol import RunControl, RunRole
+from p2pfl.extensions.initial_weights.protocol import WeightSelection
+from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.privacy.aggregation.masks import KeyExchange
 from p2pfl.privacy.aggregation.sums import sum_masked_models
 from p2pfl.protocol.membership.detector import SwimConfig
@@ -192,6 +193,7 @@ class VirtualNetwork:
             control=core.attach(partial(RunControl, RunRole(**(control or {})))),
             stopping=core.attach(StoppingExtension),
         )
+        core.attach(WeightSelection)
         for key, value in attributes.items():
             assert hasattr(node, key)
             setattr(node, key, value)

@@ -14,8 +14,8 @@ from p2pfl.averaging.timetable import Timetable
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema, decode_agreed_schema, encode_schema, without_scales
 from p2pfl.events import RoundFinished, RunEvent, ShareRejected
-from p2pfl.extensions.classroom.run_control import RunControl
-from p2pfl.extensions.stopping.extension import StoppingExtension
+from p2pfl.extensions.classroom.protocol import RunControl
+from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.privacy.aggregation.additive import DIGIT_BITS, make_secret_share
 from p2pfl.privacy.aggregation.masks import KeyExchange, MaskedModel, derive_masking
 from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery

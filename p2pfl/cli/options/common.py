@@ -130,8 +130,6 @@ RunName = Annotated[
         "--run", metavar="NAME", help="Train only with peers of this run name.", hidden=True, rich_help_panel=NETWORK
     ),
 ]
-_HOLD_HELP = "Make all peers wait until you start the run with Enter. You can then end it for everyone."
-Hold = Annotated[bool, typer.Option("--hold", help=_HOLD_HELP, hidden=True, rich_help_panel=NETWORK)]
 NoForward = Annotated[
     bool,
     typer.Option(

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeAlias, get_args
 import typer
 from typer.models import OptionInfo
 
+from p2pfl.recipe.extensions import ExtensionOption, extension_options
 from p2pfl.recipe.settings import SETTINGS, SettingDefinition
 from p2pfl.specs import join_names, split_names
 from p2pfl.types import AUTO, Setting
@@ -21,8 +22,9 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
     """Return a decorator that replaces a command's `settings` parameter with one flag per recipe setting.
 
     The command receives the flags that the user passed as the dictionary `settings`, in the recipe's format. If it
-    has a parameter `read_settings`, the flags that control how a data file is read go there instead. A
-    setting that the command declares as a parameter of its own is left out.
+    has a parameter `read_settings`, the flags that control how a data file is read go there instead, and a
+    parameter `extensions` receives the options of the extensions. A setting that the command declares as a parameter
+    of its own is left out.
 
     Args:
         command: The name of the command in the settings table.
@@ -39,6 +41,7 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
         }
         for entry in entries:
             groups["read_settings" if entry.about.reads and "read_settings" in groups else "settings"].append(entry)
+        extras = extension_options() if "extensions" in declared else {}
 
         @functools.wraps(function)
         def called(**arguments: Any) -> None:
@@ -52,12 +55,16 @@ def with_settings(command: str, **defaults: str) -> Callable[[Callable[..., None
             check_model_size(values.get("model") or "")
             for name, group in groups.items():
                 arguments[name] = {entry.name: values[entry.name] for entry in group if values[entry.name] is not None}
+            if "extensions" in declared:
+                arguments["extensions"] = {name: arguments.pop(name) for name in extras}
             function(**arguments)
 
         parameters = []
         for name, parameter in declared.items():
             if name in groups:
                 parameters += [_make_parameter(entry, command, defaults.get(entry.name)) for entry in groups[name]]
+            elif name == "extensions":
+                parameters += map(_make_extension_parameter, extras.values())
             else:
                 parameters.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
         called.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # `inspect` reads this first
@@ -87,6 +94,13 @@ def _make_parameter(entry: SettingDefinition, command: str, default: str | None)
         option.parser = _parse_rounds
     annotation: Any = Annotated[kind | None, option]
     return inspect.Parameter(entry.name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+
+
+def _make_extension_parameter(entry: ExtensionOption) -> inspect.Parameter:
+    flag = entry.flag or f"--{entry.name.replace('_', '-')}"
+    option = typer.Option(flag, help=entry.help, metavar=entry.metavar, hidden=True, rich_help_panel=entry.group)
+    annotation: Any = Annotated[entry.kind, option]
+    return inspect.Parameter(entry.name, inspect.Parameter.KEYWORD_ONLY, default=entry.default, annotation=annotation)
 
 
 def _parse_rounds(text: str) -> int | str:

@@ -1,9 +1,9 @@
 """Runs one live peer in the foreground until it finishes or is interrupted, and writes its run summary."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from rich.console import Console
 from rich.text import Text
@@ -11,9 +11,8 @@ from rich.text import Text
 from p2pfl.cli.options.monitoring import Telemetry
 from p2pfl.cli.output.printing import format_best_round, format_bytes, format_percent, print_line
 from p2pfl.cli.output.shutdown import on_shutdown_signal
-from p2pfl.cli.peer.start_orders import take_orders
+from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_output import PeerPrinter
-from p2pfl.cli.peer.start_verdict import record_verdict
 from p2pfl.printable import pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
@@ -48,9 +47,9 @@ class ForegroundRun:
         files: "RunFolderSink",
         label_counts: Callable[[], dict[str, int]],
         telemetry: Telemetry,
+        extensions: Sequence[CommandExtension],
         *,
         encrypted: bool,
-        alone_command: str = "",
     ) -> None:
         """Set up the run without starting the peer. Call `run` to start the peer."""
         self._peer = peer
@@ -58,12 +57,12 @@ class ForegroundRun:
         self._files = files
         self._label_counts = label_counts
         self._telemetry = telemetry
-        self._encrypted, self._alone_command = encrypted, alone_command
+        self._encrypted, self._extensions = encrypted, extensions
         self.stop_requested = False
         self._stopped_by = ""
         self._result: Result | None = None
 
-    def run(self, *, takes_orders: bool = False) -> "Result":
+    def run(self) -> "Result":
         """Run the peer until it stops, and return its result. The caller must hold the lock on the run folder."""
         raise_open_file_limit()
         files = self._files
@@ -75,7 +74,7 @@ class ForegroundRun:
             )
         try:
             with self._printer.live_table:
-                asyncio.run(self._run_until_stopped(takes_orders))
+                asyncio.run(self._run_until_stopped())
         finally:
             files.close()
             with suppress(OSError):  # remove the empty folder that a failed start leaves behind
@@ -83,7 +82,7 @@ class ForegroundRun:
         assert self._result is not None  # otherwise the run raised an exception
         return self._result
 
-    async def _run_until_stopped(self, takes_orders: bool) -> None:
+    async def _run_until_stopped(self) -> None:
         """Run the peer, stopping gracefully at the first termination signal.
 
         A second Ctrl-C or SIGTERM exits immediately.
@@ -100,15 +99,17 @@ class ForegroundRun:
         metrics = self._telemetry.metrics
         loop_monitor = nullcontext() if metrics is None else metrics.monitor_event_loop(asyncio.get_running_loop())
         with on_shutdown_signal(end, exit_on_repeat=True) as requests, loop_monitor:
-            if takes_orders:  # `asyncio.run` cancels the task
-                actions = {"start": self._peer.start_run, "end": self._peer.end_run}
-                self._task = asyncio.create_task(take_orders(actions, self._files.folder, self._printer.print_message))
+            report = self._printer.print_message  # `asyncio.run` cancels the tasks
+            self._tasks = [asyncio.create_task(extension.run_beside(report)) for extension in self._extensions]
             await self._peer.run(on_result=self._write_summary)
 
     def _write_summary(self, result: "Result") -> None:
         """Write the run summary before the peer's network connections are closed."""
         self._result, self.summary = result, self._build_summary(result)
-        record_verdict(self.summary, result.verdict, self._alone_command)
+        cast(dict[str, Any], self.summary).update(result.extras)
+        self.summary["stopped_by"] = self._stopped_by or self.summary["stopped_by"]
+        for extension in self._extensions:
+            extension.on_summary(self.summary, result)
         folder = RunFolder(self._files.folder)
         if result.resumed and not result.history:
             _copy_previous_results(self.summary, folder.summary_or_empty())
@@ -129,7 +130,6 @@ class ForegroundRun:
         from p2pfl.telemetry.version import installed_version
 
         recipe, tally = build_network_recipe(self._files.settings), result.tally
-        status = self._peer.run_status
         return {
             "version": installed_version(),
             "peer": self._peer.name,
@@ -167,7 +167,7 @@ class ForegroundRun:
             "model": str(result.file) if result.file is not None else None,
             "personalization": result.personalization,
             "error": result.error or None,
-            "stopped_by": self._stopped_by or (f"the opener, {status.opener}" if status.state == "ended" else None),
+            "stopped_by": None,
         }
 
     @property
@@ -202,11 +202,11 @@ def exit_status(result: "Result") -> int:
     return EXIT_NEVER_AVERAGED if never_averaged and build_network_recipe(result.settings).min_peers > 1 else 0
 
 
-def print_summary(console: Console, summary: PeerSummary, attack_notice: str) -> None:
+def print_summary(console: Console, summary: PeerSummary, warning: str) -> None:
     """Print the summary of a live run: warnings and traffic first, then the result and the model path.
 
     Args:
-        attack_notice: The warning to print if this peer ran a Byzantine attack.
+        warning: The warnings of the extensions, or an empty string.
     """
     scores = f"Test loss {summary['loss']:.4g}" if summary["loss"] is not None else "No test data"
     if summary["accuracy"]:
@@ -216,8 +216,8 @@ def print_summary(console: Console, summary: PeerSummary, attack_notice: str) ->
     rounds = pluralize(summary["rounds"], "round")
     if not summary["encrypted"]:
         console.print(Text("INSECURE: this run's network traffic was not encrypted.", style="bold red"))
-    if summary["attacks"]:
-        console.print(Text(attack_notice, style="bold red"))
+    if warning:
+        console.print(Text(warning, style="bold red"))
     if summary["failures"]:
         failures = ", ".join(f"{reason} ({count})" for reason, count in summary["failures"].items())
         console.print(Text(f"Lost or rejected models, by reason: {failures}."))

@@ -1,1 +1,4 @@
-"""Stopping on convergence, with the best round's model as the result."""
+"""Ends a run when the members' validation losses stop improving, and keeps the model of the best round."""
+
+IS_ALWAYS_USED = True  # any member may request `stop_after`
+OPTIONS = ()

@@ -3,14 +3,13 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import torch
 
-from p2pfl.averaging.attacks.live import ByzantinePeer
 from p2pfl.averaging.method import make_method
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.share import ModelShare
@@ -62,6 +61,14 @@ def device_lock(learner: Learner | None) -> AbstractContextManager[object]:
     return nullcontext() if parameter is None or is_thread_safe(parameter.device) else DEFAULT_RNG_LOCK
 
 
+class ShareForger(Protocol):
+    """An object that replaces the models that a peer sends."""
+
+    def record_received(self, local_share: Vector, received: Sequence[Vector]) -> None: ...
+
+    def forge_share(self, round: int, before: Vector, share: Vector) -> Vector: ...
+
+
 @dataclass(frozen=True)
 class WorkerHooks:
     """The callbacks that the worker thread uses to build a peer's learner and to access objects created with it."""
@@ -69,7 +76,7 @@ class WorkerHooks:
     prepare: Callable[[Prepare], tuple[Prepared, Learner]]  # builds the model and loads the data for a recipe
     add_scales: Callable[[MaskScales], ScalesMasked] = empty_contribution  # computes the masked column statistics
     releases: Callable[[], ReleaseGate | None] = lambda: None  # returns the release gate, or None if there is none
-    attacker: Callable[[], ByzantinePeer | None] = lambda: None  # returns the attacker, or None for an honest peer
+    forger: Callable[[], ShareForger | None] = lambda: None  # returns None for an honest peer
     threads: Callable[[], int] = lambda: 0  # returns the next round's thread count, 0 for PyTorch's default
     defer: Callable[[Prepare, UsageError], PrepareDeferred | None] = lambda *_: None  # None if a build error is final
     release_init: Callable[[LoadInitialWeights], None] = lambda effect: None  # passes the weights through the gate
@@ -256,9 +263,9 @@ class ComputeWorker:
         Args:
             result: The statistics of the training steps that are new in this share.
         """
-        averaging, releases, attacker, body = self.averaging, self._hooks.releases(), self._hooks.attacker(), share.body
-        if attacker is not None:
-            body = attacker.forge_share(effect.round, averaging.shared.extract(effect.vector), share.local_values)
+        averaging, releases, forger, body = self.averaging, self._hooks.releases(), self._hooks.forger(), share.body
+        if forger is not None:
+            body = forger.forge_share(effect.round, averaging.shared.extract(effect.vector), share.local_values)
         recorded = (
             releases.record(effect.round, result.steps, effect.recipients, effect.min_sum_size)
             if releases is not None
@@ -279,7 +286,7 @@ class ComputeWorker:
             payload_digest(averaging.shares, body),
             averaging.measure_share(share.local_values)[1],
             recorded,
-            body if averaging.is_compressed or attacker is not None else None,
+            body if averaging.is_compressed or forger is not None else None,
             body.shape[0] if averaging.is_compressed else 0,
             full_share,
         )
@@ -305,9 +312,9 @@ class ComputeWorker:
 
         def work() -> Mixed:
             start_time = time.perf_counter()
-            attacker = self._hooks.attacker()
-            if attacker is not None:
-                attacker.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
+            forger = self._hooks.forger()
+            if forger is not None:
+                forger.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
             candidate = None

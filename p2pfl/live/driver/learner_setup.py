@@ -46,7 +46,6 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.live.driver.initial_weights import read_initial_weights
 from p2pfl.printable import pluralize
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.privacy.differential import PrivacySettings
@@ -216,9 +215,7 @@ class LearnerSetup:
     has_real_data: bool = False  # whether the data is real, rather than partitioned for a demo
     metrics: Sequence[CustomMetric] = ()  # custom metrics, used if `model` is a module
     validation: float = 0.0  # fraction of the training samples to hold out, if `model` is a module
-    share_init: bool = False  # whether `init` may be sent in a run with secure aggregation or noise
     restores_device: bool = False  # whether the module returns to its original device, because the user chose none
-    warn: Callable[[str], None] = lambda text: None  # shows a warning to the user
 
     def may_be_fixed_by_network(self, error: UsageError, settings: Settings) -> bool:
         """Return whether a build error can be fixed by a setting that another peer can still request."""
@@ -318,15 +315,10 @@ class LearnerSetup:
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
             frozen = replace(frozen, digest=frozen_parameters_digest(learner.layout.frozen))
-        buffers = {}
         if isinstance(learner, TorchLearner):
             buffers = frozen_buffers(learner.model, shared.layout, learner.layout)
             revision = hub_revision(learner.model)
             frozen = replace(frozen, buffers=frozen_buffers_digest(buffers), revision=revision)
-        initial = None
-        if self.init is not None and self.resumed is None and self.check_initial_model(recipe)[0]:
-            may_send = self.share_init or not (recipe.secure or recipe.privacy)
-            initial = read_initial_weights(self.init, learner, averaging, buffers, self.warn, may_send=may_send)
         return Prepared(
             settings=settings,
             fingerprint=recipe.fingerprint,
@@ -350,16 +342,8 @@ class LearnerSetup:
             local_schema=self.model.local_schema if isinstance(self.model, HasSchema) else None,
             frozen=frozen,
             code=self._code_digests(recipe),
-            initial=initial,
             selection=selection,
         ), learner
-
-    def check_initial_model(self, recipe: NetworkRecipe) -> tuple[bool, str]:
-        """Return whether the weights of `init` suit the schema of the last build, and a warning about differences."""
-        model = self.model
-        if not (isinstance(model, LearnerBuilder) and model.earlier and model.earlier.is_init and model.loaded):
-            return True, ""
-        return model.earlier.check_fit(model.loaded, may_send=model.earlier.may_send(recipe))
 
     def module_examples(self) -> Examples | None:
         """Return the training and validation samples of a module, if they are split from the same data."""

@@ -3,11 +3,11 @@
 See `Peer` for the fields. Each option is a field of one of these dataclasses, and is read where it is used.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
-from torch import nn
 
 from p2pfl.events import Sink
 from p2pfl.learning.training.earlier_model import EarlierModel
@@ -40,7 +40,6 @@ class ReleaseConfig:
     uses_gate: bool  # whether outgoing models pass through the release gate
     run_name: str  # the run's id in the privacy ledger
     dataset: str | None
-    scores: tuple[str, ...] = ()  # the models whose test scores are shared: "together" and "alone"
     gate: Callable[[Account | None], ReleaseAccount] | ReleasePolicy | None
 
 
@@ -53,13 +52,11 @@ class PeerConfig:
     connection: ConnectionConfig
     output: OutputConfig
     release: ReleaseConfig
-    attack: str  # the attack to perform in an experiment, empty for an honest peer
+    options: Mapping[str, Any]  # the options of the extensions, by name
+    status: Mapping[str, str]  # additional fields for the peer's status
     share_cores: bool
     run_name: str = ""
-    holds: bool = False
-    part: tuple[int, int] | None = None  # as requested; the first number is 0 if the partition is dealt
     earlier: EarlierModel | None = None  # the checkpoint or initial model that the run continues from
-    untrained: nn.Module | None = None  # a copy of the user's module, from which the local-only baseline starts
 
     @property
     def checkpoint(self) -> CheckpointMetadata | None:

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import msgspec
 
+from p2pfl.protocol.extension import ProtocolExtension
 from p2pfl.protocol.membership.detector import FailureDetector
 from p2pfl.protocol.membership.ledgers import LedgerTracker
 from p2pfl.protocol.membership.membership import MembershipLayer
@@ -13,7 +14,6 @@ from p2pfl.protocol.membership.table import is_active
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.peer.lifecycle import Lifecycle
 from p2pfl.protocol.peer.run_starter import RunStarter
 from p2pfl.protocol.rounds.frontier import RoundFrontier
@@ -52,7 +52,7 @@ class PeerComponents(MembershipLayer):
         self.prober = Prober(self, detector, config.swim)
         self.progress = PeerProgress()
         self.frontier = RoundFrontier(table, messenger, self.notices)
-        self.lobby = Lobby(me, member.network, config.lobby)
+        self.lobby = Lobby(me, member.network, config.lobby, self.extensions)
         self.introducer = Introducer(table, links, messenger)
         self.connectivity_check = ConnectivityCheck(me, self.introducer, messenger)
         self.barrier = StartBarrier(me, self.introducer.is_reachability_known)

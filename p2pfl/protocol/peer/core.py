@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import TypeVar
 
+from p2pfl.protocol.extension import ProtocolExtension
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
 from p2pfl.protocol.messages import AdmissionRecord, MemberRecord, ModelOffer, Settings, SignedLedgerHead
 from p2pfl.protocol.participant import (
@@ -45,7 +46,6 @@ from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.connections import rejoin_run
 from p2pfl.protocol.peer.dispatch import absorb_duplicate, dispatch, handle_lobby_notice
-from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.schema_types import ScalesMasked

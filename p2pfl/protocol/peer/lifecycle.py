@@ -16,8 +16,8 @@ events, member records and join requests.
 from collections.abc import Iterable, Sequence
 
 from p2pfl.events import Finished, Started, StateChanged, Warned
+from p2pfl.protocol.extension import ProtocolExtension, RoundReview
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
-from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, report_initial_weights
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
     MemberRecord,
@@ -30,7 +30,6 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.extension import ProtocolExtension, RoundReview
 from p2pfl.protocol.peer.newcomer import RunJoiner
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
@@ -196,8 +195,6 @@ class Lifecycle:
             return self.fail(text, "run differs")
         me = self._table.me
         is_initial_member = self.state == "lobby" and me.since == running.start and prepared.round == running.start
-        same_init = running.start > 0 or prepared.init == running.init
-        same_init = same_init and prepared.frozen.digest == running.frozen
         if prepared.layout != running.layout:
             self._barrier.clear()
             return self._become_observer(prepared, running)
@@ -207,18 +204,18 @@ class Lifecycle:
             return []  # wait until this peer's membership is certain
         if self.state != "lobby":
             return self._create_rounds(prepared, running, now, can_start=False)
-        others = [peer for peer in self._members.earlier_members() if is_initial_member]
-        if load := self._lobby.load_initial_weights(others):
-            return [load]
-        if running.init_private and not (same_init or prepared.round):
-            return self.fail(NEEDS_SAME_FILE_ERROR, "run differs")
+        effects: list[Effect] = []
+        for extension in self._extensions:
+            own, may_enter = extension.before_entering(
+                [*self._members.earlier_members()] if is_initial_member else None
+            )
+            effects += own
+            if not may_enter:
+                return effects
         if text := prepared.frozen.buffers_error(running):
             return self.fail(text, "run differs")
-        owner = self._disseminator.display_name(running.init_from) if running.init_from else ""
-        is_late, is_contested = not is_initial_member, self._lobby.has_competing_weights()
-        report = report_initial_weights(self._id, prepared.initial, running, owner, is_late, is_contested)
-        can_start = is_initial_member and same_init and prepared.vector is not None
-        effects = [*map(Emit, report), *self._create_rounds(prepared, running, now, can_start=can_start)]
+        can_start = is_initial_member and prepared.has_start_of(running) and prepared.vector is not None
+        effects += self._create_rounds(prepared, running, now, can_start=can_start)
         requests, self._early_requests = self._early_requests, {}
         return effects + [e for peer, request in requests.items() for e in self.handle_snapshot_request(peer, request)]
 
@@ -449,7 +446,7 @@ class Lifecycle:
     def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
         """End a round with its averaged model. If extensions review it, `run_timers` does so once they have decided."""
         assert self.rounds is not None  # only rounds request averaging
-        if not (reviewers := self.reviewers()):
+        if not (reviewers := self.reviewers()) or isinstance(self.rounds, PairwiseRounds):
             return self.after_round(self.rounds.on_mixed(event, now), now)
         if self.state == "running" and event.round == self.rounds.round:
             self._review = RoundReview(event, reviewers)

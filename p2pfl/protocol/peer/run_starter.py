@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.events import INCOMPATIBLE, Warned
+from p2pfl.protocol.extension import ProtocolExtension
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
     MAX_MESH_MEMBERS,
@@ -12,7 +13,6 @@ from p2pfl.protocol.messages import (
     Start,
 )
 from p2pfl.protocol.participant import Effect, Emit, Prepare
-from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.peer.lifecycle import Lifecycle
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.neighborhood import why_cannot_start
@@ -111,8 +111,6 @@ class RunStarter:
                 return [*self._messenger.broadcast(decision), *self.update_lobby(now)]
             case StartDecision(running, initial_members):
                 assert self._lobby.prepared is not None  # the lobby only starts a run once the model is built
-                for extension in self._extensions:
-                    running = self._lobby.running = extension.describe_run(running)
                 text = why_cannot_start(self._lobby.prepared.rules, len(initial_members), running.start)
                 if text:
                     return self._lifecycle.fail(text, "cannot begin")
@@ -133,8 +131,11 @@ class RunStarter:
 
     def handle_model_built(self, prepared: Prepared, now: float) -> list[Effect]:
         """Handle a newly built model: announce readiness in the lobby, or enter the run if it has already started."""
-        is_accepted = all(extension.accepts_model(prepared) for extension in self._extensions)
-        if not is_accepted or not self._lobby.accept_model(prepared):
+        for extension in self._extensions:
+            if (accepted := extension.on_model_built(prepared)) is None:
+                return []
+            prepared = accepted
+        if not self._lobby.accept_model(prepared):
             return []
         self._lifecycle.reset_upcoming_neighbors()
         self._layer.overlay.invalidate()

@@ -5,11 +5,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 
+from p2pfl.errors import UsageError
 from p2pfl.events import Warned
 from p2pfl.printable import format_names
-from p2pfl.protocol.initial_weights import ALREADY_LOADED_ERROR
+from p2pfl.protocol.extension import ProtocolExtension
 from p2pfl.protocol.messages import MemberRecord, ModelReady, RunDescriptor, Settings
-from p2pfl.protocol.participant import LoadInitialWeights, Prepare, PrepareDeferred
+from p2pfl.protocol.participant import Prepare, PrepareDeferred
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.placement import UnreachableByPeer
 from p2pfl.protocol.schema_types import ScalesMasked
@@ -44,8 +45,10 @@ class LobbyConfig:
 class Lobby:
     """The state of a peer that is waiting for a run to start and is negotiating the training settings."""
 
-    def __init__(self, me: PeerId, network: str, config: LobbyConfig) -> None:
-        self._me = me
+    def __init__(
+        self, me: PeerId, network: str, config: LobbyConfig, extensions: Sequence[ProtocolExtension] = ()
+    ) -> None:
+        self._me, self._extensions = me, extensions
         self._config = config
         self._missing_code_warnings: dict[
             PeerId, str
@@ -54,7 +57,7 @@ class Lobby:
         self._code_unshared_since: float | None = None  # since when other peers have lacked this peer's custom code
         self._unshared_code_warning = ""  # warning about those peers
         self._network = network
-        self._ready_messages: dict[PeerId, ModelReady] = {}
+        self.ready_messages: dict[PeerId, ModelReady] = {}
         self.data_fingerprints: dict[PeerId, str] = {}  # reported fingerprint of each peer's training data
         self._peers_with_same_data: set[PeerId] = set()
         self.target_settings: Settings | None = None  # settings of the model that is built or being built
@@ -76,11 +79,11 @@ class Lobby:
 
     def record_ready(self, peer: PeerId, ready: ModelReady) -> None:
         """Store the message with which another peer announces that it has built its model."""
-        self._ready_messages[peer] = ready
+        self.ready_messages[peer] = ready
 
     def forget(self, peer: PeerId) -> None:
         """Discard the `ModelReady` message of a peer that is no longer reachable."""
-        has_failed = self._ready_messages.pop(peer, None) is None and peer in self._present and self.running is None
+        has_failed = self.ready_messages.pop(peer, None) is None and peer in self._present and self.running is None
         if has_failed and (self.target_settings or {}).get("model") == AUTO:
             self._pending_warnings.append(
                 "a peer left before it had built its model. If it runs an earlier release, which does not know "
@@ -145,7 +148,7 @@ class Lobby:
         prepared = self.prepared
         if prepared is None or prepared.settings != settings:
             return KeepWaiting()
-        ready = {peer: self._ready_messages[peer] for peer in order if peer in self._ready_messages and reachable(peer)}
+        ready = {peer: self.ready_messages[peer] for peer in order if peer in self.ready_messages and reachable(peer)}
         ready[self._me] = self.ready_message(prepared)
         self._has_sent_ready |= len(order) > 1
         peers = ReadyPeers(self._me, settings, prepared, [member for member, _ in accepted], ready)
@@ -261,34 +264,13 @@ class Lobby:
         self, peers: ReadyPeers, chosen: Sequence[PeerId], unreachable: UnreachableByPeer
     ) -> StartDecision | LobbyConflict:
         running = peers.describe_run(chosen, unreachable, self.schema_negotiation.is_merged)
-        initial, is_permitted = peers.prepared.initial, running.start or running.init_from or running.init_private
-        if initial and not is_permitted and initial.digest == running.init:
-            return LobbyConflict(ALREADY_LOADED_ERROR)
+        try:
+            for extension in self._extensions:
+                running = extension.describe_run(running, {peer: peers.ready[peer] for peer in chosen})
+        except UsageError as error:
+            return LobbyConflict(str(error))
         self.running = running
         return StartDecision(running, frozenset(chosen))
-
-    def load_initial_weights(self, members: Sequence[PeerId]) -> LoadInitialWeights | None:
-        """Return the effect that loads this peer's `--init` weights for the run, or None if there is nothing to load.
-
-        Args:
-            members: The other initial members, or none if this peer joins the run later.
-        """
-        prepared, running = self.prepared, self.running
-        if prepared is None or running is None or (initial := prepared.initial) is None or initial.load is None:
-            return None
-        self.prepared, prepared = None, replace(prepared, initial=replace(initial, load=None))
-        if not initial.matches_run(running):
-            return LoadInitialWeights(prepared, initial.load, False, ())
-        frozen = replace(prepared.frozen, digest=initial.frozen, buffers=initial.buffers, revision="")
-        prepared = replace(prepared, init=initial.digest, frozen=frozen)
-        recipients = initial.lacking({peer: self._ready_messages.get(peer) for peer in members})
-        is_sent = running.start == 0 and initial.may_send  # otherwise all members have them, or another one sends them
-        return LoadInitialWeights(prepared, initial.load, True, recipients if is_sent else ())
-
-    def has_competing_weights(self) -> bool:
-        """Return whether the waiting peers have offered different initial weights."""
-        messages = [*self._ready_messages.values(), *([self.ready_message(self.prepared)] if self.prepared else [])]
-        return len({(ready.init, ready.frozen) for ready in messages if ready.init}) > 1
 
     def _discard_data_statistics(self, settings: Settings) -> None:
         """Discard the schemas, scales and sums measured on the data if the new settings enable differential privacy."""
@@ -355,8 +337,8 @@ class Lobby:
         """
         indices_by_recipe: dict[str, list[int]] = {prepared.lobby_fingerprint: [present.index(self._me)]}
         for index, peer in enumerate(present):
-            if peer in self._ready_messages:
-                indices_by_recipe.setdefault(self._ready_messages[peer].fingerprint, []).append(index)
+            if peer in self.ready_messages:
+                indices_by_recipe.setdefault(self.ready_messages[peer].fingerprint, []).append(index)
         winning_recipe = max(
             indices_by_recipe, key=lambda recipe: (len(indices_by_recipe[recipe]), -min(indices_by_recipe[recipe]))
         )
@@ -388,16 +370,16 @@ class Lobby:
     def model_mismatch_warning(self, present_count: int) -> str:
         """Return a one-time warning if differing models keep the run from starting, or else an empty string."""
         prepared = self.prepared
-        if prepared is None or self._has_reported_model_mismatch or len(self._ready_messages) + 1 < present_count:
+        if prepared is None or self._has_reported_model_mismatch or len(self.ready_messages) + 1 < present_count:
             return ""
         local_ready = self.ready_message(prepared)
         if any(
             ready.fingerprint != local_ready.fingerprint or not have_same_schema(ready, local_ready)
-            for ready in self._ready_messages.values()
+            for ready in self.ready_messages.values()
         ):
             return ""  # some peers have not yet rebuilt their model for the agreed settings and schema
-        matching_count = 1 + sum(ready.layout == prepared.layout for ready in self._ready_messages.values())
-        mismatched = next((ready for ready in self._ready_messages.values() if ready.layout != prepared.layout), None)
+        matching_count = 1 + sum(ready.layout == prepared.layout for ready in self.ready_messages.values())
+        mismatched = next((ready for ready in self.ready_messages.values() if ready.layout != prepared.layout), None)
         if mismatched is None or present_count < prepared.rules.min_peers or matching_count >= prepared.rules.min_peers:
             return ""
         self._has_reported_model_mismatch = True
@@ -426,15 +408,18 @@ class Lobby:
 
     def ready_message(self, prepared: Prepared) -> ModelReady:
         """Return the `ModelReady` message, which notifies other peers that this peer has built its model."""
-        local_schema, initial = prepared.local_schema, prepared.initial
-        offered = initial if initial is not None and initial.may_send else None
+        ready = self._describe_model(prepared)
+        for extension in self._extensions:
+            ready = extension.describe_model(ready, prepared)
+        return ready
+
+    def _describe_model(self, prepared: Prepared) -> ModelReady:
+        local_schema = prepared.local_schema
         ready = partial(
             ModelReady,
             sums_in_groups=True,
-            init=offered.digest if offered else "",
-            init_proof=initial.proof(self._me) if initial else b"",
-            frozen=offered.frozen if offered else prepared.frozen.digest if prepared.round else "",
-            buffers=offered.buffers if offered else prepared.frozen.buffers if prepared.round else "",
+            frozen=prepared.frozen.digest if prepared.round else "",
+            buffers=prepared.frozen.buffers if prepared.round else "",
         )
         model_fields = prepared.lobby_fingerprint, prepared.layout, prepared.tensors, prepared.data, prepared.round
         layouts = prepared.frozen.trained, prepared.frozen.complete, dict(prepared.code)

@@ -5,8 +5,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec import structs
+
 from p2pfl.errors import UsageError
-from p2pfl.protocol.initial_weights import select_initial_weights
 from p2pfl.protocol.messages import MAX_UNLINKED_PAIRS, MemberRecord, ModelReady, RunDescriptor, Settings
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.placement import UnreachableByPeer, choose_placement, unlinked_seats
@@ -85,4 +86,14 @@ class ReadyPeers:
             buffers=prepared.frozen.buffers,
             revision=prepared.frozen.revision,
         )
-        return select_initial_weights(running, prepared.initial, ready)
+        return with_resumed_frozen_weights(running, ready, running.frozen) if start_round else running
+
+
+def with_resumed_frozen_weights(
+    running: RunDescriptor, members: Mapping[PeerId, ModelReady], default: str
+) -> RunDescriptor:
+    """Return a resumed run with the frozen parameters of its members' checkpoints, or else with those of `default`."""
+    resumed = (ready.frozen for ready in members.values() if ready.round == running.start and ready.frozen)
+    frozen = next(resumed, default)
+    buffers = (ready.buffers for ready in members.values() if (ready.round, ready.frozen) == (running.start, frozen))
+    return structs.replace(running, frozen=frozen, buffers=next(buffers, ""), revision="")

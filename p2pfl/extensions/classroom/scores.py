@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from p2pfl.errors import P2pflError
 from p2pfl.events import RoundFinished, ScoreShared, Told
-from p2pfl.extensions.classroom.shared_scores import SCORES, WAITING
+from p2pfl.extensions.classroom.protocol import SCORES, WAITING
 from p2pfl.learning.verdict.record import Verdict
 from p2pfl.live.driver.driver import PeerDriver
 from p2pfl.protocol.participant import PostNotice, Stop

@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfl.cli.options.checks import parse_peer_part
+from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.errors import UsageError
 from p2pfl.printable import shell_quote
 
@@ -39,3 +41,18 @@ async def take_orders(actions: Mapping[str, Callable[[], None]], folder: Path, r
                 if (folder / name).exists():
                     action()
                     (folder / name).unlink()
+
+
+class HeldRun(CommandExtension):
+    """The command part of held runs."""
+
+    def check(self) -> None:
+        if self.options.extensions["hold"] and self.options.part and parse_peer_part(self.options.part) == (0, 0):
+            raise UsageError("with --hold, --part auto needs the number of partitions. Pass it as in --part auto/30.")
+
+    async def run_beside(self, report: Callable[[str], None]) -> None:
+        if self.options.extensions["hold"]:
+            await take_orders({"start": self.peer.start_run, "end": self.peer.end_run}, self.folder, report)
+
+
+EXTENSION = HeldRun

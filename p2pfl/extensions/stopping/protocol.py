@@ -11,9 +11,9 @@ report is missing, or the members have changed, each peer compares its own losse
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from math import inf
-from typing import Annotated
 
 import msgspec
 
@@ -21,45 +21,20 @@ from p2pfl.averaging.stopping import LOCAL, Losses, StoppingRule, reporting_seat
 from p2pfl.errors import ProtocolError
 from p2pfl.privacy.aggregation.differencing import DifferencingGuard
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumSender, SecureSumSpec, derive_masking
+from p2pfl.protocol.extension import ProtocolExtension, RoundDecision
+from p2pfl.protocol.loss_reports import LOSS_BYTES, LOSS_TOPICS, VALIDATION_LOSS, LossReport, decode_report
 from p2pfl.protocol.membership.table import RoundView
-from p2pfl.protocol.messages import Count, Extension
+from p2pfl.protocol.messages import Extension
 from p2pfl.protocol.participant import Effect, Mixed
+from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
-VALIDATION_LOSS = "validation loss"  # the kind of the `Extension` message
-# The topics of the notices. Rounds use them in turn, so that a report stays available for a few rounds.
-LOSS_TOPICS = tuple(f"{VALIDATION_LOSS} {slot}" for slot in range(4))
-_LOSS_BYTES = 16
-_MODULUS = 1 << 8 * _LOSS_BYTES
+_MODULUS = 1 << 8 * LOSS_BYTES
 _SCALE = 1 << 48  # of the fixed-point loss
 _MAX_LOSS = 2.0**64  # so that the sum over all members fits
 _MAX_ROUNDS_AHEAD = 64  # reports for later rounds are dropped, which limits the memory that a peer can occupy
-
-
-class LossReport(msgspec.Struct, frozen=True):
-    """The body of a `VALIDATION_LOSS` message.
-
-    Attributes:
-        round: The round whose model was evaluated.
-        loss: The loss summed over the sender's validation samples, in fixed point. Empty if it is not available.
-        sum: The digest of the secure sum for which the loss is masked, or empty if it is not masked.
-        senders: The number of losses in that sum.
-    """
-
-    round: Count
-    loss: Annotated[bytes, msgspec.Meta(max_length=_LOSS_BYTES)] = b""
-    sum: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    senders: Count = 0
-
-
-def decode_report(body: bytes) -> LossReport:
-    """Decode the body of a `VALIDATION_LOSS` message, or raise `ProtocolError` if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(body, type=LossReport)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolError("malformed message", str(error)[:200]) from error
 
 
 class ConvergenceMonitor:
@@ -205,4 +180,64 @@ class ConvergenceMonitor:
 
 
 def _to_bytes(value: int) -> bytes:
-    return (value % _MODULUS).to_bytes(_LOSS_BYTES)
+    return (value % _MODULUS).to_bytes(LOSS_BYTES)
+
+
+class StoppingExtension(ProtocolExtension):
+    """An extension that holds each round until the members' losses have arrived, and ends a converged run."""
+
+    def __init__(self, components: PeerComponents) -> None:
+        self._components = components
+        self._monitor: ConvergenceMonitor | None = None  # retained across rejoins
+        self._early_reports: dict[PeerId, LossReport] = {}  # reports that arrived before the run was entered
+        for topic in LOSS_TOPICS:
+            components.notices.subscribe(topic, self._on_notice)
+
+    @property
+    def rule(self) -> StoppingRule[Vector] | None:
+        """The best round and model so far, or None unless the peer is in a run with `stop_after`."""
+        return None if self._monitor is None else self._monitor.rule
+
+    def on_run_entered(self, context: RoundContext) -> None:
+        if self._monitor is not None:
+            self._monitor.drop_held_round()
+            self.deadline = None
+        elif context.rules.stop_after:
+            config, post = self._components.config, self._components.notices.post
+            self._monitor = ConvergenceMonitor(context, config.member.network, config.exchange, post)
+            self.reviews_rounds = True
+            while self._early_reports:
+                self._record(*self._early_reports.popitem())
+
+    def on_round_mixed(self, event: Mixed, now: float) -> None:
+        assert self._monitor is not None  # see `reviews_rounds`
+        self._monitor.hold(event, now)
+        self.deadline = self._monitor.deadline
+
+    def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
+        assert self._monitor is not None  # see `reviews_rounds`
+        reports, event = self._monitor.advance(now)
+        self.deadline = self._monitor.deadline
+        return reports, "wait" if event is None else "end" if self._monitor.rule.has_converged else "continue"
+
+    def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
+        if kind == VALIDATION_LOSS:
+            self._record(peer, decode_report(body))
+
+    def on_member_finished(self, peer: PeerId, rounds: int) -> None:
+        if self._monitor is not None:
+            self._monitor.on_finished(peer, rounds)
+
+    def on_disconnected(self, peer: PeerId) -> None:
+        self._early_reports.pop(peer, None)
+
+    def _on_notice(self, peer: PeerId, body: bytes, now: float) -> list[Effect]:
+        with suppress(ProtocolError):  # the sender only relayed it
+            self._record(peer, decode_report(body))
+        return []
+
+    def _record(self, peer: PeerId, report: LossReport) -> None:
+        if self._monitor is None:
+            self._early_reports[peer] = report
+        else:
+            self._monitor.on_report(peer, report, self._components.lifecycle.round)

@@ -4,23 +4,33 @@ The attack is reported in a warning and in the peer's status. A recipe or a save
 peer's user must request it for every run.
 """
 
+from collections.abc import Mapping
+
 from p2pfl.averaging.attacks.live import ByzantinePeer
 from p2pfl.averaging.attacks.named import make_attack
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.errors import RecipeError
+from p2pfl.events import ATTACKS
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.live.driver.computation import device_lock
+from p2pfl.live.extension import LiveExtension, RunState
+from p2pfl.live.state.config import PeerConfig
+from p2pfl.protocol.prepared import Prepared
 from p2pfl.recipe.checks import check_attack
+from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import NetworkRecipe
-from p2pfl.types import Seat
+from p2pfl.types import Seat, Setting
 
 
-def attack_warning(spec: str) -> str:
+def check_and_describe(spec: str, settings: Mapping[str, Setting]) -> str:
     """Return the warning that describes the attack that this peer performs.
 
     Raises:
-        RecipeError: If `spec` does not name a known attack.
+        RecipeError: If `spec` does not name a known attack, or the attack cannot be used with the settings.
     """
+    recipe = build_network_recipe(settings)
+    check_attack(recipe, recipe.method, spec)
     selected = make_attack(spec)
     action = (
         "trains on corrupted labels"
@@ -36,7 +46,7 @@ def attack_warning(spec: str) -> str:
     return f"THIS PEER ATTACKS ITS NETWORK, as requested by its user: it {action}{source_note}{target_note} ({spec})"
 
 
-def make_attacker(
+def _make_attacker(
     spec: str, recipe: NetworkRecipe, learner: Learner, averaging: PeerAverager, seat: Seat
 ) -> ByzantinePeer:
     """Create the object that replaces this peer's outgoing models according to the attack `spec`.
@@ -56,3 +66,28 @@ def make_attacker(
             )
         learner.mislead(selected.poison_labels)
     return ByzantinePeer(selected, averaging.shares, recipe.compressor, seed=recipe.seed, seat=seat)
+
+
+class AttackMode(LiveExtension):
+    """The live part of the attack mode."""
+
+    def __init__(self, run: RunState) -> None:
+        super().__init__(run)
+        self._spec: str = self.options["attack_the_network"]
+        run.warn(check_and_describe(self._spec, run.proposed_settings), ATTACKS)
+
+    @classmethod
+    def configure(cls, config: PeerConfig) -> PeerConfig:
+        make_attack(config.options["attack_the_network"])  # raises if the attack is unknown
+        return config
+
+    def on_learner_built(self, prepared: Prepared, learner: Learner) -> Prepared:
+        run = self.run
+        assert run.recipe is not None
+        assert prepared.averaging is not None
+        with device_lock(learner):
+            run.forger = _make_attacker(self._spec, run.recipe, learner, prepared.averaging, run.config.training.seat)
+        return prepared
+
+
+EXTENSION = AttackMode

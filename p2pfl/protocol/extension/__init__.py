@@ -1,9 +1,10 @@
 """Defines the hooks through which an optional feature takes part in the protocol of a peer."""
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from p2pfl.protocol.messages import RunDescriptor
+from p2pfl.protocol.messages import ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Mixed
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
@@ -13,7 +14,7 @@ RoundDecision: TypeAlias = Literal["wait", "continue", "end"]
 
 
 class ProtocolExtension:
-    """The base class of optional features. Every hook does nothing by default, and none may perform I/O.
+    """The base class of an extension's `protocol.py`. Every hook is optional, and none may perform I/O.
 
     An extension is built from the peer's `PeerComponents`, through which it posts and reads notices.
     """
@@ -21,15 +22,23 @@ class ProtocolExtension:
     deadline: float | None = None  # the peer calls `poll` and `review_round` at this time at the latest
     delays_start = False  # whether this peer must not start the run yet
     waiting_reason = ""  # why the run has not started, for the timeout message
-    reviews_rounds = False  # whether each round ends only with the consent of `review_round`
+    reviews_rounds = False  # whether each synchronous round ends only with the consent of `review_round`
 
-    def accepts_model(self, prepared: Prepared) -> bool:
-        """Return whether a newly built model is still the required one."""
-        return True
+    def on_model_built(self, prepared: Prepared) -> Prepared | None:
+        """Return a new model, for example with further rounds in its `rules`, or None if it is no longer required."""
+        return prepared
 
-    def describe_run(self, running: RunDescriptor) -> RunDescriptor:
-        """Return the description of a run that this peer starts, with the extension's fields filled in."""
+    def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
+        """Return the announcement of this peer's model, with the extension's fields filled in."""
+        return ready
+
+    def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
+        """Return a run that this peer starts with the extension's fields filled in, or raise `UsageError`."""
         return running
+
+    def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
+        """Return effects, and whether the peer may leave the lobby. `members` is None if it joins the run late."""
+        return [], True
 
     def on_run_entered(self, context: RoundContext) -> None:
         """Called when the peer starts, joins or rejoins a run. A round under review has been discarded."""

@@ -8,14 +8,17 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from rich.console import Console
 
-from p2pfl.cli.output.printing import print_line, print_prose
+from p2pfl.cli.options.suggested_commands import alone_command
+from p2pfl.cli.output.printing import print_json, print_line, print_prose
 from p2pfl.cli.output.tables import number_column, print_table, text_column
+from p2pfl.cli.peer.start_extension import CommandExtension
+from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Verdict
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
 
 if TYPE_CHECKING:
-    from p2pfl.live.comparison import Comparison
+    from p2pfl.extensions.verdict.comparison import Comparison
     from p2pfl.live.result import Result
 
 _MAX_ALONE_S = 30.0  # a baseline that is expected to take longer is only trained on request
@@ -77,3 +80,33 @@ def print_verdict(console: Console, entry: Mapping[str, Any] | None, settings: M
         print_prose(console, f"To predict the other classes too, try --model auto{alternative}.")
     if verdict.command:
         print_line(console, f"to compare with training alone:  {verdict.command}")
+
+
+class VerdictReport(CommandExtension):
+    """The command part of the verdict."""
+
+    def __init__(self, options: StartOptions, console: Console) -> None:
+        super().__init__(options, console)
+        self._when: str = options.extensions["alone"]
+        options.extensions["alone"] = False if self._when == "no" else None  # the command trains alone, not the peer
+        options.resume |= self._when == "only"
+
+    def run_instead(self) -> bool:
+        if self._when == "only":
+            comparison, summary = self.peer.comparison(), RunFolder(self.folder).read_summary()
+            add_baseline(self.console, comparison, summary, self.folder)
+            print_json(summary) if self.options.json else print_verdict(self.console, summary.get("verdict"))
+        return self._when == "only"
+
+    def on_summary(self, summary: PeerSummary, result: "Result") -> None:
+        record_verdict(summary, result.verdict, alone_command(self.options.context, self.network, self.folder))
+
+    def after_run(self, summary: PeerSummary, result: "Result") -> None:
+        if result.verdict and result.mixed and wants_baseline(self._when, result):
+            add_baseline(self.console, self.peer.comparison(), summary, self.folder, self._when)
+
+    def print_result(self, summary: PeerSummary, result: "Result") -> None:
+        print_verdict(self.console, summary["verdict"], result.settings)
+
+
+EXTENSION = VerdictReport

@@ -5,31 +5,32 @@ peers that claim to be the opener, one that a member already follows wins, and o
 run's description then names the opener, so no later claim counts.
 """
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated
 
 import msgspec
 
 from p2pfl.events import Told
 from p2pfl.printable import format_names
+from p2pfl.protocol.extension import ProtocolExtension
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import ID_PREFIX_CHARS, MAX_MEMBERS, MemberRecord, Milliseconds, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, Mix, Prepare, Send, TrainRound
 from p2pfl.protocol.peer.components import PeerComponents
-from p2pfl.protocol.peer.extension import ProtocolExtension
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.seeds import derive_seed
-from p2pfl.types import PeerId, is_index
+from p2pfl.types import PeerId, RunOrder, RunStatus, is_index
 
 RUN_TOPIC = "run"
+SCORES, WAITING = "scores", "waiting for scores"  # topics on the notice board
 _POLL_INTERVAL_S = 0.25
 _SPREAD_S = 1.5  # time allowed for a claim or an order to reach the other members
 _MAX_SPREAD_S = 10.0  # the same while a member has not answered; the opener's order is dropped when the opener leaves
 _MAX_ABSENT = 200  # so that the opener's notice stays within the size limit
 _MAX_NAMES = 40  # in one message
-RunOrder: TypeAlias = Literal["", "held", "started", "ended"]
 
 
 class _RunNotice(msgspec.Struct, array_like=True):
@@ -45,17 +46,6 @@ class _RunNotice(msgspec.Struct, array_like=True):
     heard: RunOrder = ""  # that member's last order, which outlasts its notice
     is_ready: bool = False  # whether the author has built its model
     absent: dict[int, str] = {}  # from the opener: the partitions of departed members, with the start of their IDs
-
-
-@dataclass(frozen=True)
-class RunStatus:
-    """The state of a run that one member, the opener, starts and ends."""
-
-    state: RunOrder = ""  # empty for a run without an opener
-    opener: str = ""  # the opener's name, if it is known
-    is_opener: bool = False  # whether this peer may start and end the run
-    ready: tuple[str, ...] = ()  # the names of the peers that have built their model
-    unready: tuple[str, ...] = ()  # the names of the other peers that are present
 
 
 @dataclass(frozen=True)
@@ -96,10 +86,10 @@ class RunControl(ProtocolExtension):
         if self._own.order in ("held", "started"):
             self._own.order = order
 
-    def accepts_model(self, prepared: Prepared) -> bool:
-        return prepared.part == self.part
+    def on_model_built(self, prepared: Prepared) -> Prepared | None:
+        return prepared if prepared.part == self.part else None
 
-    def describe_run(self, running: RunDescriptor) -> RunDescriptor:
+    def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
         return msgspec.structs.replace(running, opener=self._own.opener)
 
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
@@ -264,3 +254,13 @@ def _decode(body: bytes) -> _RunNotice | None:
     with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return msgspec.msgpack.decode(body, type=_RunNotice)
     return None
+
+
+class SharedScores(ProtocolExtension):
+    """An extension that delays leaving if any member has announced scores."""
+
+    def __init__(self, components: PeerComponents) -> None:
+        self._notices = components.notices
+
+    def delays_leaving(self) -> bool:
+        return bool(self._notices.bodies(SCORES))

@@ -65,7 +65,7 @@ class Comparison:
 
     def score(self, learner: Learner | None, final: Vector, personalized: Vector | None) -> None:
         """Score the final models, if the learner has test samples. The learner ends with `final`."""
-        if self.config.untrained is None and not isinstance(self.config.training.model, LearnerBuilder):
+        if self.config.options["untrained"] is None and not isinstance(self.config.training.model, LearnerBuilder):
             return  # a custom module is only run for a verdict on request, since it may have hooks or other state
         if not isinstance(learner, TorchLearner) or not learner.training_examples or not learner.test_examples:
             return
@@ -91,16 +91,19 @@ class Comparison:
         if self._board is None or not self.has_averaged or self._has_trained_alone:
             return
         setup, recipe = self.config.training, build_network_recipe(self.settings)
-        init = setup.init if setup.init and setup.init.exists() and setup.check_initial_model(recipe)[0] else None
         if isinstance(setup.model, LearnerBuilder):
             model: nn.Module | Build = copy.copy(setup.model).__call__  # a plain function keeps the agreed schema
         else:
-            assert self.config.untrained is not None  # see `Peer`
-            model = copy_module(self.config.untrained)
-        prepared, learner = replace(setup, model=model, init=init, resumed=None).build(dict(self.settings))
+            model = copy_module(self.config.options["untrained"])
+        prepared, learner = replace(setup, model=model, resumed=None).build(dict(self.settings))
         assert isinstance(learner, TorchLearner)  # built from a module or a model name
-        if prepared.initial is not None and prepared.initial.load is not None:
-            prepared.initial.load(True)
+        if setup.init and setup.init.exists():
+            from p2pfl.extensions.initial_weights.live import check_initial_model, read_initial_weights
+
+            if check_initial_model(setup, recipe)[0]:
+                load = read_initial_weights(setup.init, learner, prepared, self.warn, may_send=False).load
+                assert load is not None
+                load(True)
         learner.remove_noise()
         try:
             train_alone(learner, recipe, self.rounds, stopped, on_round)

@@ -1,0 +1,19 @@
+"""Personalizes the final model, and compares it with a trivial baseline and with training alone."""
+
+from typing import Literal
+
+from p2pfl.recipe.extensions import ExtensionOption
+from p2pfl.recipe.settings import OUTPUT
+
+IS_ALWAYS_USED = True
+OPTIONS = (
+    ExtensionOption(
+        "alone",
+        Literal["auto", "yes", "no", "only"],
+        "auto",
+        "Whether to train a model on this peer's data only, for comparison: auto (if that takes less than about 30 s), "
+        "yes, no, or only (for the saved run in --out, without other peers).",
+        OUTPUT,
+        "WHEN",
+    ),
+)

@@ -1,0 +1,80 @@
+"""Personalizes a live peer's final model, and adds the verdict on its models to the result."""
+
+import asyncio
+import threading
+from dataclasses import replace
+
+from torch import nn
+
+from p2pfl.errors import UsageError
+from p2pfl.extensions.verdict.comparison import Comparison
+from p2pfl.learning.modules import copy_module
+from p2pfl.learning.training.fine_tuning import personalize
+from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.live.driver.driver import RunOutcome
+from p2pfl.live.extension import LiveExtension
+from p2pfl.live.final_model import may_fine_tune, record_model_source
+from p2pfl.live.result import Result
+from p2pfl.live.state.config import PeerConfig
+from p2pfl.runtime.tasks import run_with_graceful_stop
+from p2pfl.storage.run_layout import PERSONALIZED_DIR
+from p2pfl.vectors.layout import Vector, load_vector_into_module
+
+
+class VerdictExtension(LiveExtension):
+    """The live part of personalization and the verdict."""
+
+    comparison: Comparison  # set when the run ends
+    of_saved_run = Comparison.of_saved_run
+    _personalized: Vector | None = None
+    _outcome_text = ""
+
+    @classmethod
+    def configure(cls, config: PeerConfig) -> PeerConfig:
+        model, alone = config.training.model, config.options["alone"]
+        if alone and not isinstance(model, nn.Module | LearnerBuilder):
+            raise UsageError("alone=True cannot be used if model is a function. Pass a module or a model name.")
+        may_train_alone = alone or (alone is None and config.options["share_scores"])
+        untrained = copy_module(model) if may_train_alone and isinstance(model, nn.Module) else None
+        return replace(config, options={**config.options, "untrained": untrained})  # training alone starts from it
+
+    def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
+        run, is_trained = self.run, vector is not None and bool(self.run.history)
+        if vector is not None and is_trained and run.recipe and run.recipe.personalize and may_fine_tune(run, outcome):
+            self._personalized, self._outcome_text = self._personalize(vector, outcome.round)
+        has_averaged = run.counters.totals(run.isolation.mixed_rounds).mixed > 0
+        self.comparison = Comparison(run.config, run.settings, outcome.round, has_averaged, run.warn)
+        if vector is not None and is_trained and outcome.exception is None and run.driver.is_idle:
+            self.comparison.score(run.driver.learner, vector, self._personalized)
+
+    def _personalize(self, common: Vector, round: int) -> tuple[Vector | None, str]:
+        """Personalize and save the final model, and return it (or None) and a sentence for the user."""
+        config, learner, files = self.run.config, self.run.driver.learner, self.run.config.output.files
+        if not isinstance(learner, TorchLearner) or (vector := personalize(learner, common, round)) is None:
+            return None, "Not personalized: no gain was found on validation samples. Use the common model."
+        place = "Result.personalized"
+        if files is not None:
+            files.save_round_model(PERSONALIZED_DIR, vector, learner.layout, config.model_metadata(round))
+            if files.personalized_path.is_file():  # otherwise the failure has been reported
+                record_model_source(self.run, files.personalized_path)
+                place = str(files.personalized_path)
+        return vector, f"Personalizing lowered the validation loss. For data like this peer's, use {place}"
+
+    def on_result(self, result: Result) -> Result:
+        learner, module = self.run.driver.learner, None
+        if isinstance(learner, TorchLearner) and self._personalized is not None:
+            module = copy_module(learner.model).eval()
+            load_vector_into_module(module, learner.layout, self._personalized)
+        verdict = self.comparison.verdict()
+        return replace(result, personalized=module, personalization=self._outcome_text, verdict=verdict)
+
+    async def after_run(self, result: Result, stopped: threading.Event) -> Result:
+        if not self.options["alone"] or stopped.is_set() or result.verdict is None:
+            return result
+        with self.comparison.warning_on_error():
+            await run_with_graceful_stop(asyncio.to_thread(self.comparison.add_alone, stopped.is_set), stopped.set)
+        return replace(result, verdict=self.comparison.verdict() or result.verdict)
+
+
+EXTENSION = VerdictExtension

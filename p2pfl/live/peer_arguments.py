@@ -1,0 +1,102 @@
+"""Checks the arguments of `Peer` against each other, this machine and the run to resume."""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from p2pfl.data.sources.load import to_data
+from p2pfl.errors import UsageError
+from p2pfl.learning.devices import choose_device
+from p2pfl.learning.learner import DatasetLike
+from p2pfl.learning.modules import check_is_model
+from p2pfl.learning.step.loss import check_mixed_precision
+from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.live.access.config import ConnectionConfig
+from p2pfl.live.driver.learner_setup import Build
+from p2pfl.live.state.config import PeerConfig
+from p2pfl.network.addresses.interfaces import listening_hosts
+from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.recipe.read_options import ReadOptions
+from p2pfl.recipe.recipe import learning_rate_increase_warning
+from p2pfl.types import Seat, Setting
+
+
+def check_names(name: str, run_name: str) -> None:
+    """Raise `UsageError` if the name of the peer or of its run is invalid."""
+    if not name or len(name) > 64:
+        raise UsageError("the peer name must have 1 to 64 characters")
+    if run_name and not re.fullmatch(r"\w[\w.-]{0,47}", run_name):
+        raise UsageError(f"{run_name!r} is not a valid run name. Use up to 48 letters, digits, dots and hyphens.")
+
+
+def check_folder(out: Path | str | None, keep: str, *, resume: bool) -> None:
+    """Raise `UsageError` if an argument needs an output folder and there is none."""
+    if keep and out is None:
+        raise UsageError(f"keep = {keep} requires a folder for the saved models. Pass the folder as out.")
+    if resume and out is None:
+        raise UsageError("--resume requires --out, the folder of the run to resume")
+
+
+def check_interface(connection: ConnectionConfig) -> None:
+    """Raise `UsageError` if the peer would listen on an interface that does not exist."""
+    if connection.uses_http:
+        listening_hosts(connection.interface)
+
+
+def check_model(
+    model: nn.Module | Build | str, mixed_precision: str, *, reads_file: bool, has_training_objects: bool
+) -> None:
+    """Raise `UsageError` if an argument does not apply to this kind of model.
+
+    Args:
+        reads_file: Whether the data is given by name, or with options for reading a table.
+        has_training_objects: Whether the loss, the optimizer or the schedule is given as an object.
+    """
+    if mixed_precision and not isinstance(model, nn.Module | str):
+        raise UsageError("mixed_precision has no effect if model is a function. Pass it to TorchLearner there.")
+    if not isinstance(model, str):
+        if reads_file:
+            raise UsageError(
+                'a dataset name and table options can only be used with a model name such as "mlp". For a torch '
+                "module, pass tensors or a Dataset as train."
+            )
+        check_is_model(model)
+    elif has_training_objects:
+        raise UsageError(
+            "loss, optimizer and schedule objects cannot be used with a model name. Pass a torch module as model."
+        )
+    check_mixed_precision(mixed_precision, torch.float32)  # the model's dtype is checked when it is built
+
+
+def named_model_builder(
+    model: str, train: DatasetLike | str | None, test: DatasetLike | None, device: str, seat: Seat, options: ReadOptions
+) -> LearnerBuilder:
+    """Return a learner builder for a model given by name, with data given in memory or by name."""
+    if train is None:
+        raise UsageError('a model given by name requires training data. Pass it as train, for example "patients.csv".')
+    if isinstance(train, str) and test is not None:
+        raise UsageError(f"the dataset {train} provides its own test split. Remove the test argument.")
+    if not isinstance(train, str) and (unused := sorted(options.keys() - {"target", "task", "missing", "ignore"})):
+        raise UsageError(
+            f"{unused[0]} only applies to a dataset given by name, but train is already loaded. Pass {unused[0]} to "
+            "load_data instead."
+        )
+    data = train if isinstance(train, str) else to_data(train, test)
+    return LearnerBuilder(data=data, device=choose_device(device), seat=seat, own_model=model, options=options)
+
+
+def proposed_settings(
+    config: PeerConfig, required: dict[str, Setting], warn: Callable[[str], None]
+) -> dict[str, Setting]:
+    """Check the settings that the user requires, and return them together with those of the run to resume."""
+    checkpoint, files = config.checkpoint, config.output.files
+    settings = files.resume_settings(checkpoint, required) if checkpoint and files else required
+    recipe = build_network_recipe(settings)
+    if checkpoint is not None:
+        saved = build_network_recipe(checkpoint.settings)
+        if warning := learning_rate_increase_warning(saved, recipe, checkpoint.round):
+            warn(warning)
+    return settings
