@@ -64,6 +64,6 @@ def test_example_of_the_architecture_page_ends_the_run_of_all_members(live: Live
         (package / path).parent.mkdir(exist_ok=True)
         (package / path).write_text(source, encoding="utf-8")
     flags = ("--rounds", "50", "--alone", "no")
-    train_two_peers(live, "ab", package, (*flags, "--goal", "0"), flags)
+    train_two_peers(live, "ab", package, (*flags, "--time-limit", "0"), flags)
     summaries = [json.loads((tmp_path / name / "summary.json").read_text()) for name in "ab"]
-    assert [(summary["rounds"], summary["goal_reached"]) for summary in summaries] == [(4, True)] * 2
+    assert [(summary["rounds"], summary["time_is_up"]) for summary in summaries] == [(4, True)] * 2

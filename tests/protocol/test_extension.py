@@ -14,7 +14,7 @@ def run_with(build, **settings):
         node.core.attach(build)
     net.run()
     assert all(node.done is not None and not node.done.error for node in net.nodes)
-    return [[event for event in node.events if isinstance(event, RoundFinished)] for node in net.nodes]
+    return [node.find_events(RoundFinished) for node in net.nodes]
 
 
 def test_extension_pauses_a_run_and_ends_it_later() -> None:
