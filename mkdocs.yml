@@ -55,7 +55,6 @@ nav:
       - Get started:
           - guides/demos.md
           - guides/auto.md
-          - guides/notebook.md
           - guides/in_process.md
           - guides/web_page.md
       - Use your own model and data:
@@ -63,7 +62,6 @@ nav:
           - guides/custom_model.md
           - guides/initial_weights.md
           - guides/data_files.md
-          - guides/test_scores.md
           - guides/verdict.md
           - guides/images.md
           - guides/text.md
@@ -72,7 +70,6 @@ nav:
           - guides/use_model.md
       - Train on several machines:
           - guides/lan.md
-          - guides/peer_data.md
           - guides/multiple_sites.md
           - guides/keys.md
           - guides/service.md
@@ -84,7 +81,6 @@ nav:
           - guides/simulate.md
           - guides/analyze.md
           - guides/sweeps.md
-          - guides/recommend.md
           - guides/papers.md
       - Choose an algorithm:
           - guides/algorithms.md
@@ -94,19 +90,13 @@ nav:
       - Protect your data:
           - guides/differential_privacy.md
           - guides/privacy_budget.md
-          - guides/release_log.md
           - guides/audit.md
-          - guides/topology_leakage.md
           - guides/secure_aggregation.md
-          - guides/secure_statistics.md
           - guides/relay.md
       - Learn from data that other owners hold:
           - guides/grid.md
-          - guides/grid_publishing.md
-          - guides/grid_statistics.md
-          - guides/grid_proposals.md
-          - guides/grid_policies.md
-          - guides/grid_models.md
+          - guides/grid_owners.md
+          - guides/statistics.md
           - guides/fits.md
           - guides/remote_tensors.md
   - Concepts:
@@ -171,8 +161,6 @@ nav:
           - reference/python_api/schedules.md
       - Training and simulation:
           - reference/data_formats.md
-          - reference/preprocessing_file.md
-          - reference/schema_agreement.md
           - reference/pytorch.md
           - reference/training.md
           - reference/algorithm_interface.md

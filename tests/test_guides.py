@@ -35,7 +35,7 @@ T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[1]
 COMMAND_TIMEOUT_S = 8 * TIMEOUT_S
 # These guides build on each other, so they run in this order on the same machines.
-GRID_GUIDES = ("grid", "grid_publishing", "grid_statistics", "grid_proposals", "grid_policies", "grid_models")
+GRID_GUIDES = ("grid", "grid_owners", "statistics")
 # The README's first command starts with this prefix. The test removes it and runs the `p2pfl` under test instead.
 INSTALL_PREFIX = "python3 -m venv .venv && .venv/bin/pip install . && .venv/bin/"
 

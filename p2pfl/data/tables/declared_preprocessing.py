@@ -59,7 +59,7 @@ def declared_classes(preprocessing: Mapping[str, JSON]) -> tuple[str, ...]:
 def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
     """Read a preprocessing specification from a TOML file, or raise `DataError` if the file is invalid.
 
-    The format is described in docs/reference/preprocessing_file.md.
+    The format is described in docs/reference/data_formats.md.
     """
     try:
         text = read_text(file)

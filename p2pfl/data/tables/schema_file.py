@@ -1,6 +1,6 @@
 """Defines the schema of a table file: how a site's columns are read, named and used.
 
-Users write it as the TOML file of `--preparation`, or with flags. docs/reference/preprocessing_file.md has the format.
+Users write it as the TOML file of `--preparation`, or with flags. docs/reference/data_formats.md has the format.
 """
 
 import re
