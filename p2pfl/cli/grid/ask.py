@@ -52,6 +52,8 @@ def command(
 
     Requires at least 3 owners whose policies allow statistics, or fits for --fit. The owners use secure aggregation, so
     you receive only the result, and no participant sees the values of an individual owner.
+
+    If every participant has its own table and should receive the result, use `p2pfl statistics` instead.
     """
     request = fits.parse_fit_options(fit, formula, times, save, has_columns=bool(columns or bins))
     key_ring = resolve_key_ring(network, None)

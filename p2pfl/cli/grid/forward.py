@@ -37,6 +37,8 @@ def command(
     Choose the port with --port, and add --announce if a router or Docker forwards it. Runs until you press Ctrl-C.
     Creates a network if this machine has none and neither --join nor --peer is passed. The default name is
     HOST-forwarder.
+
+    Members must be online at the same time. If they never are, use `p2pfl relay` instead.
     """
     from p2pfl.grid.node.serving import forwarding_member, serve
     from p2pfl.storage.keys.network_keys import create_network, networks

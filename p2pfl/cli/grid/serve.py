@@ -50,6 +50,8 @@ def command(
 
     Runs until you press Ctrl-C. While it is running, you can publish data and decide on requests on its web page or in
     another terminal.
+
+    To see this machine's peers and saved runs in the browser, use `p2pfl page`.
     """
     console = printing.console(json)
     check_page_options(page, no_page, allow_host)

@@ -80,7 +80,8 @@ def command(
 ) -> None:
     """Show this machine's running peers (including services), saved runs and networks in the browser.
 
-    Under "Data and networks" you can publish data, approve or deny requests, and train on other members' data.
+    Under "Data and networks" you can publish data, approve or deny requests, and train on other members' data. To keep
+    published data available without this command, for example as a service, use `p2pfl serve`.
 
     The command runs until you press Ctrl-C. A page's address contains a secret token, so anyone who has the address can
     open the page. While the peer list is open in the browser, mDNS is used to discover peers of the networks whose key

@@ -30,7 +30,8 @@ SECURITY_NOTICE = (
 _MAX_PARAMETERS = 102_400  # the default model of `p2pfl start` has 101,770 parameters
 
 app = CommandApp(
-    help="Average the encrypted models of members that are never online at the same time.",
+    help="Average the encrypted models of members that are never online at the same time.\n\n"
+    "To connect members that are online together but cannot reach each other, use `p2pfl forward` instead.",
     epilog="Examples:\n\np2pfl relay\n\np2pfl relay --port 7480 --folder relay\n\n"
     "p2pfl relay average model.safetensors --at relay.example:7480 --members 3",
     invoke_without_command=True,

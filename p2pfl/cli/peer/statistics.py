@@ -83,6 +83,8 @@ def command(
     """Compute sums, means, histograms, regressions and survival curves over all peers' rows.
 
     Every peer runs this command with the same columns or the same fit, and its own data file. No row is revealed.
+
+    To query datasets that owners have published, without data of your own, use `p2pfl ask` instead.
     """
     console, column = printing.console(json), column or []
     request = fits.parse_fit_options(fit, formula, times, save, has_columns=bool(column or bins))
