@@ -91,7 +91,7 @@ _DATASETS = {
         "p2pfl. See its [source and license](../../p2pfl/data/sources/mnist10k.md).",
         [],
     ),
-    "digits": ("1,797 handwritten digits of 8 × 8 pixels. The dataset requires scikit-learn, which provides it.", []),
+    "digits": ("1,797 handwritten digits of 8 × 8 pixels from scikit-learn, which the `digits` extra installs.", []),
     "quadratic": (
         "A synthetic optimization problem with a known optimum, for comparing runs with theory. In a simulation, "
         "`groups` defaults to the number of peers and `seed` to the seed of the run. See the "
