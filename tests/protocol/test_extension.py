@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from p2pfl.averaging.timetable import Timetable
 from p2pfl.events import RoundFinished
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from tests.support.virtual import network
 
 

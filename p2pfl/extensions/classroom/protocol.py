@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfl.events import Told
 from p2pfl.printable import format_names
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.table import display_names
 from p2pfl.protocol.messages import ID_PREFIX_CHARS, MAX_MEMBERS, MemberRecord, Milliseconds, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, Mix, Prepare, Send, TrainRound

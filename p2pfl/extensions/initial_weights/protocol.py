@@ -12,7 +12,7 @@ from msgspec import structs
 from p2pfl.errors import UsageError
 from p2pfl.events import Told, Warned
 from p2pfl.printable import printable
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, PERMISSION, InitialWeights
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, LoadInitialWeights

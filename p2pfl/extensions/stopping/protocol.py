@@ -21,7 +21,7 @@ from p2pfl.averaging.stopping import LOCAL, Losses, StoppingRule, reporting_seat
 from p2pfl.errors import ProtocolError
 from p2pfl.privacy.aggregation.differencing import DifferencingGuard
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumSender, SecureSumSpec, derive_masking
-from p2pfl.protocol.extension import ProtocolExtension, RoundDecision
+from p2pfl.protocol.extension.hooks import ProtocolExtension, RoundDecision
 from p2pfl.protocol.loss_reports import LOSS_BYTES, LOSS_TOPICS, VALIDATION_LOSS, LossReport, decode_report
 from p2pfl.protocol.membership.table import RoundView
 from p2pfl.protocol.messages import Extension

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import msgspec
 
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.detector import FailureDetector
 from p2pfl.protocol.membership.ledgers import LedgerTracker
 from p2pfl.protocol.membership.membership import MembershipLayer

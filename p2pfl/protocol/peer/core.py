@@ -13,7 +13,7 @@ from functools import partial
 from math import inf
 from typing import TypeVar
 
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
 from p2pfl.protocol.messages import AdmissionRecord, MemberRecord, ModelOffer, Settings, SignedLedgerHead
 from p2pfl.protocol.participant import (

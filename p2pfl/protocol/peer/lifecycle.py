@@ -16,7 +16,8 @@ events, member records and join requests.
 from collections.abc import Iterable, Sequence
 
 from p2pfl.events import Finished, Started, StateChanged, Warned
-from p2pfl.protocol.extension import ProtocolExtension, RoundReview
+from p2pfl.protocol.extension.hooks import ProtocolExtension
+from p2pfl.protocol.extension.review import RoundReview
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (

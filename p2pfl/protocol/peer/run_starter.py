@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.events import INCOMPATIBLE, Warned
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
     MAX_MESH_MEMBERS,

@@ -8,7 +8,7 @@ from math import inf
 from p2pfl.errors import UsageError
 from p2pfl.events import Warned
 from p2pfl.printable import format_names
-from p2pfl.protocol.extension import ProtocolExtension
+from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.messages import MemberRecord, ModelReady, RunDescriptor, Settings
 from p2pfl.protocol.participant import Prepare, PrepareDeferred
 from p2pfl.protocol.prepared import Prepared

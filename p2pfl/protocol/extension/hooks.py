@@ -1,0 +1,67 @@
+"""Defines the hooks through which an optional feature takes part in the protocol of a peer."""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, TypeAlias
+
+from p2pfl.protocol.messages import ModelReady, RunDescriptor
+from p2pfl.protocol.participant import Effect, Mixed
+from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.types import PeerId
+
+RoundDecision: TypeAlias = Literal["wait", "continue", "end"]
+
+
+class ProtocolExtension:
+    """The base class of an extension's `protocol.py`. Every hook is optional, and none may perform I/O.
+
+    An extension is built from the peer's `PeerComponents`, through which it posts and reads notices.
+    """
+
+    deadline: float | None = None  # the peer calls `poll` and `review_round` at this time at the latest
+    delays_start = False  # whether this peer must not start the run yet
+    waiting_reason = ""  # why the run has not started, for the timeout message
+    reviews_rounds = False  # whether each synchronous round ends only with the consent of `review_round`
+
+    def on_model_built(self, prepared: Prepared) -> Prepared | None:
+        """Return a new model, for example with further rounds in its `rules`, or None if it is no longer required."""
+        return prepared
+
+    def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
+        """Return the announcement of this peer's model, with the extension's fields filled in."""
+        return ready
+
+    def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
+        """Return a run that this peer starts with the extension's fields filled in, or raise `UsageError`."""
+        return running
+
+    def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
+        """Return effects, and whether the peer may leave the lobby. `members` is None if it joins the run late."""
+        return [], True
+
+    def on_run_entered(self, context: RoundContext) -> None:
+        """Called when the peer starts, joins or rejoins a run. A round under review has been discarded."""
+
+    def on_round_mixed(self, event: Mixed, now: float) -> None:
+        """Called with the averaged model of each round, if `reviews_rounds` is set."""
+
+    def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
+        """Decide whether the run continues after the averaged round. Called after each event until it decides."""
+        return [], "continue"
+
+    def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
+        """Called with each `Extension` message that the core does not know. The body is untrusted."""
+
+    def on_member_finished(self, peer: PeerId, rounds: int) -> None:
+        """Called when a member reports that it has finished the run."""
+
+    def on_disconnected(self, peer: PeerId) -> None:
+        """Called when the connection to a peer is lost."""
+
+    def delays_leaving(self) -> bool:
+        """Return whether the peer stays in the network after its run, until it receives `Stop`."""
+        return False
+
+    def poll(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Called after each event with its effects. Return the effects to execute, including the extension's own."""
+        return effects
