@@ -1,7 +1,7 @@
 """Summarizes the measured and predicted metrics of a single run as a nested dict or a readable table."""
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from p2pfl.analysis import consensus, measures, rates
 from p2pfl.analysis.loading.interface import Measured, is_simulated, peers_of, schedule_of, topology_label
@@ -12,6 +12,7 @@ from p2pfl.printable import pluralize
 if TYPE_CHECKING:
     import pandas as pd
 
+_Row: TypeAlias = tuple[str, str, str]  # metric name, measured value and comparison
 _ZERO_TOLERANCE = 1e-9  # a smaller rate is rounding error and counts as 0
 _MAX_DENSE_NODES = 1024  # limit for building the dense matrices that predict the contraction
 
@@ -86,8 +87,21 @@ def format_summary(facts: dict[str, Any]) -> "pd.DataFrame":
     """Format the result of `summarize_run` as a table of strings: metric name, measured value and comparison."""
     import pandas as pd
 
-    rows: list[tuple[str, str, str]] = []
-    accuracy, predicted, volume = facts["accuracy"], facts["predicted"], facts["volume"]
+    rows = _score_rows(facts) + _convergence_rows(facts)
+    if facts["predicted"]:
+        rows += _prediction_rows(facts["predicted"], facts["contraction"])
+    rows += _traffic_rows(facts)
+    if facts["heterogeneity"] and facts["measured_peers"] > 1:
+        rows += _heterogeneity_rows(facts["heterogeneity"])
+    for name, cost in (facts["to_target"] or {}).items():
+        cost_text = "–" if cost is None else f"{cost / 1e6:.3g} MB per peer" if name == "bytes" else f"{cost:.4g}"
+        rows.append((f"to the target: {name.replace('_s', ' s')}", cost_text, ""))
+    return pd.DataFrame(rows, columns=["", "measured", "for comparison"])
+
+
+def _score_rows(facts: dict[str, Any]) -> list[_Row]:
+    rows: list[_Row] = []
+    accuracy = facts["accuracy"]
     baseline_labels = {"alone": "each peer alone", "fedavg": "FedAvg", "pooled": "pooled data"}
     if accuracy:
         comparison = ", ".join(
@@ -111,6 +125,13 @@ def format_summary(facts: dict[str, Any]) -> "pd.DataFrame":
         rows.append(("accuracy of the averaged model", f"{100 * facts['mean_model_accuracy']:.1f} %", ""))
     if not accuracy and facts["test_loss"] is not None:
         rows.append(("test loss, mean over peers", f"{facts['test_loss']:.4g}", ""))
+    return rows
+
+
+def _convergence_rows(facts: dict[str, Any]) -> list[_Row]:
+    """Return the rows that show how close the models are to each other and to the optimum."""
+    rows: list[_Row] = []
+    predicted = facts["predicted"]
     if facts["consensus_distance"] is not None:
         rows.append(("consensus distance Ξ², last round", f"{facts['consensus_distance']:.3g}", ""))
     if facts["consensus_distance_settled"] is not None:
@@ -147,20 +168,27 @@ def format_summary(facts: dict[str, Any]) -> "pd.DataFrame":
                 "0 at an optimum of the training loss",
             )
         )
-    if predicted:
-        rows += _prediction_rows(predicted, facts["contraction"])
+    return rows
+
+
+def _traffic_rows(facts: dict[str, Any]) -> list[_Row]:
+    volume = facts["volume"]
     is_partial = facts["measured_peers"] < facts["peers"]
     senders = f"{facts['measured_peers']} of {facts['peers']}" if is_partial else "all"
     formula = f"peers × neighbors × parameters × {volume['number_bytes']} bytes"
     expected = f"{volume['analytic_per_round'] / 1e6:.3g} MB = {formula}" if volume["analytic_per_round"] else ""
     if is_partial and expected:
         expected += ", for all peers"
-    rows.append((f"sent in a round, by {senders}", f"{volume['per_round'] / 1e6:.3g} MB", expected))
+    rows = [(f"sent in a round, by {senders}", f"{volume['per_round'] / 1e6:.3g} MB", expected)]
     if volume["busiest"]:
         busiest = volume["busiest"]
         rows.append((f"sent by the busiest peer, {busiest['peer']}", f"{busiest['bytes'] / 1e6:.3g} MB", ""))
-    heterogeneity = facts["heterogeneity"] if facts["measured_peers"] > 1 else None
-    if heterogeneity and heterogeneity["total_variation"] is not None:
+    return rows
+
+
+def _heterogeneity_rows(heterogeneity: dict[str, Any]) -> list[_Row]:
+    rows: list[_Row] = []
+    if heterogeneity["total_variation"] is not None:
         rows.append(
             (
                 "labels: mean total variation",
@@ -169,21 +197,11 @@ def format_summary(facts: dict[str, Any]) -> "pd.DataFrame":
             )
         )
         rows.append(("labels: effective classes", f"{heterogeneity['effective_classes']:.2f}", "mean over peers"))
-    if heterogeneity:
-        rows.append(
-            (
-                "sizes: Gini",
-                f"{heterogeneity['gini']:.3f}",
-                "0 if all peers have equally many samples",
-            )
-        )
-    for name, cost in (facts["to_target"] or {}).items():
-        cost_text = "–" if cost is None else f"{cost / 1e6:.3g} MB per peer" if name == "bytes" else f"{cost:.4g}"
-        rows.append((f"to the target: {name.replace('_s', ' s')}", cost_text, ""))
-    return pd.DataFrame(rows, columns=["", "measured", "for comparison"])
+    rows.append(("sizes: Gini", f"{heterogeneity['gini']:.3f}", "0 if all peers have equally many samples"))
+    return rows
 
 
-def _prediction_rows(predicted: dict[str, Any], measured_contraction: float | None) -> list[tuple[str, str, str]]:
+def _prediction_rows(predicted: dict[str, Any], measured_contraction: float | None) -> list[_Row]:
     rows = []
     if predicted["spectral_gap"] is not None:
         singular = predicted["singular_gap"]

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -120,21 +121,8 @@ def simulate(
     if model is None and train is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
         file = Path(recipe) if isinstance(recipe, str | Path) else None
         check_default_model({**(recipe if isinstance(recipe, Mapping) else {}), **settings}, file)
-    custom_model = None if isinstance(model, str) else model
-    if custom_model is None and train is None and OWN in (full_recipe.model, full_recipe.data):
-        raise UsageError(
-            "this recipe was created with a Python object as its model or data, which a recipe cannot store. Pass "
-            "the object again as model= or train=."
-        )
-    problem = resolve(
-        full_recipe,
-        model=custom_model,
-        train=train,
-        test=test,
-        loss=None if isinstance(loss, str) else loss,
-        topology=None if isinstance(topology, str) else topology,
-        legacy=resume and folder is not None and is_legacy_run(folder),
-    )
+    is_legacy = resume and folder is not None and is_legacy_run(folder)
+    problem = _resolve_with_objects(full_recipe, model, train, test, loss, topology, legacy=is_legacy)
     metric_functions = (
         *load_custom_metrics(full_recipe.metrics),
         *load_custom_metrics(None if isinstance(metrics, str) else metrics),
@@ -148,15 +136,7 @@ def simulate(
             "lr_schedule=."
         )
     if say is not None:
-        if is_auto(full_recipe.model):
-            say(describe_choices(recipe_to_settings(problem.recipe)))
-        for title, text in summarize_table(problem.data):
-            say(f"{title}: {text}" if title else text)
-        if problem.data.preparation.get("kind") != "table":  # a table's summary already includes the notes
-            for note in problem.data.notes:
-                say(f"note: {note}")
-        if writers_note := mixed_writers(problem.data, problem.peers, full_recipe.alpha or None):
-            say(f"note: {writers_note}")
+        _report_setup(full_recipe, problem, say)
     options = SimulationOptions(
         folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
     )
@@ -164,16 +144,10 @@ def simulate(
     references = list(dict.fromkeys(references))
     # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
     # mistake a partial run for a complete one.
-
-    def stop() -> bool:
-        if not records or records[-1].stopped:
-            return False
-        for record in records:
-            record.stop()
-        return True
-
     interrupt_handler = (
-        nullcontext() if stopped is not None or folder is None else handle_interrupts(stop, say, _STOPPING_MESSAGE)
+        nullcontext()
+        if stopped is not None or folder is None
+        else handle_interrupts(partial(_stop_runs, records), say, _STOPPING_MESSAGE)
     )
     with lock_run_folder(folder):
         if folder is not None and not resume and (folder / EVENTS_FILE).exists():
@@ -224,6 +198,56 @@ def _read_saved_recipe(folder: Path | None) -> Recipe:
     if not (folder / RECIPE_FILE).exists():
         raise UsageError(f"cannot resume a run from {folder}, because the folder does not contain a {RECIPE_FILE}")
     return read_recipe(folder / RECIPE_FILE)
+
+
+def _resolve_with_objects(
+    recipe: Recipe,
+    model: nn.Module | Builder | str | None,
+    train: DatasetLike | None,
+    test: DatasetLike | None,
+    loss: Loss | str | None,
+    topology: TopologyLike | None,
+    *,
+    legacy: bool,
+) -> Problem:
+    """Resolve a recipe with the arguments that are Python objects. The recipe already contains those given by name."""
+    custom_model = None if isinstance(model, str) else model
+    if custom_model is None and train is None and OWN in (recipe.model, recipe.data):
+        raise UsageError(
+            "this recipe was created with a Python object as its model or data, which a recipe cannot store. Pass "
+            "the object again as model= or train=."
+        )
+    return resolve(
+        recipe,
+        model=custom_model,
+        train=train,
+        test=test,
+        loss=None if isinstance(loss, str) else loss,
+        topology=None if isinstance(topology, str) else topology,
+        legacy=legacy,
+    )
+
+
+def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None]) -> None:
+    """Report the settings that `auto` chose, and how the data was read and split."""
+    if is_auto(requested.model):
+        say(describe_choices(recipe_to_settings(problem.recipe)))
+    for title, text in summarize_table(problem.data):
+        say(f"{title}: {text}" if title else text)
+    if problem.data.preparation.get("kind") != "table":  # a table's summary already includes the notes
+        for note in problem.data.notes:
+            say(f"note: {note}")
+    if writers_note := mixed_writers(problem.data, problem.peers, requested.alpha or None):
+        say(f"note: {writers_note}")
+
+
+def _stop_runs(records: Sequence[SimulationRecorder]) -> bool:
+    """Ask the runs to stop after the current round. Return False if none has started, or if they were already asked."""
+    if not records or records[-1].stopped:
+        return False
+    for record in records:
+        record.stop()
+    return True
 
 
 def _run_baselines(

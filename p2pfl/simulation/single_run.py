@@ -25,7 +25,7 @@ from p2pfl.simulation.baselines import drop_incomplete_baselines
 from p2pfl.simulation.early_stopping import run_supervised
 from p2pfl.simulation.engines import describe_engine_reason, is_built_in_engine, select_engine
 from p2pfl.simulation.event.engine import EventEngine
-from p2pfl.simulation.results.fine_tuning import fine_tune_models, personalize_models
+from p2pfl.simulation.results.fine_tuning import TunedModels, fine_tune_models, personalize_models
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
@@ -95,17 +95,7 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         if lr_warning := learning_rate_increase_warning(previous_recipe, problem.recipe, begin.round):
             record.warn(lr_warning)
     log_all_events = options.folder is not None and problem.peers * problem.recipe.rounds <= _MAX_LOGGED_PEER_ROUNDS
-    if options.engine is not None:
-        engine, name, engine_reason = options.engine, type(options.engine).__name__, "given"
-        unsupported_reason = engine.objection(problem)
-        if unsupported_reason:
-            raise UsageError(f"the {name} engine cannot run this simulation: {unsupported_reason}")
-    else:
-        engine, name, engine_reason = select_engine(
-            problem, sink=record.take if log_all_events else None, address=options.address
-        )
-    if options.log is not None and not options.baseline:
-        options.log(f"using the {name} engine: {describe_engine_reason(engine_reason)}")
+    engine, name, engine_reason = _choose_engine(problem, options, record if log_all_events else None)
     is_replay = (
         isinstance(engine, EventEngine) and read_replay_position(begin.memory, problem.recipe.rounds) is not None
     )
@@ -160,12 +150,7 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
     )
     if previous_summary.get("references"):
         summary["references"] = previous_summary["references"]
-    tuned = fine_tune_models(problem, ending.vectors, layout, ending.round) if problem.recipe.tune else None
-    summary["tuned"] = None if tuned is None else fine_tuned_metrics(tuned.evaluations)
-    personalized: dict[int, torch.Tensor] = {}
-    if problem.recipe.personalize:
-        personalized = personalize_models(problem, ending.vectors, layout, ending.round)
-        summary["personalization"] = describe_personalization([problem.names[i] for i in personalized], problem.peers)
+    tuned, personalized = _adapt_to_local_data(problem, ending, layout, summary)
     final: Mapping[str, Any] = summary
     if options.folder is not None and begin.round and not record.rounds:
         final = _summary_without_new_rounds(
@@ -207,6 +192,37 @@ def load_run_missing_baselines(
             f"run: {' and '.join(missing)}"
         )
     return SimulatedRun(problem, summary, begin.vectors, layout, options.folder, record)
+
+
+def _choose_engine(
+    problem: Problem, options: SimulationOptions, event_log: SimulationRecorder | None
+) -> tuple[Engine, str, str]:
+    """Return the engine, its name and the reason for the choice. `event_log` receives the event engine's events."""
+    if options.engine is not None:
+        engine, name, reason = options.engine, type(options.engine).__name__, "given"
+        unsupported_reason = engine.objection(problem)
+        if unsupported_reason:
+            raise UsageError(f"the {name} engine cannot run this simulation: {unsupported_reason}")
+    else:
+        engine, name, reason = select_engine(
+            problem, sink=None if event_log is None else event_log.take, address=options.address
+        )
+    if options.log is not None and not options.baseline:
+        options.log(f"using the {name} engine: {describe_engine_reason(reason)}")
+    return engine, name, reason
+
+
+def _adapt_to_local_data(
+    problem: Problem, ending: FinalState, layout: ModelLayout, summary: SimulationSummary
+) -> tuple[TunedModels | None, dict[int, torch.Tensor]]:
+    """Return the fine-tuned and the personalized models that the recipe asks for, and describe them in `summary`."""
+    tuned = fine_tune_models(problem, ending.vectors, layout, ending.round) if problem.recipe.tune else None
+    summary["tuned"] = None if tuned is None else fine_tuned_metrics(tuned.evaluations)
+    personalized: dict[int, torch.Tensor] = {}
+    if problem.recipe.personalize:
+        personalized = personalize_models(problem, ending.vectors, layout, ending.round)
+        summary["personalization"] = describe_personalization([problem.names[i] for i in personalized], problem.peers)
+    return tuned, personalized
 
 
 def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple[Problem, list[str]]:

@@ -301,20 +301,46 @@ def _save_plot(prediction: "Prediction", file: Path, width: float | None) -> Non
 
 
 def _print_prediction(summary: dict[str, Any], prediction: "Prediction", model_bytes: int, console: Console) -> None:
-    from p2pfl.graphs.named import is_generator_spec
-
     period = summary["period"]
     period_text = {1: "", None: ", new random graph in each round"}.get(period, f", repeats after {period} rounds")
     console.print(f"{summary['name']}: {pluralize(summary['peers'], 'peer')}{period_text}", style="bold")
+    rows = _graph_rows(summary) | _consensus_rows(summary, prediction)
+    busiest = printing.format_bytes(round(summary["busiest_peer_bytes_per_round"]))
+    cost = f"{printing.format_bytes(round(summary['bytes_per_round']))} in total, {busiest} from the busiest peer"
+    rows["traffic per round"] = f"{cost} (model: {printing.format_bytes(model_bytes)})"
+    print_key_values(console, rows.items())
+    print_legend(console, rows)
+    if not prediction.doubly_stochastic:
+        from p2pfl.graphs.weighting import drift_warning
+
+        console.print(
+            f"The mixing matrix is not doubly stochastic: {drift_warning(prediction.schedule)}.", style="yellow"
+        )
+    if summary["left_out"]:
+        console.print(
+            f"Not computed, because it would take minutes at this size: {', '.join(summary['left_out'])}", style="dim"
+        )
+
+
+def _graph_rows(summary: dict[str, Any]) -> dict[str, str]:
+    period = summary["period"]
     rows: dict[str, str] = {}
     per_round = "" if period == 1 else " per round"
     edge_label = "directed edges" if summary["directed"] else "edges"
-    is_estimated = summary["gaps_how"] == "monte carlo"
     rows[edge_label + per_round] = f"{format_number(summary['edges'])}{'' if period else ', mean of 40 rounds'}"
     rows["degree"] = f"{format_range(summary['degree'])} models received per peer per round"
     if period:
         diameter_note = "" if period == 1 else ", using the edges of all rounds"
         rows["diameter"] = f"{format_number(summary['diameter'])}{diameter_note}"
+    return rows
+
+
+def _consensus_rows(summary: dict[str, Any], prediction: "Prediction") -> dict[str, str]:
+    """Return the rows that show how fast and how closely the peers reach consensus."""
+    from p2pfl.graphs.named import is_generator_spec
+
+    rows: dict[str, str] = {}
+    is_estimated = summary["gaps_how"] == "monte carlo"
     mean_square = ", estimated from the mean squared contraction" if is_estimated else ""
     gaps = (
         f"{format_number(summary['spectral_gap'])} from eigenvalues, {format_number(summary['singular_gap'])} from "
@@ -347,21 +373,7 @@ def _print_prediction(summary: dict[str, Any], prediction: "Prediction", model_b
     never = unknown if "exact_rounds" in summary["left_out"] else "never"
     never += f" (after {finite_rounds} with --mixing finite-time)" if summary["finite_time_serves"] else ""
     rows["exact consensus"] = never if exact_rounds is None else f"after {pluralize(exact_rounds, 'round')}"
-    busiest = printing.format_bytes(round(summary["busiest_peer_bytes_per_round"]))
-    cost = f"{printing.format_bytes(round(summary['bytes_per_round']))} in total, {busiest} from the busiest peer"
-    rows["traffic per round"] = f"{cost} (model: {printing.format_bytes(model_bytes)})"
-    print_key_values(console, rows.items())
-    print_legend(console, rows)
-    if not prediction.doubly_stochastic:
-        from p2pfl.graphs.weighting import drift_warning
-
-        console.print(
-            f"The mixing matrix is not doubly stochastic: {drift_warning(prediction.schedule)}.", style="yellow"
-        )
-    if summary["left_out"]:
-        console.print(
-            f"Not computed, because it would take minutes at this size: {', '.join(summary['left_out'])}", style="dim"
-        )
+    return rows
 
 
 def print_legend(console: Console, labels: Iterable[object]) -> None:

@@ -144,6 +144,52 @@ def _apply_pending_updates(handle: TensorHandle) -> None:
 
 def _dispatch(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Queue an operation on the workers that store its input tensors, or run it directly if they are local."""
+    key, inputs, numbers, has_local = _scan_arguments(func, args, kwargs)
+    placement, location = _common_location(inputs)
+    if location is None:
+        return _run_locally(func, args, kwargs, None if has_local else placement)
+    if func in _ALIAS_OPS:
+        return RemoteTensor(inputs[0])
+    if has_local:
+        operation_name(func)  # report an unsupported operation before any other error
+        remote_args = [_send_scalar_argument(value, func, location) for value in args]
+        return _dispatch(
+            func, remote_args, {name: _send_scalar_argument(value, func, location) for name, value in kwargs.items()}
+        )
+    cached = OPERATION_CACHE.get(key)
+    if cached is None:
+        cached = add_to_cache(key, func, args, kwargs, tuple(handle.kind for handle in inputs), numbers)
+    ids = tuple([handle.id for handle in inputs])
+    if cached.is_in_place:
+        inputs[0].known = None
+        for worker in location.workers:
+            worker.queue_call(cached.template, ids, (), tuple(numbers))
+        return args[0]
+    result_handles = [
+        None if kind is None else TensorHandle(kind, location, new_tensor_id(), None, placement)
+        for kind in cached.result_types
+    ]
+    outputs = tuple([0 if handle is None else handle.id for handle in result_handles])
+    for worker in location.workers:
+        worker.queue_call(cached.template, ids, outputs, tuple(numbers))
+    if isinstance(location, RemoteWorkerGroup) and placement is None:
+        location.recent_scalars.extend(
+            weakref.ref(handle) for handle in result_handles if handle is not None and handle.kind.is_float_scalar
+        )
+    if cached.container_type is None:
+        (handle,) = result_handles
+        assert handle is not None
+        return RemoteTensor(handle)
+    return cached.container_type([None if handle is None else RemoteTensor(handle) for handle in result_handles])
+
+
+def _scan_arguments(
+    func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[tuple[object, ...], list[TensorHandle], list[float], bool]:
+    """Return a call's key in `OPERATION_CACHE`, its remote tensors, its floats, and whether it has a plain tensor.
+
+    This runs for every operation, so it makes a single pass over the arguments.
+    """
     key: list[object] = [id(func)]  # PyTorch never frees operations, and hashing them is slow
     inputs: list[TensorHandle] = []
     nested: list[TensorHandle] = []
@@ -178,43 +224,7 @@ def _dispatch(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any]) 
             has_local = True
         else:
             key.append(value)
-    inputs += nested
-    placement, location = _common_location(inputs)
-    if location is None:
-        return _run_locally(func, args, kwargs, None if has_local else placement)
-    if func in _ALIAS_OPS:
-        return RemoteTensor(inputs[0])
-    if has_local:
-        operation_name(func)  # report an unsupported operation before any other error
-        remote_args = [_send_scalar_argument(value, func, location) for value in args]
-        return _dispatch(
-            func, remote_args, {name: _send_scalar_argument(value, func, location) for name, value in kwargs.items()}
-        )
-    cached = OPERATION_CACHE.get(tuple(key))
-    if cached is None:
-        cached = add_to_cache(tuple(key), func, args, kwargs, tuple(handle.kind for handle in inputs), numbers)
-    ids = tuple([handle.id for handle in inputs])
-    if cached.is_in_place:
-        inputs[0].known = None
-        for worker in location.workers:
-            worker.queue_call(cached.template, ids, (), tuple(numbers))
-        return args[0]
-    result_handles = [
-        None if kind is None else TensorHandle(kind, location, new_tensor_id(), None, placement)
-        for kind in cached.result_types
-    ]
-    outputs = tuple([0 if handle is None else handle.id for handle in result_handles])
-    for worker in location.workers:
-        worker.queue_call(cached.template, ids, outputs, tuple(numbers))
-    if isinstance(location, RemoteWorkerGroup) and placement is None:
-        location.recent_scalars.extend(
-            weakref.ref(handle) for handle in result_handles if handle is not None and handle.kind.is_float_scalar
-        )
-    if cached.container_type is None:
-        (handle,) = result_handles
-        assert handle is not None
-        return RemoteTensor(handle)
-    return cached.container_type([None if handle is None else RemoteTensor(handle) for handle in result_handles])
+    return tuple(key), inputs + nested, numbers, has_local
 
 
 def _common_location(inputs: Sequence[TensorHandle]) -> tuple[Placement | None, Location | None]:

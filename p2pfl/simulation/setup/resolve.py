@@ -1,7 +1,7 @@
 """Resolves a recipe into a simulation problem: dataset, partitions, test set, model and topologies."""
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from p2pfl.data.from_python import to_zero_based_classes, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import load_data, to_data
+from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.data.tables.decoding import is_table
 from p2pfl.data.tables.schema_file import NO_GROUP
 from p2pfl.data.text.reading import parse_text_source
@@ -88,28 +89,11 @@ def resolve(
         RecipeError: Settings conflict, or the algorithm does not support the topology.
         DataError, ModelError, TopologyError: The dataset, model or topology is invalid.
     """
-    if recipe.rounds < 1:
-        raise RecipeError(
-            "rounds = 0 means training until stopped, which simulations do not support. Set rounds to at least 1."
-        )
-    if test is not None and train is None:
-        raise RecipeError("test= was passed without train=. Pass both, or select a dataset by name with data=.")
-    if model is not None:
-        check_is_model(model)
-    replaced = {"model": model is not None, "data": train is not None}
-    check_simulation_size(
-        {key: value for key, value in msgspec.structs.asdict(recipe).items() if not replaced.get(key)}
-    )
+    _check_arguments(recipe, model, train, test)
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
     recipe, data = _resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy)
-    if is_auto(recipe.model):
-        profile = data_profile(data) if model is None else None
-        recipe = build_run_recipe(resolve_auto(recipe_to_settings(recipe), profile, recipe.peers))
-    recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
-    data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
-    if loader_note := batch_size_note(data.train, recipe.batch_size):
-        data = replace(data, notes=(*data.notes, loader_note))
+    recipe, data = _complete_from_data(recipe, data, has_model=model is not None)
     schedule = schedule_of(recipe, custom_schedule)
     incompatibility = topology_incompatibility(recipe.method, schedule) if recipe.averages_models else ""
     if incompatibility:
@@ -148,11 +132,7 @@ def resolve(
             recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
     select_shared_tensors(layout, recipe.share, recipe.buffers)
     recipe = msgspec.structs.replace(recipe, topology=_topology_spec(recipe, custom_schedule))
-    # The test loss is a mean over samples. If peers with different partition sizes are weighted equally, the training
-    # objective has a different minimum than the test loss.
-    weights_match_samples = recipe.weighting == "examples" or len({len(part) for part in parts}) == 1
-    has_exact_objective = is_quadratic(recipe) and loss is None and weights_match_samples
-    objective = quadratic.exact_objective(data, partition.union_of_partitions(parts)) if has_exact_objective else None
+    objective = _exact_objective(recipe, data, parts) if loss is None else None
     return Problem(
         recipe,
         data,
@@ -169,6 +149,46 @@ def resolve(
         validation_parts=validation_parts,
         legacy=legacy,
     )
+
+
+def _check_arguments(
+    recipe: Recipe, model: nn.Module | Builder | None, train: DatasetLike | None, test: DatasetLike | None
+) -> None:
+    """Reject the mistakes that can be found without loading the data."""
+    if recipe.rounds < 1:
+        raise RecipeError(
+            "rounds = 0 means training until stopped, which simulations do not support. Set rounds to at least 1."
+        )
+    if test is not None and train is None:
+        raise RecipeError("test= was passed without train=. Pass both, or select a dataset by name with data=.")
+    if model is not None:
+        check_is_model(model)
+    replaced = {"model": model is not None, "data": train is not None}
+    check_simulation_size(
+        {key: value for key, value in msgspec.structs.asdict(recipe).items() if not replaced.get(key)}
+    )
+
+
+def _complete_from_data(recipe: Recipe, data: Data, *, has_model: bool) -> tuple[Recipe, Data]:
+    """Choose the settings that depend on the data, and fit a stream or DataLoader to the resulting batch size."""
+    if is_auto(recipe.model):
+        profile = None if has_model else data_profile(data)
+        recipe = build_run_recipe(resolve_auto(recipe_to_settings(recipe), profile, recipe.peers))
+    recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
+    data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
+    if loader_note := batch_size_note(data.train, recipe.batch_size):
+        data = replace(data, notes=(*data.notes, loader_note))
+    return recipe, data
+
+
+def _exact_objective(recipe: Recipe, data: Data, parts: Sequence[partition.Indices]) -> Objective | None:
+    """Return the training objective of quadratic data in closed form, or None if the run does not minimize one."""
+    # The test loss is a mean over samples. If peers with different partition sizes are weighted equally, the training
+    # objective has a different minimum than the test loss.
+    weights_match_samples = recipe.weighting == "examples" or len({len(part) for part in parts}) == 1
+    if not (is_quadratic(recipe) and weights_match_samples):
+        return None
+    return quadratic.exact_objective(data, partition.union_of_partitions(parts))
 
 
 def _resolve_loss(recipe: Recipe, loss: Loss | None) -> Loss | None:
