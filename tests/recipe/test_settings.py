@@ -20,11 +20,11 @@ import json, sys, types
 from pathlib import Path
 import p2pfl
 
-table = types.ModuleType("p2pfl.recipe.settings")
-sys.modules[table.__name__] = table
-source = (Path(p2pfl.__file__).parent / "recipe" / "settings.py").read_text(encoding="utf-8")
-field = """    warm_up: Annotated[_Count, SettingInfo("Rounds before averaging.", TRAINING, LIVE_COMMANDS)] = 3\\n"""
-exec(source.replace("    tune: Annotated[", field + "    tune: Annotated[", 1), vars(table))
+field = """    warm_up: Annotated[Count, SettingInfo("Rounds before averaging.", TRAINING, LIVE_COMMANDS)] = 3\\n"""
+for name in ("info", "network"):  # an ordinary import would first build the table from the unchanged file
+    module = sys.modules[f"p2pfl.recipe.settings.{name}"] = types.ModuleType(f"p2pfl.recipe.settings.{name}")
+    source = (Path(p2pfl.__file__).parent / "recipe" / "settings" / f"{name}.py").read_text(encoding="utf-8")
+    exec(source.replace("    tune: Annotated[", field + "    tune: Annotated[", 1), vars(module))
 
 from typer.main import get_command
 from p2pfl.cli import app

@@ -1,0 +1,84 @@
+"""Defines every setting of a run, with its type, bounds, default, help text and command-line flag.
+
+`p2pfl.Recipe`, the command-line flags, the TOML template of `p2pfl recipe new` and their validation are all derived
+from this table. To add a setting, add a field in `network` or `run`, and read it where it takes effect.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from p2pfl.recipe.settings.info import (
+    ATTACK,
+    AVERAGING,
+    DATA,
+    MAX_COUNT,
+    MAX_SEED,
+    NETWORK,
+    PRIVACY,
+    SIMULATOR,
+    TRAINING,
+    SettingInfo,
+)
+from p2pfl.recipe.settings.network import NetworkSettings
+from p2pfl.recipe.settings.run import RunSettings
+from p2pfl.types import Setting
+
+__all__ = [
+    "ATTACK",
+    "AVERAGING",
+    "DATA",
+    "MAX_COUNT",
+    "MAX_SEED",
+    "NETWORK",
+    "PRIVACY",
+    "SETTINGS",
+    "SIMULATOR",
+    "TRAINING",
+    "NetworkSettings",
+    "RunSettings",
+    "SettingDefinition",
+    "SettingInfo",
+    "drop_new_defaults",
+    "settings_in_group",
+]
+
+
+@dataclass(frozen=True)
+class SettingDefinition:
+    """The definition of one setting: its name, type, default value and metadata.
+
+    `kind` is str, int, float, bool or a `Literal` of strings.
+    """
+
+    name: str
+    kind: Any
+    default: Setting
+    about: SettingInfo
+
+
+def _collect_definitions(settings: type[msgspec.Struct]) -> dict[str, SettingDefinition]:
+    definitions = {}
+    for field in msgspec.structs.fields(settings):
+        about = next(annotation for annotation in field.type.__metadata__ if isinstance(annotation, SettingInfo))
+        definitions[field.name] = SettingDefinition(field.name, field.type.__origin__, field.default, about)
+    return definitions
+
+
+SETTINGS: Mapping[str, SettingDefinition] = _collect_definitions(RunSettings)
+
+
+def drop_new_defaults(settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """Drop settings added after release 0.1.0 that have their default value, for compatibility with older peers."""
+    return {
+        name: value
+        for name, value in settings.items()
+        if not (SETTINGS[name].about.since and value == SETTINGS[name].default)
+    }
+
+
+def settings_in_group(group: str) -> tuple[str, ...]:
+    """Return the names of all settings that are listed under the given help heading."""
+    return tuple(name for name, entry in SETTINGS.items() if entry.about.group == group)
