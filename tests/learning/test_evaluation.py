@@ -16,6 +16,7 @@ from p2pfl.data.from_python import to_examples
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.step.evaluation import Evaluator
 from p2pfl.learning.step.loss import BatchLoss
+from p2pfl.learning.training.torch_learner import TorchLearner
 
 CONFIDENT = 20.0 * torch.eye(4)  # logits that confidently predict one of four classes
 
@@ -105,6 +106,89 @@ def test_accuracy_skips_ignored_targets(spelling: str, ignored: int) -> None:
         evaluation = evaluate(Echo(), data, loss)
         assert evaluation.accuracy == 0.75
         assert evaluation.loss == pytest.approx(float(loss(*data)))
+
+
+class CountingLoss:
+    """A loss that records for each call whether it computes gradients."""
+
+    def __init__(self, loss: Any) -> None:
+        self.loss, self.calls = loss, []
+
+    def __call__(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        self.calls.append(outputs.requires_grad)
+        return self.loss(outputs, targets)
+
+
+def evaluator_of(data: Any, loss: Any, model: nn.Module | None = None) -> Evaluator:
+    """Return an evaluator that scores two samples at a time."""
+    return Evaluator(BatchLoss(model or Echo(), loss), to_examples("test", data), 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("loss", "predicted", "targets", "accuracy"),
+    [
+        pytest.param(cross_entropy, [1, 2, 3, 3, 0, 1], [1, 2, 3, 1, 0, 0], 4 / 6, id="plain"),
+        pytest.param(
+            partial(cross_entropy, ignore_index=0), [1, 2, 3, 3, 0, 1], [1, 2, 3, 1, 0, 2], 3 / 5, id="ignored last"
+        ),
+        pytest.param(
+            partial(next_word_loss, ignore_index=0),
+            [[2, 3, 0]] * 6,
+            [[1, 2, 3]] * 4 + [[1, 3, 0]] * 2,
+            8 / 10,
+            id="shifted",
+        ),
+        pytest.param(lambda out, y: (out.sum(1) - y).square().mean(), [0] * 6, [0, 3] * 3, None, id="no classes"),
+    ],
+)
+def test_loss_is_probed_only_in_first_evaluation(loss: Any, predicted: Any, targets: Any, accuracy: float) -> None:
+    counting = CountingLoss(loss)
+    evaluator = evaluator_of((CONFIDENT[torch.tensor(predicted)], torch.tensor(targets)), counting)
+    first = evaluator({})
+    assert (first.accuracy, counting.calls.count(True)) == (accuracy, 3)
+    counting.calls.clear()
+    assert evaluator({}) == first
+    assert counting.calls == [False] * 3
+
+
+def test_learner_probes_loss_only_in_first_round() -> None:
+    loss, data = CountingLoss(cross_entropy), (CONFIDENT, torch.arange(4))
+    learner = TorchLearner(nn.Linear(4, 4), data, data, loss=loss, steps=1)
+    validation, calls_with_gradients = to_examples("test", (CONFIDENT[:3], torch.arange(3))), []
+    for round in range(3):
+        learner.train(round, None, lambda: False)
+        loss.calls.clear()
+        assert learner.evaluate().accuracy == float((learner.model(CONFIDENT).argmax(1) == data[1]).float().mean())
+        learner.validate(validation)
+        learner.own_loss()
+        calls_with_gradients.append(loss.calls.count(True))
+    assert calls_with_gradients == [3, 0, 0]
+
+
+def test_changed_targets_are_probed_again() -> None:
+    step = BatchLoss(Echo(), partial(cross_entropy, ignore_index=0))
+    for targets, accuracy in (([1, 3], 0.5), ([1, 0], 1.0)):
+        assert Evaluator(step, Examples(CONFIDENT[[1, 2]], torch.tensor(targets)), 2)({}).accuracy == accuracy
+
+
+def test_loss_that_skips_positions_keeps_its_accuracy() -> None:
+    data = CONFIDENT[torch.tensor([[0, 1, 2]] * 2)], torch.ones(2, 3, dtype=torch.int64)
+    evaluator = evaluator_of(data, lambda out, y: token_loss(out[:, 1:], y[:, 1:]))
+    assert [evaluator({}).accuracy for _ in range(2)] == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("first_scale", [0.0, math.nan])
+def test_probe_is_repeated_after_loss_with_degenerate_weights(first_scale: float) -> None:
+    scale = torch.tensor(first_scale)
+    evaluator = evaluator_of((CONFIDENT, torch.tensor([0, 1, 2, 0])), lambda out, y: cross_entropy(scale * out, y))
+    evaluator({})
+    scale.fill_(1.0)
+    assert evaluator({}).accuracy == 0.75
+
+
+def test_random_loss_is_equal_in_first_and_later_evaluations() -> None:
+    evaluator = evaluator_of((CONFIDENT, torch.arange(4)), lambda out, y: cross_entropy(out, y) + torch.rand(()))
+    assert evaluator({}) == evaluator({})
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,10 @@
 """Counts the correct predictions of a classifier, at exactly the positions that its loss scores."""
 
+import hashlib
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -11,10 +13,16 @@ from p2pfl.data.examples import NO_CLASS
 from p2pfl.data.model_call import extract_logits
 from p2pfl.data.nested import map_tensors, tensors_in
 from p2pfl.learning.learner import as_class_indices
+from p2pfl.learning.modules import preserve_rng_state
 from p2pfl.learning.step.loss import BatchLoss
 
 _LOSS_TOLERANCE = 0.05  # relative tolerance for recognizing a loss as the cross-entropy
 _MIN_AGREEMENT = 0.9  # fraction of the scored positions at which a loss must favor the target class
+_MAX_REMEMBERED_BATCHES = 4096  # per loss, since a stream may never repeat a batch
+
+# What probing found for each loss and batch: the alignments that the loss scores, by index, with the classes that it
+# ignores. One batch cannot stand for the others, because it may lack the ignored class.
+_FINDINGS: WeakKeyDictionary[BatchLoss, dict[bytes, dict[int, list[int]]]] = WeakKeyDictionary()
 
 
 class ClassScores(NamedTuple):
@@ -26,41 +34,53 @@ class ClassScores(NamedTuple):
 
 
 class _Alignment(NamedTuple):
-    """One way to read logits: the dimension of the classes, and the target class for each remaining position."""
+    """One way to read an output as logits: the dimension of the classes, and the target class at each position."""
 
+    logits: torch.Tensor
     dim: int
     classes: torch.Tensor
 
+    def ignoring(self, ignored: Sequence[int]) -> "_Alignment":
+        classes = self.classes
+        for index in ignored:
+            classes = torch.where(classes == index, NO_CLASS, classes)
+        return self._replace(classes=classes)
 
-def score_classes(step: BatchLoss, outputs: Any, targets: Any, loss: float) -> ClassScores | None:
+
+def score_classes(
+    step: BatchLoss, outputs: Any, targets: Any, loss: float, batch_index: int | None = None
+) -> ClassScores | None:
     """Compare a batch's predicted classes with its targets, or return None if the task is not classification.
 
     Args:
         loss: The loss of the batch, which shows how a model that computes its own loss reads the targets.
+        batch_index: The batch's position in an evaluation. If given, a custom loss is probed only the first time that
+            this batch is scored.
     """
     if not isinstance(targets, torch.Tensor) or targets.is_floating_point() or targets.is_complex():
         return None
-    logits, alignments = _find_logits(step, outputs, targets)
+    # A loss that uses diverged weights reveals nothing about later models.
+    alignments = _find_alignments(step, outputs, targets, batch_index if math.isfinite(loss) else None)
     is_default_loss = step.loss is None and not step.passes_targets
-    if logits is None or not alignments:
+    if not alignments:
         return None
     chosen, is_entropy = alignments[0], is_default_loss
     if chosen.classes.ndim > 1 and not is_default_loss:
-        distances = [abs(_cross_entropy(logits, alignment) - loss) for alignment in alignments]
+        distances = [abs(_cross_entropy(alignment) - loss) for alignment in alignments]
         chosen = alignments[distances.index(min(distances))]
         is_entropy = min(distances) <= _LOSS_TOLERANCE * abs(loss) + 1e-6
         if not is_entropy and len(alignments) > 1 and (chosen.classes != NO_CLASS).any():
             return None
     return ClassScores(
-        int((logits.argmax(chosen.dim) == chosen.classes).sum()),
+        int((chosen.logits.argmax(chosen.dim) == chosen.classes).sum()),
         int((chosen.classes != NO_CLASS).sum()),
-        logits.shape[chosen.dim] if is_entropy and chosen.classes.ndim > 1 else 0,
+        chosen.logits.shape[chosen.dim] if is_entropy and chosen.classes.ndim > 1 else 0,
     )
 
 
 def _alignments(logits: torch.Tensor, targets: torch.Tensor) -> Iterator[_Alignment]:
     """Yield the readings that the shapes allow. A target that is not a valid class, such as 255, is not scored."""
-    candidates = []
+    candidates, targets = [], as_class_indices(logits, targets)
     if logits.ndim > 1 and logits.shape[:1] + logits.shape[2:] == targets.shape:
         candidates.append((1, targets))
     if logits.ndim == 3 and targets.ndim == 2 and len(logits) == len(targets) and logits.shape[1] >= targets.shape[1]:
@@ -71,39 +91,85 @@ def _alignments(logits: torch.Tensor, targets: torch.Tensor) -> Iterator[_Alignm
         candidates.append((logits.ndim - 1, targets))
     for dim, classes in candidates:
         if logits.shape[dim] > 1:
-            yield _Alignment(dim, torch.where((classes >= 0) & (classes < logits.shape[dim]), classes, NO_CLASS))
+            is_class = (classes >= 0) & (classes < logits.shape[dim])
+            yield _Alignment(logits, dim, torch.where(is_class, classes, NO_CLASS))
 
 
-def _find_logits(step: BatchLoss, outputs: Any, targets: torch.Tensor) -> tuple[torch.Tensor | None, list[_Alignment]]:
-    """Return the output that the loss treats as class scores, and the ways in which it may be read."""
+def _find_alignments(step: BatchLoss, outputs: Any, targets: torch.Tensor, batch_index: int | None) -> list[_Alignment]:
+    """Return the ways to read the output that the loss treats as class scores, if there is one."""
     named = extract_logits(outputs)
-    tensors = [tensor for tensor in tensors_in(outputs) if tensor.is_floating_point()]
-    readings = [list(_alignments(tensor, as_class_indices(tensor, targets))) for tensor in tensors]
-    gradients = _gradients_near_chance(step, outputs, targets) if step.loss is not None and any(readings) else None
+    if step.loss is not None:
+        tensors = [tensor for tensor in tensors_in(outputs) if tensor.is_floating_point()]
+        candidates = [
+            (output, alignment)
+            for output, tensor in sorted(enumerate(tensors), key=lambda item: item[1] is not named)
+            for alignment in _alignments(tensor, targets)
+        ]
+        favored = _recall_or_probe(step, outputs, targets, candidates, batch_index) if candidates else None
+        if favored is not None:
+            return favored
+        if isinstance(outputs, tuple | list) and len(tensors) > 1:  # any of them may be the logits
+            return []
+    return [] if named is None else list(_alignments(named, targets))
+
+
+def _recall_or_probe(
+    step: BatchLoss,
+    outputs: Any,
+    targets: torch.Tensor,
+    candidates: Sequence[tuple[int, _Alignment]],
+    batch_index: int | None,
+) -> list[_Alignment] | None:
+    """Return the candidates that a custom loss scores, or None if the loss cannot be probed.
+
+    Args:
+        candidates: The possible alignments, each with the index of its logits among the floating-point outputs.
+    """
+    findings = _FINDINGS.setdefault(step, {})
+    key = None if batch_index is None else _batch_key(outputs, targets, batch_index)
+    if key in findings:
+        return [candidates[index][1].ignoring(ignored) for index, ignored in findings[key].items()]
+    gradients = _gradients_near_chance(step, outputs, targets)
     if gradients is None:
-        is_ambiguous = step.loss is not None and isinstance(outputs, tuple | list) and len(tensors) > 1
-        return named, [] if named is None or is_ambiguous else list(
-            _alignments(named, as_class_indices(named, targets))
-        )
-    candidates = sorted(zip(tensors, readings, gradients, strict=True), key=lambda item: item[0] is not named)
-    for tensor, alignments, gradient in candidates:
-        if gradient is not None and (favored := _favored_by_loss(gradient, alignments)):
-            return tensor, favored
-    return None, []
+        return None
+    favored, finding = _favored_by_loss(gradients, candidates), {}
+    for index, scored in favored.items():
+        candidate, is_ignored = candidates[index][1], scored.classes == NO_CLASS
+        finding[index] = torch.unique(candidate.classes[is_ignored].cpu()).tolist()
+        # A mask that the classes do not explain is too large to keep, and a loss that scores nothing may do so later.
+        if is_ignored.all() or not torch.equal(candidate.ignoring(finding[index]).classes, scored.classes):
+            key = None
+    if key is not None and len(findings) < _MAX_REMEMBERED_BATCHES:
+        findings[key] = finding
+    return list(favored.values())
 
 
-def _favored_by_loss(gradient: torch.Tensor, alignments: list[_Alignment]) -> list[_Alignment]:
-    """Keep the readings in which the loss favors the target class, without the positions that it ignores.
+def _batch_key(outputs: Any, targets: torch.Tensor, batch_index: int) -> bytes:
+    """Return a digest of a batch without its floating-point values, which the probe replaces."""
+    tensors = tensors_in((outputs, targets))
+    digest = hashlib.sha256(repr((batch_index, [tensor.shape for tensor in tensors])).encode())
+    for tensor in tensors:
+        if not tensor.is_floating_point() and tensor.layout == torch.strided:
+            digest.update(tensor.cpu().numpy(force=True).tobytes())
+    return digest.digest()
+
+
+def _favored_by_loss(
+    gradients: Sequence[torch.Tensor | None], candidates: Sequence[tuple[int, _Alignment]]
+) -> dict[int, _Alignment]:
+    """Keep the alignments of the first output in which the loss favors the target class, without ignored positions.
 
     A custom loss function does not declare its `ignore_index`, but its gradient is zero at ignored positions. At the
     other positions, a classification loss has its lowest gradient at the target class.
     """
-    favored = []
-    for dim, classes in alignments:
-        is_scored = (gradient != 0).any(dim)
-        agreements = int(((gradient.argmin(dim) == classes) & is_scored).sum())
-        if agreements >= _MIN_AGREEMENT * int(is_scored.sum()):
-            favored.append(_Alignment(dim, torch.where(is_scored, classes, NO_CLASS)))
+    favored, chosen_output = {}, None
+    for index, (output, (logits, dim, classes)) in enumerate(candidates):
+        if (gradient := gradients[output]) is not None and chosen_output in (None, output):
+            is_scored = (gradient != 0).any(dim)
+            agreements = int(((gradient.argmin(dim) == classes) & is_scored).sum())
+            if agreements >= _MIN_AGREEMENT * int(is_scored.sum()):
+                favored[index] = _Alignment(logits, dim, torch.where(is_scored, classes, NO_CLASS))
+                chosen_output = output
     return favored
 
 
@@ -119,13 +185,15 @@ def _gradients_near_chance(step: BatchLoss, outputs: Any, targets: Any) -> Seque
         return probes[-1]
 
     try:
-        with torch.enable_grad():
+        # Later draws must not depend on whether a batch was probed.
+        with preserve_rng_state(step.device), torch.enable_grad():
             loss = step.compute(map_tensors(neutral, outputs), None, targets)
             return torch.autograd.grad(loss, probes, allow_unused=True)
     except Exception:  # a custom loss can raise any exception
         return None
 
 
-def _cross_entropy(logits: torch.Tensor, alignment: _Alignment) -> float:
-    entropy = float(nn.functional.cross_entropy(logits.movedim(alignment.dim, 1).float(), alignment.classes))
+def _cross_entropy(alignment: _Alignment) -> float:
+    logits, dim, classes = alignment
+    entropy = float(nn.functional.cross_entropy(logits.movedim(dim, 1).float(), classes))
     return math.inf if math.isnan(entropy) else entropy
