@@ -331,6 +331,12 @@ def test_importing_a_peer_loads_no_analysis_library() -> None:
     assert (process.stdout, process.stderr) == ("[]\n", "")
 
 
+def test_importing_a_learner_loads_no_private_training() -> None:
+    program = "import sys, p2pfl.learning.training.torch_learner; print('p2pfl.learning.dp' in sys.modules)"
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (process.stdout, process.stderr) == ("False\n", "")
+
+
 def test_protocol_messages_and_events_import_no_io_modules() -> None:
     program = (
         "import sys, p2pfl.protocol.messages, p2pfl.events; print('asyncio' in sys.modules, 'socket' in sys.modules)"

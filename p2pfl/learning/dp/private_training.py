@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch.utils.data import TensorDataset
@@ -22,16 +22,24 @@ from p2pfl.learning.dp.loss_checks import (
     join_samples,
     keeping_class_weights,
 )
+from p2pfl.learning.dp.secret_draws import (
+    DrawInBatch,
+    DrawMonitor,
+    PossibleDrawInBatch,
+    SecretDraws,
+    with_secret_workers,
+)
 from p2pfl.learning.modules import has_only_known_layers, perturbed_weights, preserve_rng_state
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
-from p2pfl.learning.step.secret_draws import DrawInBatch, DrawMonitor, PossibleDrawInBatch, SecretDraws
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy, privatize_update
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import parse_name
 from p2pfl.vectors.layout import Vector
+
+_PrepareBatch: TypeAlias = Callable[[Any, Any], tuple[Any, Any]]
 
 
 class PrivateTraining:
@@ -76,7 +84,7 @@ class PrivateTraining:
         self._loss = BatchLoss(loss.model, keeping_class_weights(loss.loss))
         self._maps_tensor_to_tensor, self._optimizer = True, optimizer
         self._guard: StateGuard | None = None  # for a model with custom code
-        self._draws: SecretDraws | None = None  # set inside `secret_draws`
+        self._draws: SecretDraws | None = None  # set inside `_secret_draws`
         self._has_probed = self._runs_samples_alone = False
         self._may_draw = True  # whether the model or the loss may use random numbers
         self._batch_size = min(batch_size, num_samples)
@@ -95,15 +103,37 @@ class PrivateTraining:
         """The privacy budget spent so far as `{"epsilon": value}`. Empty without noise or before the first round."""
         return {"epsilon": self.plan.spent(self._num_releases)} if self.plan.noise and self._num_releases else {}
 
-    def seed_noise(self, seed: int, seat: str, round: int) -> None:
-        """Seed the privacy noise of a round so that it is reproducible.
+    def round_draws(
+        self, public_draws: AbstractContextManager[None], noise_seed: int | None, seat: str, round: int
+    ) -> AbstractContextManager[None]:
+        """Return the context in which a round trains. Its draws are secret if the round adds secret noise.
 
-        Use this only in simulations, because anyone who knows the seed can subtract the noise.
+        Args:
+            public_draws: The seeded context of plain training, which is returned otherwise.
+            noise_seed: A seed that makes the noise reproducible. Use it only in simulations, because anyone who knows
+                the seed can subtract the noise.
         """
-        self._rng.reseed(derive_seed(seed, "noise", seat, round).to_bytes(KEY_BYTES, "big"))
+        if noise_seed is not None:
+            self._rng.reseed(derive_seed(noise_seed, "noise", seat, round).to_bytes(KEY_BYTES, "big"))
+        return self._secret_draws() if self.plan.noise and noise_seed is None else public_draws
+
+    def take_steps(
+        self, plain_steps: Callable[[Examples | None], Iterator[torch.Tensor]], prepare: _PrepareBatch
+    ) -> Iterator[torch.Tensor | float]:
+        """Take one step for each value that is requested inside `round_draws`, and yield its loss, or 0 with DP-SGD.
+
+        Args:
+            plain_steps: The learner's ordinary steps, for peer-level privacy. If the draws are secret, the function
+                receives the `secret_examples` of `TrainingBatches.of_round`.
+            prepare: A function that moves a batch to the module.
+        """
+        while self.dp_sgd is not None:
+            self._step(prepare)
+            yield 0.0
+        yield from plain_steps(None if self._draws is None else with_secret_workers(self._examples))
 
     @contextmanager
-    def secret_draws(self) -> Iterator[None]:
+    def _secret_draws(self) -> Iterator[None]:
         """Make every random draw of the model, the loss, the optimizer and the dataset secret in the `with` block."""
         if self.dp_sgd is not None and not self._has_probed:
             self._probe_draws(self.dp_sgd)
@@ -170,8 +200,8 @@ class PrivateTraining:
                 f"the model contains NaN or infinite values in round {round + 1}. Lower --lr or --clip."
             )
 
-    def step(self, prepare: Callable[[Any, Any], tuple[Any, Any]]) -> None:
-        """Draw a batch by Poisson sampling and take one DP-SGD step. `prepare` moves a batch to the module."""
+    def _step(self, prepare: _PrepareBatch) -> None:
+        """Draw a batch by Poisson sampling and take one DP-SGD step."""
         assert self.dp_sgd is not None
         indices = self.dp_sgd.poisson_sample(len(self._examples))
         is_batched = self._maps_tensor_to_tensor and not self._runs_samples_alone

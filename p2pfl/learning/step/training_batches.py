@@ -9,7 +9,6 @@ from p2pfl.data.examples import Batch, Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError
 from p2pfl.learning.learner import shuffle_generator
-from p2pfl.learning.step.secret_draws import with_secret_workers
 
 
 class TrainingBatches:
@@ -26,23 +25,26 @@ class TrainingBatches:
         self._stream: Iterator[Batch] = iter(())  # the current pass over a stream, which the next round continues
         self.per_epoch = batches_per_epoch(examples, len(examples), batch_size)
 
-    def of_round(self, round: int, min_size: int, *, is_secret: bool = False) -> Iterator[Batch]:
+    def of_round(self, round: int, min_size: int, secret_examples: Examples | None = None) -> Iterator[Batch]:
         """Yield the batches of a round without end, skipping a last batch with fewer than `min_size` samples.
 
-        Every round starts a new epoch, except that a stream continues where the previous round stopped. With
-        `is_secret`, the order comes from the default generator, whose state the caller has made secret.
+        Every round starts a new epoch, except that a stream continues where the previous round stopped.
+
+        Args:
+            secret_examples: The same samples, prepared for private training. If given, they are read instead, and their
+                order comes from the default generator, whose state the caller has made secret.
 
         Raises:
             DataError: A whole pass over a stream yields no batch.
         """
-        examples = with_secret_workers(self._examples) if is_secret else self._examples
+        examples = self._examples if secret_examples is None else secret_examples
         drops_last = isinstance(examples, LazyExamples) and examples.loader.drop_last
         min_size = self._batch_size if drops_last else min(min_size, self._batch_size)
         if self._is_stream:
             yield from (batch for batch in self._stream if batch.size >= min_size)
         for epoch in count():
             generator, is_empty = shuffle_generator(self._seed, self._seat, round, epoch), True
-            generator = torch.default_generator if is_secret else generator
+            generator = generator if secret_examples is None else torch.default_generator
             batches = examples.batches(examples.shuffle(generator), self._batch_size, generator)
             if self._is_stream:
                 self._stream = batches

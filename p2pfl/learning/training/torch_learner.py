@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -44,7 +44,7 @@ from p2pfl.learning.step.optimizer_step import ModuleOptimizer
 from p2pfl.learning.step.training_batches import TrainingBatches
 from p2pfl.learning.step_correction import step_corrector
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
-from p2pfl.learning.training.rollback import LR_FACTOR, MAX_ROLLBACKS, has_diverged
+from p2pfl.learning.training.rollback import RoundRollback
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Buffers
@@ -212,10 +212,8 @@ class TorchLearner:
         self._poison_labels: Callable[[torch.Tensor], torch.Tensor] | None = None  # label attack, set by `mislead`
         self._local_evaluator: Evaluator | None = None  # for `own_loss`
         self._drops_last = drop_last
-        self._rolls_back = rollback and privacy is None
-        self._first_loss: float | None = None  # of the first model, for detecting divergence
+        self._rollback = RoundRollback(self._flat, self._optimizer) if rollback and privacy is None else None
         self.rounds = 0
-        self._last_good: Vector | None = None  # the last result of training that had not diverged
         self.validation_examples: Examples | None = None
         self.measures: Callable[[TorchLearner], Mapping[str, float]] | None = None
 
@@ -327,7 +325,7 @@ class TorchLearner:
         initial = self._flat.vector.clone() if is_peer_level or self._outgoing_hook is not None else None
         with DEFAULT_RNG_LOCK:  # time spent waiting for other peers in this process does not count toward the budget
             attempt = partial(self._train_round, round, budget_s, stopped, even or self._drops_last)
-            result = self._train_with_rollback(attempt) if self._rolls_back else attempt()
+            result = attempt() if self._rollback is None else self._rollback.train(attempt, self.own_loss)
         if self._private_training is not None:
             self._private_training.finish_round(round, result.steps, initial, self._flat.vector)
         if self._outgoing_hook is not None and initial is not None:
@@ -364,29 +362,10 @@ class TorchLearner:
             rounds=rounds,
         )
 
-    def _train_with_rollback(self, attempt: Callable[[], Training]) -> Training:
-        initial, previous_loss, lowered_lr = self._flat.vector.clone(), self.own_loss(), None
-        self._first_loss = first_loss = previous_loss if self._first_loss is None else self._first_loss
-        for _ in range(MAX_ROLLBACKS):
-            with suppress(TrainingError):
-                result = attempt()
-                if not has_diverged(self.own_loss(), first_loss, previous_loss, is_retry=lowered_lr is not None):
-                    self._last_good = self._flat.vector.clone()
-                    return replace(result, lowered_lr=lowered_lr)
-            factor = LR_FACTOR
-            if self._last_good is not None and has_diverged(previous_loss, first_loss, -math.inf, is_retry=False):
-                initial, previous_loss, factor = self._last_good, first_loss, 1.0  # the average was the cause
-            self._flat.load(initial)
-            self._optimizer.reset_state()
-            lowered_lr = self._optimizer.lower_lr(factor)
-        return replace(attempt(), lowered_lr=lowered_lr)
-
     def _train_round(
         self, round: int, budget_s: float | None, stopped: Callable[[], bool], drop_last: bool
     ) -> Training:
         start_time = time.perf_counter()
-        if self._private_training is not None and self.noise_seed is not None:
-            self._private_training.seed_noise(self.noise_seed, self._seat, round)
         self._optimizer.start_round(round)
         loss_sum = torch.zeros((), dtype=self.layout.torch_dtype, device=self._device)
         steps = 0
@@ -395,11 +374,13 @@ class TorchLearner:
         key = derive_seed(self._seed, "training", self._seat, round)
         fork_rngs = preserve_rng_state if isinstance(self._train, LazyExamples) else fork_default_rng
         correction_context = step_corrector(self._step_correction, self._flat.vector, self.model, self.layout.frozen)
-        private = self._private_training
-        is_secret = private is not None and bool(private.plan.noise) and self.noise_seed is None
-        draws = private.secret_draws() if private is not None and is_secret else fork_rngs(self._device, key)
+        draws: AbstractContextManager[None] = fork_rngs(self._device, key)
+        plain_steps, private = partial(self._take_steps, round, drop_last), self._private_training
+        if private is not None:
+            draws = private.round_draws(draws, self.noise_seed, self._seat, round)
+        step_losses = plain_steps() if private is None else private.take_steps(plain_steps, self._prepare)
         with draws, correction_context as correct_step:
-            for step_loss in islice(self._take_steps(round, drop_last, is_secret), self._planned_steps):
+            for step_loss in islice(step_losses, self._planned_steps):
                 loss_sum += step_loss
                 if correct_step is not None:
                     self._flat.sync()
@@ -415,7 +396,7 @@ class TorchLearner:
         if snapshot is not None:
             snapshot.check()
         self._flat.sync()
-        if self._private_training is not None:
+        if private is not None:
             return Training(steps, self._planned_steps, None, time.perf_counter() - start_time)
         if not math.isfinite(loss):
             raise TrainingError(
@@ -424,16 +405,13 @@ class TorchLearner:
             )
         return Training(steps, self._planned_steps, loss, time.perf_counter() - start_time)
 
-    def _take_steps(self, round: int, drop_last: bool, is_secret: bool) -> Iterator[torch.Tensor | float]:
-        """Take one training step for each value that is requested, and yield its loss, or 0 with DP-SGD."""
+    def _take_steps(self, round: int, drop_last: bool, secret: Examples | None = None) -> Iterator[torch.Tensor]:
+        """Take one training step for each value that is requested, and yield its loss."""
         assert self._batches is not None
-        while self._private_training is not None and self._private_training.dp_sgd is not None:
-            self._private_training.step(self._prepare)
-            yield 0.0
         # BatchNorm raises an error on a batch with one sample. Whatever the batch size, the last batch of some peer may
         # have only one sample, so such a batch is skipped.
         min_size = self._batch_size if drop_last else 2 if self._flat.buffers else 1
-        for inputs, targets, _ in self._batches.of_round(round, min_size, is_secret=is_secret):
+        for inputs, targets, _ in self._batches.of_round(round, min_size, secret):
             yield self._optimizer.minimize(partial(self._training_loss, *self._prepare(inputs, targets)))
 
     def evaluate(self) -> Evaluation:
