@@ -122,6 +122,7 @@ RENAMED: Mapping[str, Mapping[str, str]] = {
         "THRESHOLDS": "simulation.scalars.engine:VARIANCE_THRESHOLDS",
         "run_scalars": "simulation.scalars.engine:run_scalars",
     },
+    "storage.budget.ledger": {"Account": "storage.budget.account:Account"},
 }
 _REMOVED_PACKAGES = {"p2pfl.grid.safe"}  # Python imports the parent of an old path first
 _INTERNAL_PACKAGES = {"importlib", "_frozen_importlib", __name__.partition(".")[0]}

@@ -30,7 +30,7 @@ IMPORTED = {
     "p2pfl.learning.data": ["Data", "load_data"],
     "p2pfl.learning.learner": ["Learner", "TorchLearner"],
     "p2pfl.learning.models": ["build_model"],
-    "p2pfl.ledger": ["Ledger"],
+    "p2pfl.ledger": ["Account", "Ledger"],
     "p2pfl.local": ["LocalNetwork"],
     "p2pfl.peer": ["Peer", "Result"],
     "p2pfl.presets": ["PRESETS"],

@@ -68,7 +68,7 @@ from p2pfl.release.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.runtime.tasks import run_with_graceful_stop
-from p2pfl.storage.budget.ledger import Account
+from p2pfl.storage.budget.account import Account
 from p2pfl.storage.keys.identities import LockedIdentity
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.telemetry.trackers.resolve import resolve_tracker

@@ -22,7 +22,8 @@ from p2pfl.protocol.messages import MemberRecord
 from p2pfl.release.log import ReleaseKind, ReleaseLogEntry, open_release_log
 from p2pfl.release.runs import LogReservations
 from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Account, Ledger, counted, counted_as, delta_for
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger, counted, counted_as, delta_for
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, ModelPrivacy, round_up_epsilon
 from p2pfl.types import PeerId
 

@@ -13,7 +13,8 @@ from p2pfl.grid.policy.explanations import explain_epsilon
 from p2pfl.privacy.accounting import Spend, calibrate_noise, compute_epsilon
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy
 from p2pfl.privacy.leakage import pairwise_epsilon
-from p2pfl.storage.budget.ledger import Account, Ledger, Limit, set_limit
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from tests.support.commands import run_command
 from tests.support.messages import mentions
 

@@ -27,7 +27,8 @@ from p2pfl.privacy.secure_random import SecureGenerator
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.log import open_release_log
-from p2pfl.storage.budget.ledger import Account, Ledger, Limit, set_limit
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.vectors.layout import vector_digest
 from tests.support.messages import mentions, naming
 from tests.support.proposals import NO_NOISE_POLICY, NOW, OTHER, SCIENTIST, WEIGHTS, make_gate, proposal, request

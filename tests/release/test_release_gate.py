@@ -8,7 +8,8 @@ from p2pfl.privacy.release_chain import releases_visible_to
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.log import ReleaseLogEntry, open_release_log
 from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Account, Ledger, Limit, set_limit
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from tests.support.messages import naming
 
 ANN, BEN = "a" * 52, "b" * 52

@@ -11,7 +11,8 @@ import pytest
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
-from p2pfl.storage.budget.ledger import Account, Ledger, Limit, limits, name_of, set_limit
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger, Limit, limits, name_of, set_limit
 from tests.support.messages import mentions, naming
 
 PLAN = PrivacyPlan(

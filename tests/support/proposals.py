@@ -12,7 +12,7 @@ from p2pfl.grid.policy.review import review_proposal
 from p2pfl.grid.policy.terms import GraphSummary
 from p2pfl.release.gate import ReleaseGate
 from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Account
+from p2pfl.storage.budget.account import Account
 from p2pfl.types import Setting
 
 SCIENTIST, OTHER = "s" * 52, "o" * 52

@@ -25,7 +25,8 @@ from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.release.gate import ReleaseGate, ReleasePolicy
 from p2pfl.release.log import ReleaseLogEntry, open_release_log
 from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Account, Ledger
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector, vector_digest
 

@@ -47,7 +47,7 @@ from p2pfl.release.gate import ReleaseGate, ReleasePolicy
 from p2pfl.release.log import ReleaseLogEntry
 from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.budget import queried_groups
-from p2pfl.storage.budget.ledger import Account
+from p2pfl.storage.budget.account import Account
 from p2pfl.trust.identity import Identity
 
 if TYPE_CHECKING:

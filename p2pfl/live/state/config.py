@@ -17,7 +17,7 @@ from p2pfl.live.state.peer_files import PeerFiles
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
 from p2pfl.release.gate import ReleaseAccount, ReleaseGate, ReleasePolicy
-from p2pfl.storage.budget.ledger import Account
+from p2pfl.storage.budget.account import Account
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
 from p2pfl.storage.models.model_metadata import UNACCOUNTED
 

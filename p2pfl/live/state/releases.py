@@ -15,7 +15,8 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.release.gate import ReleaseGate, ReleasePolicy
 from p2pfl.release.model_files import load_model_source, resolve_model_source
 from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Account, Ledger, limits
+from p2pfl.storage.budget.account import Account
+from p2pfl.storage.budget.ledger import Ledger, limits
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
 
 
