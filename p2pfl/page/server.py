@@ -42,7 +42,7 @@ from p2pfl.runtime.run_sync import LoopThread
 from p2pfl.runtime.worker_thread import run_in_daemon_thread
 
 HEARTBEAT_INTERVAL_S = 1.0
-_WEB_DIR = Path(__file__).with_name("web")
+_WEB_DIRS = {"": Path(__file__).with_name("web"), "desk/": Path(__file__).parents[1] / "desk/web"}  # by URL prefix
 _MIN_UPDATE_INTERVAL_S = 0.3  # minimum time between updates of a page; shorter intervals slow the peer noticeably
 _MAX_BODY_BYTES = 32 << 20  # maximum size of a request body, such as a photo
 _MAX_CONCURRENT_UPLOADS = 4  # request bodies read concurrently; limited because each can be large
@@ -197,7 +197,10 @@ class _Server:
         self.guard = RequestGuard(viewer_handlers, host, allowed_hosts, read_only)
         self._host = "127.0.0.1" if host == "localhost" else host  # "localhost" can bind two different ports
         self._files = {
-            path.relative_to(_WEB_DIR).as_posix(): path for path in _WEB_DIR.rglob("*") if path.suffix in _CONTENT_TYPES
+            prefix + path.relative_to(folder).as_posix(): path
+            for prefix, folder in _WEB_DIRS.items()
+            for path in folder.rglob("*")
+            if path.suffix in _CONTENT_TYPES
         }
         self._site = site
         self._console = desk

@@ -51,7 +51,7 @@ class ReleaseOverview:
               releases can follow.
             - "more": The number of older releases that are not listed.
             - "kept": One sentence for each request that has released nothing, newest first.
-            - "budgets": The result of `_budget_status` for each dataset, with the "bars" for `page/web/desk/budget.js`
+            - "budgets": The result of `_budget_status` for each dataset, with the "bars" for `desk/web/budget.js`
               and the names under which the data is "published".
 
         Raises:

@@ -56,7 +56,7 @@ class AuditRunner:
             audit.cancel()
 
     def state(self, request_id: str) -> Mapping[str, Any] | None:
-        """Return the state of a request's audit as JSON values for `page/web/desk/audit.js`, or None without one.
+        """Return the state of a request's audit as JSON values for `desk/web/audit.js`, or None without one.
 
         The key "state" is "waiting" (queued behind another audit), "running", "done" or "failed". A running audit
         reports its progress in "step" and "steps" once the attacks have started. A failed audit has the reason in

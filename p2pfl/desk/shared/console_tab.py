@@ -12,7 +12,7 @@ TabAction: TypeAlias = Callable[[Mapping[str, Any]], Mapping[str, Any]]
 
 
 class ConsoleTab(Protocol):
-    """The backend of one console tab, which a module in `page/web/desk/` displays.
+    """The backend of one console tab, which a module in `desk/web/` displays.
 
     Tabs are created when a browser first opens the console.
 

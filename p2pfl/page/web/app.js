@@ -2,7 +2,6 @@
 
 import { html, render, useEffect, useRef, useState } from "./lib/preact.js";
 import { ConnectionLost, ConnectionState } from "./connection.js";
-import { Desk } from "./desk/desk.js";
 import { Home } from "./home.js";
 import { Section } from "./section.js";
 import { RunOrders } from "./run_orders.js";
@@ -65,9 +64,11 @@ function SweepPage({ id, back }) {
 function DeskPage({ shown }) {
   const [state, setState] = useState(null);
   const connection = useStream("desk", setState);
+  const [desk, setDesk] = useState(null); // only the console needs its modules
+  useEffect(() => void import("./desk/desk.js").then(setDesk), []);
   return html`
     <${PageLayout} title="Data and networks" back="All runs and peers" connection=${connection}>
-      <${Desk} state=${state} shown=${shown} />
+      ${desk && html`<${desk.Desk} state=${state} shown=${shown} />`}
     <//>
   `;
 }

@@ -1,7 +1,6 @@
 // The buttons with which the member that has opened a run starts it, and ends it for everyone.
 
-import { ErrorMessage, useActionState } from "./desk/action_state.js";
-import { ConfirmButton } from "./desk/releases.js";
+import { ConfirmButton, ErrorMessage, useActionState } from "./action_state.js";
 import { html } from "./lib/preact.js";
 import { post } from "./store.js";
 import { count, names } from "./format.js";

@@ -3,7 +3,7 @@
 import { html, useState } from "../lib/preact.js";
 import { csv, download } from "../save.js";
 import { formatNumber, names, percent } from "../format.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 import { ViewHeader, Owners } from "./learn_datasets.js";
 
 export const MIN_OWNERS = 3; // a total over fewer could reveal one owner's values

@@ -2,7 +2,7 @@
 
 import { html, useEffect, useRef, useState } from "../lib/preact.js";
 import { count, stateLabel } from "../format.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 
 // For peers that are not training.
 const ACTIVITY_LABELS = { serves: "serving data", looks: "searching for data", forwards: "forwarding connections" };

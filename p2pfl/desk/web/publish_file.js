@@ -2,7 +2,7 @@
 
 import { html, useEffect, useRef, useState } from "../lib/preact.js";
 import { bytes, capitalize, count, formatTime } from "../format.js";
-import { ErrorMessage } from "./action_state.js";
+import { ErrorMessage } from "../action_state.js";
 import { useActions } from "./publish_actions.js";
 
 let lastFolder = ""; // the most recently displayed folder

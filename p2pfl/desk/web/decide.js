@@ -1,7 +1,7 @@
 // The forms with which an owner decides on a request. Each form explains the consequences before it is submitted.
 
 import { html, useState } from "../lib/preact.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 
 const DECISIONS = {
   approve: { button: "Approve …", form: Approve },

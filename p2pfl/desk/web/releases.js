@@ -1,6 +1,7 @@
 // The "Release log" tab: the released data and its recipients, the privacy budgets, and controls to stop releases.
 
-import { html, useEffect, useRef, useState } from "../lib/preact.js";
+import { html, useState } from "../lib/preact.js";
+import { ConfirmButton } from "../action_state.js";
 import { csv, download } from "../save.js";
 import { capitalize, count, formatTime } from "../format.js";
 import { Budget as Bar } from "./budget.js";
@@ -218,36 +219,6 @@ function Peers({ peers }) {
         )}
       </tbody>
     </table>
-  `;
-}
-
-/** Displays a button for an irreversible action, which shows a warning and asks for confirmation. */
-export function ConfirmButton({ name, confirmLabel, act, children }) {
-  const [isConfirming, setConfirming] = useState(false);
-  const [busy, setBusy] = useState(false);
-  const confirmButton = useRef(null);
-  useEffect(() => {
-    if (isConfirming) confirmButton.current?.focus();
-  }, [isConfirming]);
-  const runAction = async () => {
-    setBusy(true);
-    await act().catch(() => {});
-    setBusy(false);
-    setConfirming(false);
-  };
-  if (!isConfirming) {
-    return html`<div class="actions"><button type="button" onClick=${() => setConfirming(true)}>${name}</button></div>`;
-  }
-  return html`
-    <div class="sure" role="group" aria-label=${name}>
-      <p>${children}</p>
-      <div class="actions">
-        <button type="button" class="main" ref=${confirmButton} disabled=${busy} onClick=${runAction}>
-          ${confirmLabel}
-        </button>
-        <button type="button" disabled=${busy} onClick=${() => setConfirming(false)}>No</button>
-      </div>
-    </div>
   `;
 }
 

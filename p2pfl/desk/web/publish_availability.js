@@ -2,7 +2,7 @@
 
 import { html, useState } from "../lib/preact.js";
 import { names } from "../format.js";
-import { ErrorMessage } from "./action_state.js";
+import { ErrorMessage } from "../action_state.js";
 import { useActions } from "./publish_actions.js";
 
 const AVAILABILITY = {

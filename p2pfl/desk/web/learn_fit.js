@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "../lib/preact.js";
 import { download } from "../save.js";
 import { capitalize } from "../format.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 import { ViewHeader, Owners } from "./learn_datasets.js";
 import { MIN_OWNERS } from "./learn_statistics.js";
 

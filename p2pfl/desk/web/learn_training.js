@@ -3,7 +3,7 @@
 import { html, useState } from "../lib/preact.js";
 import { TrySingleModel } from "../try.js";
 import { capitalize, percent } from "../format.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 import { ViewHeader } from "./learn_datasets.js";
 
 const COLLAPSED_COUNT = 3; // runs listed until the user expands the list

@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "../lib/preact.js";
 import { csv, download } from "../save.js";
 import { capitalize, names } from "../format.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 import { ViewHeader } from "./learn_datasets.js";
 
 /** Displays the columns and mock data of a dataset `group` (see datasets.describe_group). */

@@ -2,7 +2,7 @@
 
 import { html, useEffect, useRef, useState } from "../lib/preact.js";
 import { count, names } from "../format.js";
-import { useActionState, ErrorMessage } from "./action_state.js";
+import { useActionState, ErrorMessage } from "../action_state.js";
 import { RangeInputs, parseNumber } from "./learn_statistics.js";
 import { ViewHeader, Owners } from "./learn_datasets.js";
 

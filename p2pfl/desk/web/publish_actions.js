@@ -1,7 +1,7 @@
 // Runs the actions of the "Your data" tab, and tracks which action is in progress.
 
 import { useRef } from "../lib/preact.js";
-import { useActionState } from "./action_state.js";
+import { useActionState } from "../action_state.js";
 
 /**
  * Returns {busy, error, run}. `run(action, payload)` resolves to the action's result, or to undefined if it fails or

@@ -1,7 +1,7 @@
 // The "Your data" tab: publishes and lists datasets, and serves them to members (p2pfl/desk/publishing/tab.py).
 
 import { html, useEffect, useRef, useState } from "../lib/preact.js";
-import { ErrorMessage } from "./action_state.js";
+import { ErrorMessage } from "../action_state.js";
 import { useActions } from "./publish_actions.js";
 import { DatasetDescription } from "./publish_description.js";
 import { PolicyCards } from "./publish_policies.js";

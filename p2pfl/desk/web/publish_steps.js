@@ -1,7 +1,7 @@
 // A four-step wizard for publishing a dataset: choose the data, its columns and a policy, and review the result.
 
 import { html, useEffect, useRef, useState } from "../lib/preact.js";
-import { ErrorMessage } from "./action_state.js";
+import { ErrorMessage } from "../action_state.js";
 import { useActions } from "./publish_actions.js";
 import { Columns, columnSettings, defaultSelection, selectionError } from "./publish_columns.js";
 import { ChooseFile } from "./publish_file.js";
