@@ -10,7 +10,7 @@ from p2pfl.averaging.timetable import RoundPlan, Timetable
 from p2pfl.events import Finished, RoundFinished, RoundsSkipped, ShareReceived, Started, StateChanged
 from p2pfl.protocol.messages import ModelOffer
 from p2pfl.protocol.prepared import ProtocolRules
-from p2pfl.protocol.rounds.synchronous.overlap_flush import with_displayed_round
+from p2pfl.protocol.rounds.synchronous.overlap_round import with_displayed_round
 from p2pfl.vectors.layout import Vector
 from tests.support.virtual import network
 from tests.support.virtual_peer import VirtualPeer

@@ -11,7 +11,7 @@ from p2pfl.events import Finished, RoundFinished, RunEvent, ShareReceived, Share
 from p2pfl.live.driver.control_links import TrafficCounters
 from p2pfl.network.transport import Rejected
 from p2pfl.protocol.prepared import ProtocolRules
-from p2pfl.protocol.rounds.synchronous.overlap_flush import with_displayed_round
+from p2pfl.protocol.rounds.synchronous.overlap_round import with_displayed_round
 from p2pfl.storage.models.model_files import CheckpointMetadata, RunTotals
 from p2pfl.types import PeerId
 

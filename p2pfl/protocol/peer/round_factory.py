@@ -1,9 +1,8 @@
 """Creates the synchronous or pairwise state machine that runs a peer's training rounds."""
 
 from dataclasses import replace
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
-from p2pfl.privacy.aggregation.differencing import HISTORY_ROUNDS
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import MAX_ROUND, RunDescriptor
 from p2pfl.protocol.participant import Effect
@@ -11,11 +10,14 @@ from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
-from p2pfl.protocol.rounds.secure import LiveMasks, SecureSums
+from p2pfl.protocol.rounds.synchronous.kinds import create_synchronous_round
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.schema_agreement import run_recipe_id
 from p2pfl.types import PeerId
+
+if TYPE_CHECKING:
+    from p2pfl.protocol.rounds.secure import SecureSums
 
 RoundMachine: TypeAlias = SynchronousRound | PairwiseRounds
 
@@ -35,9 +37,7 @@ class RoundFactory:
     def create(self, prepared: Prepared, running: RunDescriptor) -> tuple[RoundMachine, RoundContext]:
         """Create the state machine for the training rounds of a run without starting it, and its context."""
         if prepared.rules.secure and self._sums is None:
-            self._sums = self._create_secure_sums(prepared)
-            if running.start > 0:
-                self._sums.paused_until_round = running.start + HISTORY_ROUNDS
+            self._sums = self._create_secure_sums(prepared, running.start)
         is_pairwise = prepared.rules.exchange == "pairs"
         rounds: RoundMachine
 
@@ -63,20 +63,26 @@ class RoundFactory:
             lambda: self._introducer.unlinked_peers,
             running.places,
             running.unlinked,
-            self._sums,
             lambda: self._table.is_large,
             self._layer.overlay.needs_link,
             lambda: self._table.other_active_peers,
         )
-        rounds = PairwiseRounds(context) if is_pairwise else SynchronousRound(context)
+        rounds = PairwiseRounds(context) if is_pairwise else create_synchronous_round(context, self._sums)
         return rounds, context
 
-    def _create_secure_sums(self, prepared: Prepared) -> SecureSums:
+    def _create_secure_sums(self, prepared: Prepared, first_round: int) -> "SecureSums":
+        # Imported here, so that only runs with secure aggregation load its protocol.
+        from p2pfl.privacy.aggregation.differencing import HISTORY_ROUNDS
+        from p2pfl.protocol.rounds.secure import LiveMasks, SecureSums
+
         me, network, rules = self._table.me.peer, self._config.member.network, prepared.rules
         if self._config.exchange is None:
             raise ValueError("secure aggregation requires a key-agreement key, but CoreConfig.exchange is None")
         masks = LiveMasks(me, self._config.exchange, rules.recover)
-        return SecureSums(me, network, prepared.layout, masks, recover=rules.recover, min_senders=rules.min_senders)
+        sums = SecureSums(me, network, prepared.layout, masks, recover=rules.recover, min_senders=rules.min_senders)
+        if first_round > 0:
+            sums.paused_until_round = first_round + HISTORY_ROUNDS
+        return sums
 
     def _sync_views(self, peer: PeerId) -> list[Effect]:
         """Synchronize membership with a neighbor whose member list for the round differs from the local list.

@@ -7,7 +7,6 @@ from p2pfl.protocol.membership.table import RoundView
 from p2pfl.protocol.messages import Message
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.prepared import Prepared, ProtocolRules
-from p2pfl.protocol.rounds.secure import SecureSums
 from p2pfl.types import PeerId
 
 
@@ -31,7 +30,6 @@ class RoundContext:
     unlinked_peers: Callable[[], frozenset[PeerId]] = frozenset
     placement: Sequence[str] = ()  # see `RunDescriptor.places`
     unlinked_seats: Sequence[tuple[str, str]] = ()  # see `RunDescriptor.unlinked`
-    secure_sums: SecureSums | None = None  # secure aggregation state, or None if shares are not masked
     is_large: Callable[[], bool] = lambda: False  # returns whether this peer is linked to only a few members
     is_linked: Callable[[PeerId], bool] = lambda peer: True  # returns whether a member should report its progress here
     active_peers: Callable[[], Sequence[PeerId]] = tuple  # returns all other peers, including those outside the run

@@ -17,14 +17,9 @@ _SUM_DIVERGENCE_WARNING = (
 )
 
 
-def report_divergence(
-    context: RoundContext, warnings: WarningDeduplicator, round: int, mixed: Mixed, *, masked: bool = False
-) -> list[Effect]:
-    """Return the events and warnings for the models that were excluded from averaging because they diverged.
-
-    Args:
-        masked: Whether the models arrived as a secure sum, so that the diverged model cannot be identified.
-    """
+def report_divergence(context: RoundContext, warnings: WarningDeduplicator, round: int, mixed: Mixed) -> list[Effect]:
+    """Return the events and warnings for the models that were excluded from averaging because they diverged."""
+    masked = context.rules.secure  # the diverged model in a secure sum cannot be identified
     reason = "exploded sum" if masked else "exploded"
     effects: list[Effect] = [
         Emit(ShareRejected(peer=context.me, round=round, other=peer, reason=reason)) for peer in mixed.diverged

@@ -59,7 +59,8 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.secure import SecureSums, SimulatedMasks
-from p2pfl.protocol.rounds.synchronous.overlap_flush import with_displayed_round
+from p2pfl.protocol.rounds.synchronous.kinds import create_synchronous_round
+from p2pfl.protocol.rounds.synchronous.overlap_round import with_displayed_round
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.starting.joining import is_snapshot_recent
 from p2pfl.recipe.protocol_rules import build_protocol_rules
@@ -203,10 +204,12 @@ class SimulatedPeerGroup:
             self._prepared, examples=self._sample_counts[peer.index], relayed=self._work.forwarded_neighbors(peer.index)
         )
         send, sums = partial(self.send, peer), self._make_secure_sums(peer.id)
-        context = RoundContext(peer.id, instance, prepared, self.oracle.view, send, reachable, secure_sums=sums)
+        context = RoundContext(peer.id, instance, prepared, self.oracle.view, send, reachable)
         if sums is not None:  # with secure aggregation, members send their models only to joining peers
             context = replace(context, takes_part=lambda other, round: other in self.oracle.view(round).positions)
-        return PairwiseRounds(context) if prepared.rules.exchange == "pairs" else SynchronousRound(context)
+        return (
+            PairwiseRounds(context) if prepared.rules.exchange == "pairs" else create_synchronous_round(context, sums)
+        )
 
     def _make_secure_sums(self, peer: PeerId) -> SecureSums | None:
         rules = self._prepared.rules

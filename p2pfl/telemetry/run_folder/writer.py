@@ -125,7 +125,7 @@ class RunFolderSink:
         self._names: dict[str, str] = {}  # peer id -> name
         self._seen_edges: set[tuple[int, str, str, int]] = set()
         self._flush_edge_counts: Counter[tuple[type[RunEvent], str, str]] = Counter()  # counts for `_flush_round`
-        # last round of a run with overlap, which has two exchanges; see `overlap_flush`
+        # last round of a run with overlap, which has two exchanges; see `overlap_round`
         self._flush_round: int | None = None
         self._max_seen_edges = _EDGE_CACHE_SIZE
         self._earlier_edges: Counter[tuple[int, str, str]] = Counter()  # rows written before the run was resumed

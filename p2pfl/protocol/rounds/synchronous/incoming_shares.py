@@ -68,15 +68,6 @@ class IncomingShares:
             self.early_offers.add(peer, offer)
         return []
 
-    def rejection_reason(self, current: RoundState, peer: PeerId, offer: ModelOffer) -> str:
-        """Return why a model offer for this or an earlier round is rejected, or an empty string if it is valid."""
-        reason = current.offer_rejection_reason(peer, offer, self._context.prepared)
-        if not reason and self._records.deltas is not None:
-            reason = self._records.deltas.rejection_reason(peer, offer)
-        if not reason and self._records.tree_sums is not None:
-            reason = self._records.tree_sums.rejection_reason(offer)
-        return reason
-
     def reject_offer(
         self, current: RoundState, peer: PeerId, offer: ModelOffer, reason: str, now: float
     ) -> list[Effect]:
@@ -114,9 +105,8 @@ class IncomingShares:
 
     # Shares
 
-    def on_fetched(self, current: RoundState, event: Fetched, now: float) -> list[Effect]:
-        """Validate a downloaded model share and store it for the current round, or reject it."""
-        reason = current.share_rejection_reason(event)
+    def on_fetched(self, current: RoundState, event: Fetched, reason: str, now: float) -> list[Effect]:
+        """Store a downloaded model share for the current round, or reject it if `reason` is not empty."""
         if reason:
             current.failed_peers.add(event.peer)
             return self.send_rejection(event.peer, event.offer, reason)
@@ -171,7 +161,7 @@ class IncomingShares:
         effects: list[Effect] = []
         for peer in current.pending_sources():
             # otherwise the peer was not given the full waiting time
-            if not current.is_sum_impossible and peer not in current.unlinked_sources:
+            if not current.has_too_many_failures and peer not in current.unlinked_sources:
                 self._times.record_miss(peer)
                 effects.append(self.rejection_event(peer, current.number, "missing"))
             if peer in current.offers:

@@ -9,11 +9,10 @@ from p2pfl.protocol.participant import Effect, FullModelShare, ShareRequested, T
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.known_rounds import KnownRounds
 from p2pfl.protocol.rounds.neighborhood import Neighborhood
-from p2pfl.protocol.rounds.round_state import RoundState, is_norm_excessive
+from p2pfl.protocol.rounds.round_state import RoundState
 from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD, MaskedShare, ServedShares
 from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.protocol.rounds.synchronous.share_records import ShareRecords
-from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
 
 
@@ -28,7 +27,6 @@ class OutgoingShares:
         records: ShareRecords,
         times: RoundTimes,
         known_rounds: KnownRounds,
-        warnings: WarningDeduplicator,
     ) -> None:
         self._context = context
         self._prepared = context.prepared
@@ -37,8 +35,6 @@ class OutgoingShares:
         self._records = records
         self._times = times
         self._known_rounds = known_rounds
-        self._warnings = warnings
-        self.norm: float | None = None  # norm of the last trained model
 
     # Offering a share
 
@@ -47,48 +43,15 @@ class OutgoingShares:
         differences = self._records.deltas
         return differences is not None and bool(differences.peers_needing_full_model(current.number, current.targets))
 
-    def offer_model(self, current: RoundState, event: Trained) -> list[Effect]:
-        """Offer the trained model to the neighbors that are allowed to receive it."""
-        # Receivers cannot detect divergence in a masked model, so the sender has to check.
-        has_diverged = (
-            self._context.secure_sums is not None
-            and not self._context.rules.totals
-            and is_norm_excessive(event.norm, self.norm or 0.0, event.vector.shape[0])
-        )
-        self.norm = self.norm if has_diverged else event.norm
-        effects = self._notify_withheld(current.number, current.withheld)
+    def withhold_model(self, current: RoundState, event: Trained) -> list[Effect]:
+        """Notify the neighbors that must not receive the trained model, and keep their push-sum parts."""
         if self._records.acknowledgements is not None:
             self._records.acknowledgements.reclaim_withheld(event.vector, current.local_weight, len(current.withheld))
-        masked, masking_effects = self._masked_shares(current, has_diverged)
-        targets = current.targets if masked is None else tuple(masked)
-        share_effects = (
-            self._serve_and_offer(current, event, targets, masked) if targets else self._skip_sharing(current)
-        )
-        return [*effects, *masking_effects, *share_effects]
+        return self.notify_withheld(current.number, current.withheld)
 
-    def _notify_withheld(self, round: int, peers: Iterable[PeerId]) -> list[Effect]:
+    def notify_withheld(self, round: int, peers: Iterable[PeerId]) -> list[Effect]:
         """Notify the given peers that they will not receive this peer's model share for a round."""
         return [effect for peer in peers for effect in self._context.send(peer, ShareWithheld(round))]
-
-    def _masked_shares(
-        self, current: RoundState, has_diverged: bool
-    ) -> tuple[Mapping[PeerId, MaskedShare] | None, list[Effect]]:
-        """Return the masking parameters for each receiver, or None without secure aggregation, and any effects.
-
-        A diverged model is withheld from all sums. The effects then warn the user and notify the receivers.
-        """
-        sums = self._context.secure_sums
-        if sums is None or current.sum_plan is None:
-            return None, []
-        outgoing_sums = {
-            peer: secure_sum for peer, secure_sum in current.sum_plan.outgoing_sums.items() if peer in current.targets
-        }
-        if not has_diverged:
-            return sums.masked_shares(outgoing_sums), []
-        effects = self._warnings.warn(
-            "this peer's model has diverged and is excluded from secure averaging. Lower --lr."
-        )
-        return sums.masked_shares({}), effects + self._notify_withheld(current.number, outgoing_sums)
 
     def _skip_sharing(self, current: RoundState) -> list[Effect]:
         """Handle a round in which this peer sends no model share, while still limiting how far it runs ahead."""
@@ -97,14 +60,20 @@ class OutgoingShares:
         pacing_peers = self._neighborhood.pacing_peer(current.view) if not current.sources else ()
         return self._served.add_pacing_round(current.number, self._peers_not_past(current.number, pacing_peers))
 
-    def _serve_and_offer(
+    def offer_model(
         self,
         current: RoundState,
         event: Trained,
         targets: tuple[PeerId, ...],
-        masked: Mapping[PeerId, MaskedShare] | None,
+        masked: Mapping[PeerId, MaskedShare] | None = None,
     ) -> list[Effect]:
-        """Send the offer for the trained model to the targets, and serve the model until they have downloaded it."""
+        """Send the offer for the trained model to the targets, and serve the model until they have downloaded it.
+
+        Args:
+            masked: The masking parameters for each target. By default, the model is sent unmasked.
+        """
+        if not targets:
+            return self._skip_sharing(current)
         delta_base = None
         if self._records.deltas is not None:
             delta_base = self._records.deltas.record_offer(current.number, targets, event.whole is not None)
@@ -120,7 +89,7 @@ class OutgoingShares:
             steps=event.steps,
             train_s=self._times.local_training_s,
             usual_s=min(MAX_SECONDS, self._times.median_training_s(len(current.sources))),
-            payload=event.payload if masked is None else b"",  # masked payloads are created per receiver when sent
+            payload=event.payload,
             follows=None if delta_base is None else delta_base.version,
             examples=self._prepared.examples,
         )

@@ -4,11 +4,7 @@ The view and the edges of a round are fixed when it starts. A model share is acc
 that view, matches the round, recipe, view and layout, and is complete and finite. Offers for future rounds are
 buffered. All other offers are rejected with a recorded reason. The peer averages when every neighbor's share has
 arrived or failed, or at the deadline. The weight of a missing share goes to the local model. The rows of the mixing
-matrix then still sum to one, but the network's average drifts slightly. Masked shares (see `secure`) are summed if all
-of them have arrived. Otherwise the peer continues with its locally trained model.
-
-With overlap, the peer offers the round's initial model and trains while the shares are transferred. It averages when
-both have finished. An extra exchange ends such a run. See `overlap_flush`.
+matrix then still sum to one, but the network's average drifts slightly.
 
 Neighbors may change in every round, and edges may be directed. A peer can then get ahead of a neighbor that still needs
 its share. To limit the number of stored shares, it runs at most `MAX_ROUNDS_AHEAD` rounds ahead. See `served_shares`.
@@ -21,8 +17,12 @@ The work is divided among these modules:
 - `outgoing_shares` offers this peer's model.
 - `incoming_shares` receives the neighbors' models.
 - `waiting` decides when to proceed.
-- `unmasking` unmasks secure sums.
+
+Other kinds of exchange are subclasses that override single steps of the round: `secure_round` and `overlap_round`. The
+`kinds` module chooses the class.
 """
+
+from collections.abc import Mapping
 
 from p2pfl.events import RoundFinished, RoundsSkipped, StateChanged
 from p2pfl.protocol.messages import ModelOffer, OfferDeclined, UnmaskRequest, UnmaskResponse
@@ -44,16 +44,14 @@ from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.divergence import report_divergence, warn_diverged_peers
 from p2pfl.protocol.rounds.known_rounds import KnownRounds
 from p2pfl.protocol.rounds.neighborhood import Neighborhood
-from p2pfl.protocol.rounds.round_state import RoundState
+from p2pfl.protocol.rounds.round_state import RoundState, is_norm_excessive
 from p2pfl.protocol.rounds.served_shares import ServedShares
-from p2pfl.protocol.rounds.snapshots import SnapshotProvider, choose_snapshot_sender
+from p2pfl.protocol.rounds.snapshots import SnapshotProvider
 from p2pfl.protocol.rounds.synchronous.incoming_shares import IncomingShares
 from p2pfl.protocol.rounds.synchronous.outgoing_shares import OutgoingShares
-from p2pfl.protocol.rounds.synchronous.overlap_flush import FinalExchange
 from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.protocol.rounds.synchronous.setup import RoundSetup
 from p2pfl.protocol.rounds.synchronous.share_records import ShareRecords
-from p2pfl.protocol.rounds.synchronous.unmasking import SumUnmasker
 from p2pfl.protocol.rounds.synchronous.waiting import WaitPolicy
 from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
@@ -82,12 +80,11 @@ class SynchronousRound:
         self._setup = RoundSetup(context, self._neighborhood, self._records, self._times, self._warnings)
         self._incoming = IncomingShares(context, self._records, self._times)
         self._outgoing = OutgoingShares(
-            context, self._served, self._neighborhood, self._records, self._times, self._known_rounds, self._warnings
+            context, self._served, self._neighborhood, self._records, self._times, self._known_rounds
         )
         self._wait_policy = WaitPolicy(context, self._served, self._neighborhood, self._times, self._known_rounds)
-        self._unmasking = SumUnmasker(context, context.secure_sums) if context.secure_sums is not None else None
-        self._final_exchange = FinalExchange(context.rules)
         self._current: RoundState | None = None
+        self._norm: float | None = None  # norm of the last trained model
         self._starved_rounds = 0  # consecutive rounds with too few shares to learn from the neighbors
         self.model: Vector | None = None  # model at the start of the current round
         self.average: Vector | None = None  # `model` without this peer's unshared training progress, if any
@@ -117,10 +114,7 @@ class SynchronousRound:
             ends_run: Whether the previous round has ended the run, before its maximum number of rounds.
         """
         self.round, self.model, self.average = round, vector, average
-        if self._context.secure_sums is None:
-            self._snapshots.model = vector
-        elif not is_local_only:  # the model and the average together would reveal this peer's training
-            self._snapshots.model = vector if average is None else average
+        self._update_snapshot(is_local_only)
         if self._current is not None:
             self._end_round(self._current)
         self._current = None
@@ -128,16 +122,21 @@ class SynchronousRound:
         if ends_run or (self._context.rules.rounds and round >= self._context.rules.exchange_rounds):
             self.finished = True
             return effects
-        current, setup_effects = self._setup.create_round(round, now, self._outgoing.norm, joined=joined)
+        current, setup_effects = self._create_state(now)
+        self._setup.prepare_shares(current, joined=joined)
         self._current = current
         effects += setup_effects
         if self._wait_policy.lagging_peers(current):
-            effects.append(Emit(StateChanged(peer=self._context.me, state="waiting", round=round)))
-        early_offers = self._incoming.early_offers.pop_round(round)
-        if self._context.rules.timetable.overlap:  # use the buffered offers to learn the neighbors' training times
-            for peer in early_offers.keys() & set(current.sources):
-                self._times.record_reported_times(peer, early_offers[peer], len(current.sources))
-        effects += self._start_training(current, now)
+            effects += self._report_state("waiting")
+        return effects + self._open_round(current, self._incoming.early_offers.pop_round(round), now)
+
+    def _create_state(self, now: float) -> tuple[RoundState, list[Effect]]:
+        """Return the initial state of the round that is starting, and the events and warnings about it."""
+        return self._setup.create_round(self.round, now, self._norm)
+
+    def _open_round(self, current: RoundState, early_offers: Mapping[PeerId, ModelOffer], now: float) -> list[Effect]:
+        """Start training, and handle the offers and notices that arrived before the round started."""
+        effects = self._start_training(current, now)
         for peer, offer in early_offers.items():
             effects += self.on_offer(peer, offer, now)
         return effects + self._incoming.skip_withheld(current)
@@ -155,64 +154,62 @@ class SynchronousRound:
         """Start local training, unless this peer must first wait for lagging peers to catch up."""
         if not self._wait_policy.may_train(current, now):
             return []
-        budget, sums = self._times.training_budget_s(), self._context.secure_sums
+        budget = self._times.training_budget_s()
         current.phase, current.start_time, current.has_reduced_steps = "training", now, budget is not None
-        current.should_evaluate = not self._final_exchange.comes_after(current.number)
         assert self.model is not None  # set when the round started
-        plan = self._context.rules.timetable.at(current.number)
-        current.is_training_overlapped = plan.trains_during_exchange
-        state = "gathering" if plan.is_final_exchange else "training"
-        return [
-            Emit(StateChanged(peer=self._context.me, state=state, round=current.number)),
-            TrainRound(
-                current.number,
-                self.model,
-                budget,
-                current.targets,
-                min_sum_size=sums.min_sum_size(current.sum_plan, current.targets) if sums and current.sum_plan else 0,
-                needs_full_model=self._outgoing.needs_full_model(current),
-                members_changed=current.members_changed,
-                relayed=self._records.included_peers,
-                plan=plan,
-            ),
-        ]
+        training = TrainRound(
+            current.number,
+            self.model,
+            budget,
+            current.targets,
+            needs_full_model=self._outgoing.needs_full_model(current),
+            members_changed=current.members_changed,
+            relayed=self._records.included_peers,
+            plan=self._context.rules.timetable.at(current.number),
+        )
+        return self._request_training(current, training)
+
+    def _request_training(self, current: RoundState, training: TrainRound) -> list[Effect]:
+        """Return the effects that start the round's local training."""
+        return [*self._report_state("training"), training]
+
+    def _report_state(self, state: str) -> list[Effect]:
+        """Report that the current round has entered a state. See `StateChanged`."""
+        return [Emit(StateChanged(peer=self._context.me, state=state, round=self.round))]
+
+    def _round_in_phase(self, phase: str) -> RoundState | None:
+        """Return the current round if it is in the given phase, otherwise None."""
+        return self._current if self._current is not None and self._current.phase == phase else None
 
     # Events
 
     def on_trained(self, event: Trained, now: float) -> list[Effect]:
-        """Handle the end of local training by offering the model to the neighbors.
-
-        With overlap, the event carries the round's initial model, and training is still running.
-        """
-        current = self._current
-        if current is None or event.round != current.number or current.phase != "training":
+        """Handle the end of local training by offering the model to the neighbors."""
+        current = self._round_in_phase("training")
+        if current is None or event.round != current.number:
             return []
         current.trained, current.phase = event, "gathering"
         diverged_peers = tuple(current.peers_with_excessive_norm(event))
         return [
-            *([] if current.is_training_overlapped else self._finish_training(current, event, now)),
+            *self._finish_training(current, event, now),
             *warn_diverged_peers(self._context, self._warnings, current.number, diverged_peers),
             *self._incoming.reject_excessive_norms(current, event),
-            *self._outgoing.offer_model(current, event),
+            *self._outgoing.withhold_model(current, event),
+            *self._offer_model(current, event),
             *self.advance(now),
         ]
 
-    def on_overlap_trained(self, event: OverlapTrained, now: float) -> list[Effect]:
-        """Handle the end of training that ran during the model exchange, and average if all models have arrived."""
-        current = self._current
-        if current is None or event.round != current.number or not current.is_training_overlapped:
-            return []
-        current.is_training_overlapped, current.overlap_result = False, event
-        return [*self._finish_training(current, event, now), *self.advance(now)]
+    def _offer_model(self, current: RoundState, event: Trained) -> list[Effect]:
+        """Offer the trained model to the neighbors that are allowed to receive it."""
+        self._norm = event.norm
+        return self._outgoing.offer_model(current, event, current.targets)
 
     def _finish_training(self, current: RoundState, event: Trained | OverlapTrained, now: float) -> list[Effect]:
         """Record the local training time and start waiting for the neighbors' model shares."""
         current.gathering_since = now
         current.arrivals_s.append(now - current.start_time)
         self._times.record_training(event)
-        if self._final_exchange.is_final_exchange(current.number):
-            return []  # the final exchange has no training and is already in the gathering state
-        return [Emit(StateChanged(peer=self._context.me, state="gathering", round=current.number))]
+        return self._report_state("gathering")
 
     def on_reconnected(self, peer: PeerId) -> list[Effect]:
         """Resend recent acknowledgements and pending model offers to a peer that has reconnected."""
@@ -271,7 +268,7 @@ class SynchronousRound:
             self._known_rounds.record_early_offer(peer, offer.round, max_round)
             self._mark_passed(peer, offer.round)
             return self.advance(now)
-        reason = self._incoming.rejection_reason(current, peer, offer)
+        reason = self._offer_rejection_reason(current, peer, offer)
         if reason == "duplicate":
             return []
         if reason:
@@ -282,14 +279,32 @@ class SynchronousRound:
         self._mark_passed(peer, offer.round)
         return [*self._served.release_unneeded(), fetch]
 
+    def _offer_rejection_reason(self, current: RoundState, peer: PeerId, offer: ModelOffer) -> str:
+        """Return why a model offer for this or an earlier round is rejected, or an empty string if it is valid."""
+        reason = current.offer_rejection_reason(peer, offer, self._context.prepared)
+        if not reason and self._records.deltas is not None:
+            reason = self._records.deltas.rejection_reason(peer, offer)
+        if not reason and self._records.tree_sums is not None:
+            reason = self._records.tree_sums.rejection_reason(offer)
+        return reason
+
     def on_fetched(self, event: Fetched, now: float) -> list[Effect]:
         """Handle the completed download of a neighbor's model share, and average if the round is complete."""
         current = self._current
         if current is None or not current.expects_share(event.peer, event.offer):
             return [self._incoming.rejection_event(event.peer, event.offer.round, "late")]
-        diverged_peers = (event.peer,) if current.share_rejection_reason(event) == "absurd norm" else ()
+        reason = self._share_rejection_reason(current, event)
+        diverged_peers = (event.peer,) if reason == "absurd norm" else ()
         effects = warn_diverged_peers(self._context, self._warnings, current.number, diverged_peers)
-        return [*effects, *self._incoming.on_fetched(current, event, now), *self.advance(now)]
+        return [*effects, *self._incoming.on_fetched(current, event, reason, now), *self.advance(now)]
+
+    def _share_rejection_reason(self, current: RoundState, event: Fetched) -> str:
+        """Return the reason for rejecting a downloaded model share, or an empty string if its values are acceptable."""
+        if not event.finite:
+            return "not finite"
+        local_norm = current.norm if current.trained is None else current.trained.norm
+        is_excessive = local_norm is not None and is_norm_excessive(event.norm, local_norm, event.vector.shape[0])
+        return "absurd norm" if is_excessive else ""
 
     def on_fetch_failed(self, event: FetchFailed, now: float) -> list[Effect]:
         """Retry the failed download of a neighbor's model share, or continue the round without that share."""
@@ -302,26 +317,18 @@ class SynchronousRound:
 
     def on_mixed(self, event: Mixed, now: float, *, ends_run: bool = False) -> list[Effect]:
         """Handle the averaged model: report the round's metrics, save a checkpoint and start the next round."""
-        current = self._current
-        if current is None or event.round != current.number or current.phase != "mixing":
+        current = self._round_in_phase("mixing")
+        if current is None or event.round != current.number:
             return []
-        masked = current.used_secure_sum
-        effects = report_divergence(self._context, self._warnings, current.number, event, masked=masked)
-        report = self._final_exchange.merge_report(self._build_report(current, event))
-        effects += [] if report is None else [Emit(report)]
+        effects = report_divergence(self._context, self._warnings, current.number, event)
         if self._records.tree_sums is not None:
             self._records.tree_sums.record_mixed(
                 current.number, current.received_peers if event.relayed is None else event.relayed
             )
         self._times.record_round_duration(now - current.start_time)
-        next_round = self._final_exchange.next_round(current.number, self._wait_policy.next_round(current))
-        if next_round > current.number + 1:
-            effects.append(Emit(RoundsSkipped(peer=self._context.me, after=current.number, next=next_round)))
-        if report is not None:  # otherwise the final exchange is pending, and a resume uses the previous checkpoint
-            rounds = self._context.rules.rounds
-            effects.append(SaveCheckpoint(min(next_round, rounds) if rounds else next_round, event.vector))
-        # If the sum was dropped because a model diverged, the result contains only the local model.
-        is_local_only = not current.used_secure_sum or bool(event.diverged)
+        next_round = self._next_round(current)
+        effects += self._record_round(self._build_report(current, event), next_round, event.vector)
+        is_local_only = not current.received or bool(event.diverged)  # the diverged models may be all that arrived
         return effects + self.start_round(
             next_round,
             event.vector,
@@ -331,14 +338,25 @@ class SynchronousRound:
             ends_run=ends_run,
         )
 
+    def _next_round(self, current: RoundState) -> int:
+        """Return the round to continue with, skipping rounds if this peer has fallen behind."""
+        return self._wait_policy.next_round(current)
+
+    def _record_round(self, report: RoundFinished, next_round: int, model: Vector) -> list[Effect]:
+        """Report the finished round and any rounds that are skipped after it, and save a checkpoint."""
+        effects: list[Effect] = [Emit(report)]
+        if next_round > self.round + 1:
+            effects.append(Emit(RoundsSkipped(peer=self._context.me, after=self.round, next=next_round)))
+        return [*effects, SaveCheckpoint(min(next_round, self._context.rules.rounds or next_round), model)]
+
     def _build_report(self, current: RoundState, event: Mixed) -> RoundFinished:
-        trained = current.overlap_result or current.trained
+        trained = current.trained
         assert trained is not None  # averaging always follows training
         neighbors = len(current.sources) - len(current.unlinked_sources)
         return RoundFinished(
             peer=self._context.me,
             round=current.number,
-            steps=0 if self._final_exchange.is_final_exchange(current.number) else trained.steps,
+            steps=trained.steps,
             neighbors=neighbors,
             missing=neighbors - len(current.received) + len(event.diverged),
             train_loss=trained.loss,
@@ -354,26 +372,19 @@ class SynchronousRound:
 
     # Joining peers
 
+    def _update_snapshot(self, is_local_only: bool) -> None:
+        """Choose the model that joining peers receive from now on. See `start_round` for the argument."""
+        self._snapshots.model = self.model
+
     def on_snapshot_request(self, peer: PeerId, round: int, frozen_digest: str = "") -> list[Effect]:
         """Handle a joining peer's request for the model from the start of `round` or of a later round.
 
-        With secure aggregation, only new members receive a model, and only from one designated member. Otherwise
-        members could use each other's models to decompose the sums. A run that computes totals never sends a snapshot,
-        because a peer without a sum still holds its own private values.
+        A run that computes totals never sends a snapshot, because a peer without a sum still holds its private values.
         """
-        if self._context.rules.totals or (
-            self._context.secure_sums is not None and not self._is_snapshot_sender(peer, round)
-        ):
+        if self._context.rules.totals:
             return []
         self._snapshots.add_request(peer, round, frozen_digest)
         return self._snapshots.serve_requests(self.round) if self._current is not None or self.finished else []
-
-    def _is_snapshot_sender(self, newcomer: PeerId, round: int) -> bool:
-        """Return whether the requesting peer is new and this peer is the member designated to send it a model."""
-        if not round:
-            return self.round == 0  # the initial model reveals no training data
-        view, me = self._context.view, self._context.me
-        return not self._context.takes_part(newcomer, round - 1) and choose_snapshot_sender(newcomer, round, view) == me
 
     def on_admitted(self, event: SnapshotAllowed) -> list[Effect]:
         """Send the pending snapshot offer to a joining peer, once the snapshot's hash has been computed."""
@@ -392,24 +403,19 @@ class SynchronousRound:
             return effects
         if current.phase == "waiting":
             return effects + self._start_training(current, now)
-        if current.phase == "unmasking" and self._unmasking is not None:
-            return effects + self._unmasking.check_timeout(current, now)
-        if (
-            current.phase != "gathering"
-            or current.is_training_overlapped
-            or not self._wait_policy.should_stop_waiting(current, now)
-        ):
+        if current.phase != "gathering" or not self._wait_policy.should_stop_waiting(current, now):
             return effects
         effects += self._incoming.abandon_missing(current)
         missing = [peer for peer in current.sources if peer not in current.received]
         if self._context.rules.balanced and any(map(self._context.reachable, missing)):
             effects += self._warnings.warn(_CORRECTION_ERROR_WARNING)  # the corrections are reset when a peer leaves
         current.mixing_since = now
-        effects.append(Emit(StateChanged(peer=self._context.me, state="mixing", round=current.number)))
-        if self._unmasking is not None:
-            return effects + self._unmasking.start_unmasking(current, now)
+        return effects + self._report_state("mixing") + self._combine_shares(current, now)
+
+    def _combine_shares(self, current: RoundState, now: float) -> list[Effect]:
+        """Average the local model with the shares that have arrived, once the round has stopped waiting."""
         current.phase = "mixing"
-        return [*effects, *self._warnings.warn(self._too_few_shares_warning(current)), *self._incoming.mix(current)]
+        return self._warnings.warn(self._too_few_shares_warning(current)) + self._incoming.mix(current)
 
     def _too_few_shares_warning(self, current: RoundState) -> str:
         """Return a warning if too few models arrived for robust aggregation in several consecutive rounds.
@@ -430,28 +436,21 @@ class SynchronousRound:
 
     def next_deadline(self) -> float | None:
         """Return the time at which the current round stops waiting, or None if it is not waiting."""
-        current = self._current
-        if current is None:
-            return None
-        if self._unmasking is not None and current.phase == "unmasking":
-            return self._unmasking.deadline
-        return self._wait_policy.next_deadline(current)
+        return None if self._current is None else self._wait_policy.next_deadline(self._current)
 
-    # Secure aggregation
+    # Events of other kinds of exchange, which a plain round ignores
+
+    def on_overlap_trained(self, event: OverlapTrained, now: float) -> list[Effect]:
+        return []
 
     def on_unmasking_request(self, peer: PeerId, request: UnmaskRequest) -> list[Effect]:
-        """Answer a receiver's request for the data needed to unmask its secure sum."""
-        return self._unmasking.on_request(peer, request) if self._unmasking is not None else []
+        return []
 
     def on_unmasking_reply(self, peer: PeerId, reply: UnmaskResponse) -> list[Effect]:
-        """Handle a sender's reply with the data needed to unmask this peer's secure sum."""
-        current, unmasking = self._current, self._unmasking
-        return unmasking.on_reply(current, peer, reply) if current is not None and unmasking is not None else []
+        return []
 
     def on_summed(self, event: Summed) -> list[Effect]:
-        """Handle the computed sum of the masked model shares by averaging it with the local model."""
-        current, unmasking = self._current, self._unmasking
-        return unmasking.on_summed(current, event) if current is not None and unmasking is not None else []
+        return []
 
     # Ending the run
 

@@ -116,16 +116,13 @@ class RoundSetup:
         self._last_view_digest = ""
         self._last_members: MemberTenures = ()
 
-    def create_round(
-        self, round: int, now: float, norm: float | None, *, joined: bool
-    ) -> tuple[RoundState, list[Effect]]:
+    def create_round(self, round: int, now: float, norm: float | None) -> tuple[RoundState, list[Effect]]:
         """Return the initial state of a round, and the events and warnings about its members and topology.
 
         Args:
             norm: The norm of this peer's last trained model, or None if it has not trained yet.
-            joined: Whether the other peers have run earlier rounds without this peer, which takes part from now on.
         """
-        context, records = self._context, self._records
+        context = self._context
         view = context.view(round)
         neighbors = self._neighborhood.neighbors_at(view, round)
         members_changed = self._detect_membership_change(view, round)
@@ -134,21 +131,24 @@ class RoundSetup:
         effects = self._apply_view(view, neighbors, round) if view.digest != self._last_view_digest else []
         for text in (neighbors.warning, *self._missing_links.check_links(view, round)):
             effects += self._warnings.warn(text)
-        sum_plan = context.secure_sums.plan_round(view, neighbors, round) if context.secure_sums is not None else None
-        if sum_plan is not None:
-            neighbors = sum_plan.neighbors
-            effects += self._warnings.warn(sum_plan.warning)
-        unresponsive_peers = records.acknowledgements.unresponsive_peers if records.acknowledgements is not None else ()
-        withheld = tuple(peer for peer in neighbors.targets if context.withholds(peer) or peer in unresponsive_peers)
-        if withheld:
-            neighbors = replace(neighbors, targets=tuple(p for p in neighbors.targets if p not in withheld))
-        if records.tree_sums is not None:
-            records.tree_sums.start_round(round, neighbors.sources, joined)
         is_average = context.rules.exchange == "average"
         unlinked = context.unlinked_peers()
-        return RoundState(
-            round, view, neighbors, now, norm, sum_plan, withheld, is_average, members_changed, unlinked
-        ), effects
+        return RoundState(round, view, neighbors, now, norm, is_average, members_changed, unlinked), effects
+
+    def prepare_shares(self, current: RoundState, *, joined: bool) -> None:
+        """Remove the targets that must not receive this peer's share, and start the round in the share records.
+
+        Args:
+            joined: Whether the other peers have run earlier rounds without this peer, which takes part from now on.
+        """
+        records = self._records
+        unresponsive_peers = records.acknowledgements.unresponsive_peers if records.acknowledgements is not None else ()
+        current.withheld = tuple(p for p in current.targets if self._context.withholds(p) or p in unresponsive_peers)
+        if current.withheld:
+            targets = tuple(peer for peer in current.targets if peer not in current.withheld)
+            current.neighbors = replace(current.neighbors, targets=targets)
+        if records.tree_sums is not None:
+            records.tree_sums.start_round(current.number, current.sources, joined)
 
     def _detect_membership_change(self, view: RoundView, round: int) -> bool:
         """Return whether members joined or left since the previous round, or since the checkpoint when resuming."""

@@ -72,11 +72,11 @@ class WaitPolicy:
         """Return the deadline for lagging peers or missing model shares, or None if the round is not waiting."""
         if current.phase == "waiting":
             return self._catch_up_deadline(current)
-        return self._deadline(current) if current.phase == "gathering" and not current.is_training_overlapped else None
+        return self._deadline(current) if current.phase == "gathering" else None
 
     def _awaited_peers(self, current: RoundState) -> list[PeerId]:
         """Return the neighbors whose model share may still arrive in time and is still useful."""
-        if current.is_sum_impossible:
+        if current.has_too_many_failures:
             return []
         return [
             peer
