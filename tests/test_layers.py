@@ -337,3 +337,11 @@ def test_protocol_messages_and_events_import_no_io_modules() -> None:
     )
     process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert (process.stdout, process.stderr) == ("False False\n", "")
+
+
+def test_importing_a_peer_loads_no_secure_aggregation_round() -> None:
+    secure = ("protocol.rounds.secure", "protocol.rounds.synchronous.secure_round", "privacy.aggregation.recovery")
+    assert {f"p2pfl.{name}" for name in secure} <= modules().keys()
+    program = f"import sys, p2pfl.live.peer; print([name for name in {secure} if 'p2pfl.' + name in sys.modules])"
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (process.stdout, process.stderr) == ("[]\n", "")

@@ -328,7 +328,7 @@ class SynchronousRound:
         self._times.record_round_duration(now - current.start_time)
         next_round = self._next_round(current)
         effects += self._record_round(self._build_report(current, event), next_round, event.vector)
-        is_local_only = not current.received or bool(event.diverged)  # the diverged models may be all that arrived
+        is_local_only = not current.received or bool(event.diverged)  # a secure sum is excluded as a whole
         return effects + self.start_round(
             next_round,
             event.vector,
