@@ -9,15 +9,7 @@ from dataclasses import replace
 
 import torch
 
-from p2pfl.averaging.algorithm_steps import (
-    choose_recovery,
-    compute_step_correction,
-    rescale_memory,
-    skip_round,
-    store_velocity,
-    update_models,
-    write_shares,
-)
+from p2pfl.averaging.algorithm_steps import choose_recovery, skip_round
 from p2pfl.averaging.algorithms.algorithm import (
     LocalResult,
     Memory,
@@ -25,7 +17,6 @@ from p2pfl.averaging.algorithms.algorithm import (
     send_trained_model,
     use_mixed_model,
 )
-from p2pfl.averaging.algorithms.fedprox import proximal_shrink_factor
 from p2pfl.averaging.compression.encoding import ShareCodec
 from p2pfl.averaging.compression.named import make_compressor
 from p2pfl.averaging.method import Method
@@ -33,6 +24,7 @@ from p2pfl.averaging.mixing.divergence import parameter_element_count
 from p2pfl.averaging.mixing.kernel import finite_and_norm
 from p2pfl.averaging.mixing.overlap import OverlapState, add_training_update
 from p2pfl.averaging.mixing.tree_sums import TreeSumState, sum_tree_models
+from p2pfl.averaging.peer_algorithm import PeerAlgorithm
 from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, MixResult, RobustCall, mix_peer
 from p2pfl.averaging.shares.replicas import Replicas
 from p2pfl.averaging.shares.share import CollectedShares, ModelShare, share_layout
@@ -101,19 +93,12 @@ class PeerAverager:
         if self._compressor is not None:
             self._codec = ShareCodec(self._compressor, method.algorithm.own_as_sent, seed)
         self._seat = seat
-        self._lr_at: Callable[[int], float] = lr if callable(lr) else lambda round: lr
-        self._rescales = callable(lr) and method.algorithm.rescale is not None
         self._prox = prox
-        self._lr: float | None = None  # learning rate by which the algorithm state is scaled, if any
-        self._multiplier = examples if method.multiplied else 1
-        self._memory: dict[str, torch.Tensor] | None = None  # algorithm state, or None before the first round
+        self._algorithm = PeerAlgorithm(method.algorithm, self.shared, lr, examples if method.multiplied else 1)
         self._compressor_memory: Memory | None = None  # compressor state
         self._tree_sums = TreeSumState() if method.algorithm.exchange == "relay" else None
         self._replicas: Replicas | None = None
         self._quantized_share: Vector | None = None  # quantized local share, as the neighbors received it
-        self._model: Vector | None = None  # model that the algorithm state belongs to
-        self._local_result: LocalResult | None = None  # training result of the current round
-        self._velocities: tuple[Vector | None, Vector | None] = None, None  # in the state, and for the full model
         self._latest_full_model: Vector | None = None  # latest full model, set only if some tensors are private
 
     @property
@@ -153,7 +138,7 @@ class PeerAverager:
         Call this first in any round in which the membership has changed.
         """
         if self.method.algorithm.balanced:
-            self._memory = None
+            self._algorithm.memory = None
 
     @property
     def forwarded_neighbors(self) -> tuple[PeerId, ...]:
@@ -170,14 +155,7 @@ class PeerAverager:
 
     def step_correction(self, model: Vector, round: int = 0) -> StepCorrection | None:
         """Return the algorithm's correction for the local steps of a round that starts from `model`, if any."""
-        self._prepare_memory(model, round)
-        assert self._memory is not None
-        shrink_factor = proximal_shrink_factor(self._lr_at(round), self._prox)
-        correction, velocity = compute_step_correction(
-            self.method.algorithm, self._memory, model, shrink_factor, self.shared
-        )
-        self._velocities = velocity, None if correction is None else correction.velocity
-        return correction
+        return self._algorithm.step_correction(model, round, self._prox)
 
     def make_share(
         self,
@@ -198,28 +176,22 @@ class PeerAverager:
             include_full_model: Whether to also include the full model, for neighbors that lack the base model of a
                 difference.
         """
-        algorithm = self.method.algorithm
-        self._prepare_memory(before, round)
-        assert self._memory is not None
+        local = self._algorithm.record_training(round, before, after, steps)
         self._fallback_model = before
-        store_velocity(*self._velocities, self.shared)
         self.store_private_tensors(after)
-        before, after = self.shared.extract(before), self.shared.extract(after)
-        local = self._local_result = LocalResult(before, after, max(1, steps), round % algorithm.mixes)
-        local_share = after
+        local_share = local.after
         if not self.sends_trained_model:
             assert out is not None  # required unless `sends_trained_model`
-            local_share = out
-            write_shares(algorithm, _batched_local_result(local), _batched_memory(self._memory), local_share[None])
+            local_share = self._algorithm.write_share(out)
         if self._tree_sums is not None:
             self._tree_sums.add_received_sums(local_share)
         if self._codec is None:
             return ModelShare(local_share, local_share)
         if self._codec.sends_differences:
-            self._replicas = self._replicas or Replicas(before)
+            self._replicas = self._replicas or Replicas(local.before)
         replica = self._quantized_share if self._replicas is None else self._replicas.local
         if self._compressor_memory is None:
-            self._compressor_memory = self._codec.initial_memory(before)
+            self._compressor_memory = self._codec.initial_memory(local.before)
         body, self._compressor_memory = self._codec.encode(
             self._seat, round, local_share, replica, self._compressor_memory
         )
@@ -243,7 +215,7 @@ class PeerAverager:
         Returns:
             The share, and the number of local steps in it that no earlier share included.
         """
-        previous_model = self._model
+        previous_model = self._algorithm.model
         if previous_model is None or (
             model.data_ptr() != previous_model.data_ptr() and not torch.equal(model, previous_model)
         ):
@@ -343,21 +315,24 @@ class PeerAverager:
         recovery = choose_recovery(self.method.algorithm, diverged_before) if self.local_diverged else "update"
         if recovery == "skip":
             assert self._fallback_model is not None  # set whenever the divergence check runs
-            assert self._memory is not None
+            assert self._algorithm.memory is not None
             target.copy_(self.shared.extract(self._fallback_model))
-            skip_round(self._memory)
+            skip_round(self._algorithm.memory)
             self._compressor_memory = None
         elif recovery == "restart":
             target.copy_(out[: self._size])
-            self._memory = self._compressor_memory = None
+            self._algorithm.memory = self._compressor_memory = None
         elif self.method.algorithm.update is not use_mixed_model:
-            self._update(round_shares, out, target)
+            self._algorithm.update(round_shares, out, target, self._parameter_count)
         elif target.data_ptr() != out.data_ptr():
             target.copy_(out[: self._size])
-        model = self.merge_with_private(target, model)
-        self._model, self._fallback_model, self._local_result = model, model, None
+        return self._finish_round(self.merge_with_private(target, model)), distance
+
+    def _finish_round(self, model: Vector) -> Vector:
+        """Record and return the full model that the next round starts from."""
+        self._algorithm.model, self._fallback_model, self._algorithm.local_result = model, model, None
         self.store_private_tensors(model)
-        return model, distance
+        return model
 
     def _add_overlapped_training(
         self, round_shares: CollectedShares, mixed: Vector, after: Vector, steps: int, model: Vector | None
@@ -369,14 +344,14 @@ class PeerAverager:
             after: Full model after the overlapped training.
             model: Output buffer for the next model. Defaults to `after`.
         """
-        assert self._local_result is not None  # set by `make_share`
+        assert self._algorithm.local_result is not None  # set by `make_share`
         has_diverged = not finite_and_norm(after)[0]
         if self.local_diverged or has_diverged:  # discard training that started from or produced a diverged model
             self.local_diverged = True
-            self._memory = self._compressor_memory = None
+            self._algorithm.memory = self._compressor_memory = None
             next_model = self._overlap.average = self.merge_with_private(mixed, model)
         else:
-            start_model, trained = self._local_result.before, self.shared.extract(after)
+            start_model, trained = self._algorithm.local_result.before, self.shared.extract(after)
             self._overlap.average = self.merge_with_private(
                 mixed
             )  # private tensors keep their values from before training
@@ -384,14 +359,12 @@ class PeerAverager:
             add_training_update(mixed, start_model, trained, self._parameter_count)
             self._overlap.needs_divergence_check = True
             if self.method.algorithm.update is not use_mixed_model:
-                self._local_result = replace(self._local_result, after=trained, steps=max(1, steps))
-                self._update(round_shares, trained, trained)
+                self._algorithm.local_result = replace(self._algorithm.local_result, after=trained, steps=max(1, steps))
+                self._algorithm.update(round_shares, trained, trained, self._parameter_count)
             next_model = self.merge_with_private(trained, model)
         if model is not None and next_model is not model:
             next_model = model.copy_(next_model)
-        self._model, self._fallback_model, self._local_result = next_model, next_model, None
-        self.store_private_tensors(next_model)
-        return next_model
+        return self._finish_round(next_model)
 
     def _mix_shares(
         self, round_shares: CollectedShares, out: Vector, loss: Callable[[Vector], float] | None
@@ -408,8 +381,8 @@ class PeerAverager:
         if self.checks_divergence and self._fallback_model is not None:
             trained_parameters = (
                 None
-                if self._replicas is None or self._local_result is None
-                else self._local_result.after[: self._parameter_count]
+                if self._replicas is None or self._algorithm.local_result is None
+                else self._algorithm.local_result.after[: self._parameter_count]
             )
             guard = DivergenceGuard(
                 self.shared.extract(self._fallback_model)[: self._parameter_count],
@@ -440,15 +413,10 @@ class PeerAverager:
         assert self._fallback_model is not None  # set whenever the divergence check runs
         self.store_private_tensors(self._fallback_model)
         before = self.shared.extract(self._fallback_model)
-        if self._local_result is None or self._replicas is not None:
+        if self._algorithm.local_result is None or self._replicas is not None:
             return before
-        assert self._memory is not None  # set by `share`
-        self._local_result = replace(self._local_result, after=before)
-        share = torch.empty(self.shares.size, dtype=before.dtype)
-        write_shares(
-            self.method.algorithm, _batched_local_result(self._local_result), _batched_memory(self._memory), share[None]
-        )
-        return share
+        self._algorithm.local_result = replace(self._algorithm.local_result, after=before)
+        return self._algorithm.write_share(torch.empty(self.shares.size, dtype=before.dtype))
 
     # Models with private tensors
 
@@ -467,7 +435,7 @@ class PeerAverager:
 
     def _mix_tree_sums(self, tree_sums: TreeSumState, round_shares: CollectedShares, out: Vector) -> float | None:
         """Write the sum of the local model and the RelaySGD sums from all tree neighbors to `out`."""
-        assert self._local_result is not None  # set by `make_share`
+        assert self._algorithm.local_result is not None  # set by `make_share`
         neighbor_shares = [values for _, values in round_shares.received]
         members = math.inf if round_shares.topology is None else round_shares.topology.nodes
         tree_sums.update(
@@ -477,53 +445,7 @@ class PeerAverager:
             round_shares.neighbors,
             members,
         )
-        return sum_tree_models(self._local_result.after, tree_sums.received_sums.values(), out)
-
-    def _update(self, round_shares: CollectedShares, mixed: Vector, model: Vector) -> None:
-        """Run the algorithm's update function on the averaged shares to compute the next model and algorithm state."""
-        algorithm = self.method.algorithm
-        assert self._local_result is not None  # set by `make_share`
-        assert self._memory is not None
-        local = self._local_result
-        if algorithm.spectral and round_shares.topology is not None:
-            from p2pfl.graphs.spectra import (
-                second_eigenvalue_modulus,  # imported lazily, as most algorithms do not need SciPy
-            )
-
-            local = replace(local, radius=second_eigenvalue_modulus(round_shares.topology))
-        update_models(
-            algorithm,
-            _batched_local_result(local),
-            round_shares.own[None],
-            mixed[None],
-            _batched_memory(self._memory),
-            model[None],
-            self._parameter_count,
-        )
-
-    def _prepare_memory(self, model: Vector, round: int) -> None:
-        """Prepare the algorithm state for a round that starts from `model`.
-
-        State that is valid for the model is kept and rescaled to the round's learning rate. Otherwise it is
-        reinitialized.
-        """
-        lr, previous_lr = self._lr_at(round), self._lr
-        self._lr = lr if self._rescales else None
-        # `_model` keeps its storage alive, so the same address implies the same model.
-        is_same_model = self._model is not None and model.data_ptr() == self._model.data_ptr()
-        if self._memory is not None and (is_same_model or self.method.algorithm.resumes):
-            if self._rescales and previous_lr is not None and lr != previous_lr:
-                rescale_memory(
-                    self.method.algorithm,
-                    self.shared.extract(model)[None],
-                    _batched_memory(self._memory),
-                    lr / previous_lr,
-                )
-            return
-        initial_memory = self.method.algorithm.begin(self.shared.extract(model))
-        # copies even if the factor is 1
-        self._memory = {name: value * self._multiplier for name, value in initial_memory.items()}
-        self._model = model
+        return sum_tree_models(self._algorithm.local_result.after, tree_sums.received_sums.values(), out)
 
     # Checkpoints
 
@@ -532,18 +454,18 @@ class PeerAverager:
 
         Names that contain a space belong to a specific neighbor.
         """
-        tensors = {f"memory/{name}": value for name, value in (self._memory or {}).items()}
+        tensors = {f"memory/{name}": value for name, value in (self._algorithm.memory or {}).items()}
         tensors |= {f"sender/{name}": value for name, value in (self._compressor_memory or {}).items()}
-        if self._lr is not None:
-            tensors["lr"] = torch.tensor([self._lr], dtype=torch.float64)
+        if self._algorithm.lr is not None:
+            tensors["lr"] = torch.tensor([self._algorithm.lr], dtype=torch.float64)
         if self._tree_sums is not None:
             tensors |= {f"came from {peer}": value for peer, value in self._tree_sums.received_sums.items()}
             tensors |= {f"went to {peer}": value for peer, value in self._tree_sums.sent_sums.items()}
         if self._replicas is not None:
             tensors["replica"] = self._replicas.local
             tensors |= {f"replica of {peer}": value for peer, value in self._replicas.by_neighbor.items()}
-        if self._local_result is not None:  # simulations may save a checkpoint in the middle of a round
-            local = self._local_result
+        if self._algorithm.local_result is not None:  # simulations may save a checkpoint in the middle of a round
+            local = self._algorithm.local_result
             tensors |= {"local/before": local.before, "local/after": local.after}
             tensors["local/numbers"] = torch.tensor((int(local.steps), local.phase))
             if self._quantized_share is not None:
@@ -574,10 +496,10 @@ class PeerAverager:
                 "the original run."
             )
         self._fallback_model = model
-        self._memory = _tensors_with_prefix("memory/", tensors)
+        self._algorithm.memory = _tensors_with_prefix("memory/", tensors)
         self._compressor_memory = _tensors_with_prefix("sender/", tensors) or None
-        self._lr = float(tensors["lr"]) if "lr" in tensors else None
-        self._model = model
+        self._algorithm.lr = float(tensors["lr"]) if "lr" in tensors else None
+        self._algorithm.model = model
         if self._tree_sums is not None:
             self._tree_sums.received_sums, self._tree_sums.sent_sums = (
                 _tensors_with_prefix("came from ", tensors),
@@ -588,7 +510,7 @@ class PeerAverager:
             self._replicas.by_neighbor = _tensors_with_prefix("replica of ", tensors)
         if "local/numbers" in tensors:
             steps, phase = tensors["local/numbers"].tolist()
-            self._local_result = LocalResult(tensors["local/before"], tensors["local/after"], steps, phase)
+            self._algorithm.local_result = LocalResult(tensors["local/before"], tensors["local/after"], steps, phase)
             self._quantized_share, self._latest_full_model = tensors.get("local/as-sent"), tensors.get("local/own")
         self._overlap.load_state_dict(tensors, model)
 
@@ -596,11 +518,3 @@ class PeerAverager:
 def _tensors_with_prefix(prefix: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Return copies of the tensors whose names have the prefix `prefix`, with the prefix removed from the names."""
     return {name.removeprefix(prefix): value.clone() for name, value in tensors.items() if name.startswith(prefix)}
-
-
-def _batched_local_result(local: LocalResult) -> LocalResult:
-    return replace(local, before=local.before[None], after=local.after[None])
-
-
-def _batched_memory(memory: Memory) -> Memory:
-    return {name: value[None] for name, value in memory.items()}
