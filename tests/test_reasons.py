@@ -25,11 +25,11 @@ REJECTION_STEMS = ("refus", "reject", "declin")
 # Functions that return a reason code.
 REASON_FUNCTIONS = {
     "mismatch_reason",
-    "_mask_mismatch_reason",
+    "_offer_rejection_reason",
     "rejection_reason",
     "_rejection_reason",
     "offer_rejection_reason",
-    "share_rejection_reason",
+    "_share_rejection_reason",
 }
 BENCHMARKS = {"bench", "bench/harness", "bench/live"}
 UNREPORTED = {"duplicate"}  # sent in replies, but not an error, so it is never reported or counted
