@@ -16,6 +16,7 @@ from PIL import Image
 
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.sources.vision import SOURCES, was_trained_on_transposed_images
+from p2pfl.specs.dataset_names import TORCHVISION_NAMES
 
 Pixels = npt.NDArray[np.uint8]
 
@@ -225,6 +226,7 @@ def offline(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_every_source_has_file_writer() -> None:
+    assert tuple(SOURCES) == TORCHVISION_NAMES
     assert {name.partition(":")[0] for name in WRITERS} == SOURCES.keys() - {"pcam"}  # pcam requires h5py
 
 

@@ -196,10 +196,10 @@ def _load_evaluation_data(
 
     from p2pfl.data.lazy_examples import LazyExamples
     from p2pfl.data.schema.drift_check import drift_warnings
-    from p2pfl.data.sources.heart_and_voices import HEART
     from p2pfl.data.sources.load import image_source, load_data
     from p2pfl.data.tables.decoding import is_table
     from p2pfl.data.tables.preprocessing import decode_table_preprocessing
+    from p2pfl.specs.dataset_names import HEART
 
     kind, target = metadata.preparation.get("kind"), reading.get("target")
     if kind == "text":

@@ -85,6 +85,8 @@ def print_table(
 
 def print_column_summary(console: Console, data: "Data") -> None:
     """Print how the columns of a tabular dataset were interpreted. Print nothing for other kinds of data."""
+    if data.preparation.get("kind") != "table":
+        return
     from p2pfl.data.tables.summary import summarize_table
 
     print_key_values(console, ((title, printable(text)) for title, text in summarize_table(data)), indent=2)

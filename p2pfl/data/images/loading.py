@@ -6,7 +6,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 import numpy as np
@@ -29,6 +29,14 @@ from p2pfl.data.images.decoding import (
     upright,
 )
 from p2pfl.data.images.folders import MAX_FILES_LISTED, LabeledImages
+from p2pfl.data.images.specification import (
+    DEFAULT_SHAPE,
+    DRAFT,
+    convert_settings,
+    declared_shape,
+    has_shape,
+    image_preprocessing,
+)
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, printable
@@ -38,44 +46,23 @@ from p2pfl.telemetry.loop_progress import track
 if TYPE_CHECKING:
     from PIL.Image import Image
 
-DEFAULT_SHAPE = (3, 32, 32)  # (channels, height, width) when the shape must not be inferred from the images
-DRAFT = "draft"  # key in `Data.preparation`, see `Decoding`
+
+__all__ = [
+    "check_default_model_size",
+    "check_photo_size",
+    "declared_shape",
+    "has_shape",
+    "image_preprocessing",
+    "iter_image_bytes",
+    "load_images",
+    "majority_shape",
+    "stack_images",
+]
 
 _MAX_DEFAULT_MODEL_BYTES = 10**8
 _MAX_PHOTO_PIXELS = 1 << 20
 _MODEL_BYTES_PER_INPUT = 128 * 4  # the float32 weights in the first layer of the default `mlp`
 _Result = TypeVar("_Result")
-
-
-class _DeclaredShape(msgspec.Struct, frozen=True, tag_field="kind", tag="image"):
-    channels: Literal[1, 3]
-    height: Annotated[int, msgspec.Meta(ge=1)]
-    width: Annotated[int, msgspec.Meta(ge=1)]
-
-
-def image_preprocessing(shape: Sequence[int], draft: bool = False) -> Mapping[str, JSON]:
-    """Return the preprocessing specification for images of shape (channels, height, width)."""
-    sizes = dict(zip(("channels", "height", "width"), shape, strict=True))
-    return {"kind": "image", **sizes, **({DRAFT: True} if draft else {})}
-
-
-def declared_shape(preprocessing: Mapping[str, JSON]) -> tuple[int, int, int]:
-    """Return (channels, height, width) from an image preprocessing specification, or raise `DataError`."""
-    shape = _convert(preprocessing, _DeclaredShape, "Specify channels, height and width.")
-    return shape.channels, shape.height, shape.width
-
-
-def has_shape(preprocessing: Mapping[str, JSON]) -> bool:
-    """Return whether a specification is meant to declare an image shape, and not only the range of the values."""
-    keys = preprocessing.keys() - {"kind"}
-    return preprocessing.get("kind") == "image" and not (keys and keys <= {"black", "white"})
-
-
-def _convert(preprocessing: Mapping[str, JSON], kind: type[_Result], fix: str) -> _Result:
-    try:
-        return msgspec.convert(preprocessing, kind)
-    except msgspec.ValidationError as error:
-        raise DataError(f"invalid image preprocessing settings ({error}). {fix}") from error
 
 
 def stack_images(name: str, n: int, get_image: Callable[[int], "Image"], shape: tuple[int, int, int]) -> Pixels:
@@ -119,7 +106,7 @@ def load_images(
     """
     files, notes = images.files, list(images.notes)
     shape = declared_shape(settings) if has_shape(settings) else None
-    decoding = _convert({**settings, DRAFT: True} if size else settings, Decoding, "Correct that entry.")
+    decoding = convert_settings({**settings, DRAFT: True} if size else settings, Decoding, "Correct that entry.")
     shapes = _read_shapes(files)
     measured: frozenset[Measured] = frozenset(["image shape"] if shape is None else [])
     if shape is None:

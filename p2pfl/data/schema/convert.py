@@ -28,7 +28,7 @@ from p2pfl.data.schema.schema import (
     with_names,
 )
 from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.preprocessing import (
+from p2pfl.data.tables.specification import (
     MISSING,
     CategoricalColumn,
     NumericColumn,

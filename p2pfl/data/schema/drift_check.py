@@ -4,7 +4,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.scales import Scale, scale_mismatch, units_may_differ
-from p2pfl.data.tables.preprocessing import NumericColumn, TablePreprocessing
+from p2pfl.data.tables.specification import NumericColumn, TablePreprocessing
 from p2pfl.printable import format_names
 
 _MIN_ROWS_FOR_STD = 20  # minimum number of rows for a meaningful standard deviation

@@ -17,8 +17,9 @@ from p2pfl.data.text.encoding import CONTEXT_WORDS, NEXT_WORD, NEXT_WORD_VOCABUL
 from p2pfl.data.text.vocabulary import UNKNOWN, Vocabulary, split_words
 from p2pfl.errors import DataError
 from p2pfl.specs import ParsedSpec
+from p2pfl.specs.dataset_names import CHATS
 
-NAME = "chats"
+NAME = CHATS
 
 _PACKAGE = "chitchat-dataset"
 _MAX_WRITERS = 60

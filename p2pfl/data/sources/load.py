@@ -1,4 +1,7 @@
-"""Loads datasets by name or path: bundled, scikit-learn, torchvision, synthetic, or from files and functions."""
+"""Loads datasets by name or path: bundled, scikit-learn, torchvision, synthetic, or from files and functions.
+
+A reader is imported when its kind of data is chosen, so that a peer does not keep the other readers in memory.
+"""
 
 import difflib
 import importlib.resources
@@ -7,7 +10,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
 import numpy as np
 import torch
@@ -15,31 +18,11 @@ import torch
 from p2pfl.data.examples import JSON, Data, Examples, Task, assemble, fixed_fifth, hold_back
 from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
-from p2pfl.data.images.folders import LabeledImages
-from p2pfl.data.images.labels import find_images
-from p2pfl.data.images.loading import (
-    DEFAULT_SHAPE,
-    check_default_model_size,
-    check_photo_size,
-    declared_shape,
-    has_shape,
-    image_preprocessing,
-    load_images,
-)
+from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
 from p2pfl.data.partition import Indices, split_samples
-from p2pfl.data.sources import quadratic
-from p2pfl.data.sources.chats import NAME as CHATS
-from p2pfl.data.sources.chats import load_chats
-from p2pfl.data.sources.heart_and_voices import HEART, SPOKEN_DIGITS, load_heart_or_spoken_digits
-from p2pfl.data.sources.vision import SOURCES, load_vision
 from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
-from p2pfl.data.tables.decoding import check_format
-from p2pfl.data.tables.loading import load_table
-from p2pfl.data.tables.preprocessing import decode_table_preprocessing
-from p2pfl.data.tables.reading import reads_as_table
+from p2pfl.data.tables.specification import decode_table_preprocessing
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
-from p2pfl.data.text.examples import load_texts
-from p2pfl.data.text.reading import TextSource, parse_text_source
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, without_period
 from p2pfl.recipe.auto import is_auto
@@ -49,8 +32,13 @@ from p2pfl.recipe.size_limits import parse_image_size, peek_settings
 from p2pfl.recipe.user_code.loading import import_user_function, unload_modified_files
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, is_function_reference, parse, spec_has_name
+from p2pfl.specs.dataset_names import CHATS, HEART, QUADRATIC, SPOKEN_DIGITS, TORCHVISION_NAMES
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.types import Missing
+
+if TYPE_CHECKING:
+    from p2pfl.data.images.folders import LabeledImages
+    from p2pfl.data.text.reading import TextSource
 
 __all__ = ["Data", "Examples", "data_of", "load_data", "parts_of", "to_data"]
 
@@ -62,9 +50,9 @@ _NATURALLY_PARTITIONED = (HEART, SPOKEN_DIGITS, CHATS)
 BUNDLED = (_MNIST10K, _DIGITS, *_NATURALLY_PARTITIONED)  # these need no download
 NAMES = (
     _MNIST10K,
-    *SOURCES,
+    *TORCHVISION_NAMES,
     _DIGITS,
-    quadratic.NAME,
+    QUADRATIC,
     *_NATURALLY_PARTITIONED,
 )  # except for `_NATURALLY_PARTITIONED`, these take precedence over files; keep in sync with `recipe.relative_paths`
 
@@ -158,14 +146,16 @@ def load_data(
     options = read_options(locals())
     unload_modified_files()  # loading the data marks the start of a run
     _check_arguments(missing, task, part, alpha)
-    is_tabular = reads_as_table(name, {**options, "preparation": encoding} if encoding else options)
-    texts = None if is_tabular or str(name).partition(":")[0] in NAMES else parse_text_source(name, target)
+    is_tabular = is_table_source(name, {**options, "preparation": encoding} if encoding else options)
+    texts = None if is_tabular or str(name).partition(":")[0] in NAMES else _text_source(name, target)
     is_fixed_table = is_tabular and (encoding.get("kind") == "table" if encoding else legacy)
     by_group: ReadOptions = {"group": fold.column} if fold is not None and fold.whole and fold.column else {}
     images = None if is_fixed_table or texts else image_source(name, by_group | options, private)
     if image_size and images is None:
         raise DataError(f"{name} is not a folder of images, so its inputs cannot be resized. Remove --image-size.")
     if is_tabular and images is None:
+        from p2pfl.data.tables.loading import load_table
+
         path = _resolve_existing_path(name)
         table = None if encoding is None else decode_table_preprocessing(encoding)
         flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
@@ -205,15 +195,19 @@ def _reject_table_options(name: str | Path, options: ReadOptions, *allowed: str)
         )
 
 
-def _load_texts(name: str | Path, texts: TextSource, options: ReadOptions, declared: _Declared, whole: bool) -> Data:
+def _load_texts(name: str | Path, texts: "TextSource", options: ReadOptions, declared: _Declared, whole: bool) -> Data:
+    from p2pfl.data.text.examples import load_texts
+
     form = None if declared is None else decode_text_preprocessing(declared)
     _reject_table_options(name, options, "preparation", "target" if options.get("target") == texts.target else "")
     return _with_origin(texts.path, load_texts(texts, form, whole))
 
 
 def _load_images(
-    name: str | Path, images: LabeledImages, options: ReadOptions, encoding: _Declared, whole: bool, private: bool
+    name: str | Path, images: "LabeledImages", options: ReadOptions, encoding: _Declared, whole: bool, private: bool
 ) -> Data:
+    from p2pfl.data.images.loading import load_images
+
     declared = encoding or resolve_preparation(options.get("preparation"))
     kind, path = (declared or {}).get("kind"), Path(name).expanduser()
     if images.classes:
@@ -243,15 +237,32 @@ def _with_classes(data: Data, declared: _Declared) -> Data:
     return replace(data, public_classes=classes) if classes else data
 
 
-def image_source(name: str | Path, options: ReadOptions, private: bool = False) -> LabeledImages | None:
+def is_table_source(name: str | Path, options: ReadOptions) -> bool:
+    """Return whether a dataset is read as a table. A built-in name is answered without importing the table readers."""
+    if name in NAMES:
+        return False
+    from p2pfl.data.tables.reading import reads_as_table
+
+    return reads_as_table(name, options)
+
+
+def _text_source(name: str | Path, target: str | None = None) -> "TextSource | None":
+    from p2pfl.data.text.reading import parse_text_source
+
+    return parse_text_source(name, target)
+
+
+def image_source(name: str | Path, options: ReadOptions, private: bool = False) -> "LabeledImages | None":
     """List the images of a dataset without opening them, or return None if it does not consist of image files."""
     if isinstance(name, str) and (_is_builtin(name) or is_function_reference(name)):
         return None
     if not (path := Path(name).expanduser()).exists():
         return None
+    from p2pfl.data.images.labels import find_images
+
     if (resolve_preparation(options.get("preparation")) or {}).get("kind", "table") != "table":
         options = {**options, "preparation": None}  # it describes the images, not their table
-    return None if parse_text_source(name) else find_images(path, options, private)
+    return None if _text_source(name) else find_images(path, options, private)
 
 
 def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None) -> None:
@@ -269,6 +280,8 @@ def check_default_model(settings: Mapping[str, Any], recipe: Path | None = None)
     if isinstance(name, str | Path) and (is_automatic or not has_model) and "image_size" not in options:
         is_declared = has_shape(resolve_preparation(options.get("preparation")) or {})
         if not is_declared and (images := image_source(name, options)):
+            from p2pfl.data.images.loading import check_default_model_size, check_photo_size
+
             (check_photo_size if is_automatic else check_default_model_size)(str(name), images.files)
 
 
@@ -356,6 +369,8 @@ def _load_by_name_or_path(name: str | Path, root: Path, whole: bool) -> Data:
     path = _resolve_existing_path(name)
     if path.suffix.lower() == ".npz":
         return _with_origin(path, _load_npz(path, whole))
+    from p2pfl.data.tables.decoding import check_format
+
     check_format(path)
     raise DataError(
         f"{path} has an unsupported file type. Use a folder of images or text files, a .csv file or an .npz file."
@@ -376,15 +391,22 @@ def _load_builtin(spec: str, root: Path) -> Data | None:
         return _load_mnist10k()
     if spec == _DIGITS:
         return _load_digits()
-    if spec.partition(":")[0] == quadratic.NAME and not spec.endswith(":"):
+    if spec.partition(":")[0] == QUADRATIC and not spec.endswith(":"):
+        from p2pfl.data.sources import quadratic
+
         return quadratic.make_quadratic_dataset(quadratic.parse_options(_parse_dataset_spec(spec)), spec)
     if any(spec_has_name(spec, name) for name in _NATURALLY_PARTITIONED) and _is_builtin(spec):
+        from p2pfl.data.sources.chats import load_chats
+        from p2pfl.data.sources.heart_and_voices import load_heart_or_spoken_digits
+
         return (load_chats if spec_has_name(spec, CHATS) else load_heart_or_spoken_digits)(_parse_dataset_spec(spec))
-    if spec.partition(":")[0] in SOURCES and not spec.endswith(":"):
+    if spec.partition(":")[0] in TORCHVISION_NAMES and not spec.endswith(":"):
         if ":" in spec and "=" not in spec:
             raise DataError(
                 f"invalid dataset specification {spec!r}. Use the format NAME:key=value, such as emnist:split=letters."
             )
+        from p2pfl.data.sources.vision import load_vision
+
         return load_vision(parse(spec), root)
     return None
 

@@ -20,8 +20,9 @@ from p2pfl.errors import DataError
 from p2pfl.recipe.size_limits import check_quadratic_size
 from p2pfl.seeds import derive_seed
 from p2pfl.specs import ParsedSpec, parse
+from p2pfl.specs.dataset_names import QUADRATIC
 
-NAME = "quadratic"
+NAME = QUADRATIC
 _MAX_OPTION_VALUE = 1 << 31
 
 

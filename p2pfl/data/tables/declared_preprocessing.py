@@ -6,7 +6,6 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.data.tables.column import Column, ColumnDeclaration
-from p2pfl.data.tables.schema_file import TableSchema, decode_table_schema
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
@@ -26,6 +25,8 @@ def preprocessing_from_declarations(
     Raises:
         DataError: If the declarations do not define a target and at least one input column.
     """
+    from p2pfl.data.tables.schema_file import TableSchema
+
     if target is None:
         raise DataError("columns were declared without a target. Specify the column to predict with --target COLUMN.")
     if not columns.keys() - {target}:
@@ -61,6 +62,8 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
 
     The format is described in docs/reference/preprocessing_file.md.
     """
+    from p2pfl.data.tables.schema_file import decode_table_schema
+
     try:
         text = read_text(file)
     except (OSError, ValueError) as error:

@@ -6,9 +6,10 @@ import numpy as np
 
 from p2pfl.data.tables.column_types import column_kind
 from p2pfl.data.tables.files import ignore_column_hint
-from p2pfl.data.tables.preprocessing import MISSING, is_categorical
+from p2pfl.data.tables.preprocessing import is_categorical
 from p2pfl.data.tables.reading import Table
 from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
+from p2pfl.data.tables.specification import MISSING
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.types import Missing

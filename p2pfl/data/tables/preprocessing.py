@@ -1,15 +1,13 @@
 """Converts tables to model inputs by standardizing numeric columns and one-hot encoding categorical columns.
 
-The conversion is described by a preprocessing specification (`TablePreprocessing`). Peers exchange this specification
-so that identical rows produce identical inputs. The other modules of this package read the files.
+The conversion is described by a preprocessing specification (see `specification`). The other modules of this package
+read the files.
 """
 
-import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -19,82 +17,39 @@ from p2pfl.data.tables.column_types import (
     unusable_column_message,
 )
 from p2pfl.data.tables.files import ignore_column_hint
-from p2pfl.data.tables.numbers import MISSING_MARKERS
+from p2pfl.data.tables.specification import (
+    MISSING,
+    CategoricalColumn,
+    NumericColumn,
+    TablePreprocessing,
+    decode_table_preprocessing,
+    try_parse_float,
+)
 from p2pfl.errors import DataError
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key
-from p2pfl.types import JSON, Missing, Task
+from p2pfl.types import Missing, Task
 
 if TYPE_CHECKING:
     import pandas as pd
 
-MISSING = "missing"  # the category for empty cells, and for all rows of a file that lacks the column
+
+__all__ = [
+    "MISSING",
+    "CategoricalColumn",
+    "NumericColumn",
+    "TablePreprocessing",
+    "category_indices",
+    "decode_table_preprocessing",
+    "encode_inputs",
+    "encode_targets",
+    "fit_preprocessing",
+    "is_categorical",
+    "is_continuous",
+]
 
 _MAX_EXACT_INTEGER = 2**53  # larger floats cannot have a fractional part
 _MAX_CLASSES = 20  # by default, an integer target with more distinct values is a regression target
-
-
-class NumericColumn(msgspec.Struct, frozen=True, tag_field="kind", tag="number"):
-    """A numeric column that is standardized as (x - mean) / std. Missing values, if allowed, become 0."""
-
-    name: str
-    mean: float
-    std: float  # positive; 1 for a constant column
-
-
-class CategoricalColumn(msgspec.Struct, frozen=True, tag_field="kind", tag="category"):
-    """A categorical column that is one-hot encoded. Unknown values are encoded as all zeros.
-
-    Empty cells belong to the category `MISSING`, if the column has that category.
-    """
-
-    name: str
-    categories: tuple[str, ...]
-
-
-class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="table"):
-    """The preprocessing specification of a table, which defines how rows become inputs and targets.
-
-    `Data.preparation` stores the specification as JSON. A regression target is standardized like an input, so that the
-    learning rate does not depend on its unit. A prediction p corresponds to the value p * target_std + target_mean.
-    """
-
-    columns: tuple[NumericColumn | CategoricalColumn, ...]
-    target: str
-    task: Task
-    labels: tuple[str, ...] = ()
-    target_mean: float = 0.0
-    target_std: float = 1.0
-    units: tuple[tuple[str, str], ...] | msgspec.UnsetType = msgspec.UNSET  # (column, unit) that the members declared
-
-    @property
-    def numeric_columns(self) -> tuple[str, ...]:
-        """The names of the columns that must be numeric, including a regression target."""
-        inputs = (column.name for column in self.columns if isinstance(column, NumericColumn))
-        return (*inputs, *([self.target] if self.task == "regression" else []))
-
-    @property
-    def literal_na_columns(self) -> tuple[str, ...]:
-        """The names of the columns in which a missing-value marker such as "None" or "NA" is an ordinary category."""
-        values = {column.name: column.categories for column in self.columns if isinstance(column, CategoricalColumn)}
-        return tuple(name for name, names in {**values, self.target: self.labels}.items() if MISSING_MARKERS & {*names})
-
-    @property
-    def text_columns(self) -> tuple[str, ...]:
-        """The names of the columns that must not be parsed as numbers, such as one with "250.0" and "250.00"."""
-        values = {column.name: column.categories for column in self.columns if isinstance(column, CategoricalColumn)}
-        names = [*self.literal_na_columns]
-        for name, texts in {**values, self.target: self.labels}.items():
-            numbers = {_try_parse_float(text) for text in texts if text != MISSING}
-            are_distinct_numbers = None not in numbers and len(numbers) == len({*texts} - {MISSING})
-            if not are_distinct_numbers and any(map(str.isdigit, "".join(texts))):
-                names.append(name)
-        return tuple(dict.fromkeys(names))
-
-    @property
-    def width(self) -> int:
-        """The number of input features per row after encoding."""
-        return sum(1 if isinstance(column, NumericColumn) else len(column.categories) for column in self.columns)
 
 
 def fit_preprocessing(
@@ -209,45 +164,16 @@ def category_indices(column: "pd.Series[Any]", names: Sequence[str]) -> npt.NDAr
 
     index_by_name = {name: index for index, name in enumerate(names)}
     index_by_number: dict[float | None, int] = {
-        number: index for index, name in enumerate(names) if (number := _try_parse_float(name)) is not None
+        number: index for index, name in enumerate(names) if (number := try_parse_float(name)) is not None
     }
     key_counts = Counter(map(match_key, names))
     index_by_key = {key: index for index, name in enumerate(names) if key_counts[key := match_key(name)] == 1}
     codes, values = pd.factorize(column)
     indices = [
-        index_by_name.get(text, index_by_key.get(match_key(text), index_by_number.get(_try_parse_float(text), -1)))
+        index_by_name.get(text, index_by_key.get(match_key(text), index_by_number.get(try_parse_float(text), -1)))
         for text in map(str, values)
     ]
     return np.array([*indices, index_by_name.get(MISSING, -1)], dtype=np.int64)[codes]  # an empty cell has the code -1
-
-
-def _try_parse_float(name: str) -> float | None:
-    try:
-        return float(name)
-    except ValueError:
-        return None
-
-
-def decode_table_preprocessing(preprocessing: Mapping[str, JSON]) -> TablePreprocessing:
-    """Validate a table preprocessing specification in JSON form and decode it to a `TablePreprocessing`.
-
-    Raises:
-        DataError: If the value is not a valid table preprocessing specification.
-    """
-    try:
-        table = msgspec.convert(preprocessing, TablePreprocessing, strict=True)
-    except msgspec.ValidationError as error:
-        raise DataError(
-            f"invalid table preprocessing settings ({error}). Use settings that p2pfl generated."
-        ) from error
-    moments = [(column.mean, column.std) for column in table.columns if isinstance(column, NumericColumn)]
-    for mean, std in [*moments, (table.target_mean, table.target_std)]:
-        if not (math.isfinite(mean) and 0 < std < math.inf):
-            raise DataError(
-                f"the preprocessing settings contain an invalid scale (mean {mean}, std {std}). Use settings that "
-                "p2pfl generated."
-            )
-    return table
 
 
 def _to_int_if_whole(column: "pd.Series[Any]") -> "pd.Series[Any]":

@@ -17,7 +17,6 @@ from p2pfl.data.tables.decoding import CELL_SEPARATOR, TableText, is_table
 from p2pfl.data.tables.files import TableFile, read_table
 from p2pfl.data.tables.numbers import is_number
 from p2pfl.data.tables.personal import find_group_column, is_person_id
-from p2pfl.data.tables.preprocessing import TablePreprocessing
 from p2pfl.data.tables.rows import NormalizedRows
 from p2pfl.data.tables.schema_file import (
     ColumnOption,
@@ -28,6 +27,7 @@ from p2pfl.data.tables.schema_file import (
     with_column_option,
     with_file_options,
 )
+from p2pfl.data.tables.specification import TablePreprocessing
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.read_options import ReadOptions

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.data.tables.column import Cell, Column, Role
-from p2pfl.data.tables.preprocessing import TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
 from p2pfl.recipe.read_options import ReadOptions, option_entries

@@ -12,9 +12,10 @@ from p2pfl.data.tables.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.column import Column, Role
 from p2pfl.data.tables.column_types import column_kind, is_date_column
 from p2pfl.data.tables.numbers import is_number
-from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, decode_table_preprocessing, is_categorical
+from p2pfl.data.tables.preprocessing import is_categorical
 from p2pfl.data.tables.reading import Table
 from p2pfl.data.tables.schema_file import TableSchema
+from p2pfl.data.tables.specification import CategoricalColumn, NumericColumn, decode_table_preprocessing
 from p2pfl.printable import format_names, pluralize
 
 if TYPE_CHECKING:

@@ -13,13 +13,9 @@ from torch import nn
 from p2pfl.data.examples import Data
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing, is_text_preprocessing
-from p2pfl.data.text.reading import parse_text_source
 from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.learning.models import next_word, pretrained
-from p2pfl.learning.models.scattering import Scattering
-from p2pfl.learning.models.tabm import TabM
-from p2pfl.learning.models.text import GRU, Transformer
 from p2pfl.learning.token_ids import register_token_id_cast
 from p2pfl.printable import without_period
 from p2pfl.recipe.auto import DataProfile
@@ -91,6 +87,8 @@ def default_model_for(data: str, spec: str, target: str | None = None) -> str:
         spec: The model name in the recipe.
         target: The column to predict, with which a .txt file is a table.
     """
+    from p2pfl.data.text.reading import parse_text_source
+
     return _DEFAULT_TEXT_MODEL if spec in _DEFAULT_MODELS and parse_text_source(data, target) is not None else spec
 
 
@@ -228,6 +226,8 @@ def _build_logistic(shape: tuple[int, ...], outputs: int, options: Mapping[str, 
 
 
 def _build_scattering(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    from p2pfl.learning.models.scattering import Scattering
+
     if not _is_image_shape(shape):
         return (_build_mlp if "hidden" in options else _build_logistic)(shape, outputs, options)
     widths = [parse_model_width("hidden", text) for text in options["hidden"].split("-")] if "hidden" in options else []
@@ -270,6 +270,8 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 
 
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    from p2pfl.learning.models.tabm import TabM
+
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
     sizes = {"hidden": "80", "layers": "3", "members": "4"}
@@ -280,6 +282,8 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
 
 
 def _build_gru(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    from p2pfl.learning.models.text import GRU
+
     vocabulary_size = _vocabulary_size(shape, options)
     return GRU(
         vocabulary_size,
@@ -289,6 +293,8 @@ def _build_gru(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 
 
 def _build_transformer(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    from p2pfl.learning.models.text import Transformer
+
     vocabulary_size = _vocabulary_size(shape, options)
     hidden, layers, heads = (
         parse_model_width(option, options.get(option, default))

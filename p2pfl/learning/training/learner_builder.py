@@ -15,7 +15,7 @@ import torch
 from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
-from p2pfl.data.images.loading import DRAFT, image_preprocessing
+from p2pfl.data.images.specification import DRAFT, image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes
@@ -33,12 +33,8 @@ from p2pfl.data.schema.schema import (
     numeric_column_values,
     without_scales,
 )
-from p2pfl.data.sources.load import Data, image_source, is_builtin_data, load_data, part_of
-from p2pfl.data.sources.quadratic import loss_for_dataset
-from p2pfl.data.sources.seen_rows import keep_sides, record_split
-from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.preprocessing import TablePreprocessing
-from p2pfl.data.tables.reading import reads_as_table
+from p2pfl.data.sources.load import Data, image_source, is_builtin_data, is_table_source, load_data, part_of
+from p2pfl.data.tables.specification import TablePreprocessing
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
@@ -60,6 +56,7 @@ from p2pfl.recipe.auto import DataProfile
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
+from p2pfl.specs.dataset_names import QUADRATIC
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.storage.models.training_records import TrainingRecord
 
@@ -143,7 +140,7 @@ class LearnerBuilder:
             name,
             **self.options,
             encoding=encoding,
-            one_class=not self.is_demo_data and reads_as_table(name, self.options),
+            one_class=not self.is_demo_data and is_table_source(name, self.options),
             root=self.root,
             private=self._is_private,
             legacy=self.legacy,
@@ -163,6 +160,8 @@ class LearnerBuilder:
             full_dataset = self._load_dataset(self.name, {**full_dataset.preparation, **image_preprocessing(shape)})
         self.notes = ()
         if not is_builtin_data(full_dataset):
+            from p2pfl.data.sources.seen_rows import record_split
+
             train, test = self._keep_sides(full_dataset.train, full_dataset.test, "test")
             full_dataset = replace(full_dataset, train=train, test=test)
             self.record_rows = partial(record_split, train=train, test=test)
@@ -174,6 +173,8 @@ class LearnerBuilder:
 
     def _keep_sides(self, train: Examples, held_out: Examples, stage: str) -> tuple[Examples, Examples]:
         if self.record is not None:
+            from p2pfl.data.sources.seen_rows import keep_sides
+
             train, held_out, notes = keep_sides(self.record, train, held_out, stage, per_row=self._is_private)
             self.notes += notes
         return train, held_out
@@ -183,7 +184,7 @@ class LearnerBuilder:
         """Whether the dataset is an image folder whose images are resized to a declared or default shape."""
         data = self.read()
         origin = data.train.origin if isinstance(self.data, str) and data.preparation.get("kind") == "image" else ""
-        is_folder = origin != "" and (Path(origin).is_dir() or is_table(origin))
+        is_folder = origin != "" and (Path(origin).is_dir() or is_table_source(origin, {}))
         is_resized = "image_size" in self.options or isinstance(data.train, LazyExamples)
         return is_folder and (self._is_private or self._is_declared or is_resized)
 
@@ -216,7 +217,7 @@ class LearnerBuilder:
         # A resumed run keeps its scales. With peer-level privacy, the noise also covers how they encode the rows.
         may_infer_schema = self._is_resumed and privacy is not None and privacy.unit == "peer"
         encoding = self._initial_encoding(privacy is not None)
-        is_undeclared = not encoding and "preparation" not in self.options and reads_as_table(self.name, self.options)
+        is_undeclared = not encoding and "preparation" not in self.options and is_table_source(self.name, self.options)
         if is_private and not may_infer_schema and is_undeclared and not image_source(self.name, self.options, True):
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
@@ -233,7 +234,7 @@ class LearnerBuilder:
             applies = (earlier.is_init or DRAFT in saved) and bool(image_source(self.data, self.options, has_noise))
         else:  # a run that adopted its encoding keeps it when it is resumed
             has_encoding = saved.get("kind") == "table" and (earlier.is_init or earlier.metadata.split == "current")
-            applies = has_encoding and has_noise and reads_as_table(self.data, self.options)
+            applies = has_encoding and has_noise and is_table_source(self.data, self.options)
         return saved if applies and is_public else None
 
     def _with_public_schema(self, data: Data, classes: Sequence[str], common: bytes = b"") -> ConvertedData:
@@ -379,7 +380,7 @@ class LearnerBuilder:
             build_model(adapt_model_spec(data, model), data.input_shape, data.outputs, recipe.seed_for("init")),
             data.train,
             data.test if len(data.test) else None,
-            loss=loss_for_dataset(self.name),
+            loss=_dataset_loss(self.name),
             metrics=task_metrics(data),
             class_names=data.labels,
             seat=self.seat,
@@ -446,12 +447,21 @@ def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None, ta
     Means and standard deviations are computed from the rows. An outlier therefore changes the inputs of all rows, not
     just its own gradient.
     """
-    if privacy is None or not is_table(data, target):
+    if privacy is None or not is_table_source(data, {"target": target}):
         return ""
     return (
         "the privacy guarantee (epsilon) does not cover the means, standard deviations and categories that are "
         "computed from the rows of a .csv file"
     )
+
+
+def _dataset_loss(name: str) -> Loss | None:
+    """Return the loss of a quadratic dataset, or None for any other dataset, whose targets determine the loss."""
+    if name.partition(":")[0] != QUADRATIC:
+        return None
+    from p2pfl.data.sources.quadratic import loss_for_dataset
+
+    return loss_for_dataset(name)
 
 
 def task_metrics(data: Data, loss: Loss | None = None) -> dict[str, Metric]:

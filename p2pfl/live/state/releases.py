@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
@@ -15,7 +14,7 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.release.gate import ReleaseGate, ReleasePolicy
 from p2pfl.release.model_files import load_model_source, resolve_model_source
 from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Account, Ledger, limits
+from p2pfl.storage.budget.ledger import Account, Ledger, counted, limits
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
 
 
@@ -43,7 +42,10 @@ def open_release_gate(
     dataset_name = release.dataset or (f"data {learner.data[:12]}" if learner.data else f"data of {peer.name}")
     plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
     has_noise = plan is not None and bool(plan.noise)
-    store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)
+    if has_noise or counted():  # only a privacy budget needs the hashes, and hashing imports the table readers
+        from p2pfl.data.sources.row_hashes import store_row_hashes
+
+        store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)
     ledger = Ledger()
     for text in filter(None, (ledger.shared_budget_note(dataset_name), ledger.separate_budget_hint(dataset_name))):
         warn(text)

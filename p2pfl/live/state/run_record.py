@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable
 
 from p2pfl.data.sources.load import NAMES
-from p2pfl.data.sources.seen_rows import record_split
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.state.config import PeerConfig
@@ -38,6 +37,8 @@ class RunRecorder:
             if model.record_rows is not None:
                 model.record_rows(files.record)
         elif (train := self._config.training.module_examples() or getattr(learner, "own_examples", None)) is not None:
+            from p2pfl.data.sources.seen_rows import record_split
+
             record_split(files.record, train, getattr(learner, "test_examples", None))
         files.record.save_as(f"peer {self._peer}")
 

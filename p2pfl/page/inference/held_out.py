@@ -9,13 +9,13 @@ import numpy as np
 import torch
 
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.sources.heart_and_voices import HEART, SPOKEN_DIGITS
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables import preprocessing
 from p2pfl.errors import DataError
 from p2pfl.learning.inference.predict import SavedModel, compute_outputs
 from p2pfl.printable import printable
 from p2pfl.specs import spec_has_name
+from p2pfl.specs.dataset_names import HEART, SPOKEN_DIGITS
 
 
 def sample_test_row(model: SavedModel, seed: Any) -> tuple[torch.Tensor, dict[str, Any]]:
