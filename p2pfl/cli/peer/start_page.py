@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from p2pfl.cli.options.page import serve_page, wait_until_closed
+from p2pfl.cli.options.page import check_page_options, serve_page, wait_until_closed
 from p2pfl.events import RunEvent, Sink, Started, Told
 from p2pfl.storage.run_layout import METRICS_FILE
 from p2pfl.telemetry.run_folder.summary import PeerSummary
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class PeerPage:
-    """The web page that shows the progress of one peer.
+    """The web page of one peer. This base class stands for --no-page, and does nothing.
 
     Attributes:
         address: The secret URL of the page (see `cli.options.page.serve_page`), or an empty string if no page is
@@ -30,11 +30,31 @@ class PeerPage:
         sinks: The event sinks that update the page. Empty if no page is served.
     """
 
+    address = ""
+    sinks: tuple[Sink, ...] = ()
+
+    def attach_run(self, peer: "Peer", folder: Path, label_counts: Callable[[], Mapping[str, int]]) -> None:
+        """Show the run folder on the page, and enable predictions and the buttons of a held run.
+
+        Args:
+            label_counts: A function that returns the number of samples per label. It is called after the run starts.
+        """
+
+    def show_result(self, summary: PeerSummary, commands: list[str]) -> None:
+        """Mark the run as finished or stopped on the page, and show its verdict and the follow-up commands."""
+
+    def wait_until_closed(self, console: Console) -> None:
+        """Keep serving the page if it is open, so that the user can read the verdict and try the model."""
+
+
+class _ServedPeerPage(PeerPage):
+    """The web page that shows the progress of one peer."""
+
     def __init__(self, site: "SingleRunSite", view: "RunView", address: str) -> None:
         from p2pfl.page.runs.event_feed import EventFeed
 
         self.address = address
-        self.sinks: tuple[Sink, ...] = (self._handle_event,) if address else ()
+        self.sinks = (self._handle_event,) if address else ()
         self._site = site
         self._view = view
         self._inference_client: InferenceClient | None = None
@@ -44,11 +64,6 @@ class PeerPage:
         self._peer: Peer | None = None
 
     def attach_run(self, peer: "Peer", folder: Path, label_counts: Callable[[], Mapping[str, int]]) -> None:
-        """Show the run folder on the page, and enable predictions and the buttons of a held run.
-
-        Args:
-            label_counts: A function that returns the number of samples per label. It is called after the run starts.
-        """
         from p2pfl.page.inference.client import InferenceClient
 
         self._view.update_run(state="waiting", folder=str(folder), verdict="")
@@ -58,14 +73,12 @@ class PeerPage:
         self._site.models = self._inference_client = InferenceClient(folder)
 
     def show_result(self, summary: PeerSummary, commands: list[str]) -> None:
-        """Mark the run as finished or stopped on the page, and show its verdict and the follow-up commands."""
         from p2pfl.page.runs.member_metrics import parse_peer_results
 
         stopped = summary["stopped_by"] or summary["error"]
         self._view.update_run(state="stopped" if stopped else "finished", next=commands, **parse_peer_results(summary))
 
     def wait_until_closed(self, console: Console) -> None:
-        """Keep serving the page if it is open, so that the user can read the verdict and try the model."""
         wait_until_closed(console, self._view)
 
     def close(self) -> None:
@@ -99,6 +112,10 @@ def serve_peer_page(
         UsageError: --page is malformed or conflicts with --no-page.
         NetworkError: The page cannot be served at the --page address.
     """
+    if no_page:
+        check_page_options(page, no_page, allow_host)
+        yield PeerPage()
+        return
     from p2pfl.page.runs.run_view import RunView
     from p2pfl.page.server import SingleRunSite
     from p2pfl.storage.open_pages import OpenPage
@@ -107,8 +124,8 @@ def serve_peer_page(
     view.update_peer(0, name=name, state="starting", round=0, me=True)
     page_record = OpenPage(address="", kind="peer", name=name, network=network)
     site = SingleRunSite(view)
-    with serve_page(console, site, page_record, page, no_page, allow_host=allow_host) as address:
-        served_page = PeerPage(site, view, address)
+    with serve_page(console, site, page_record, page, allow_host=allow_host) as address:
+        served_page = _ServedPeerPage(site, view, address)
         try:
             yield served_page
         finally:
