@@ -8,7 +8,6 @@ from p2pfl.averaging.algorithms.algorithm import Algorithm
 from p2pfl.averaging.algorithms.named import make_algorithm
 from p2pfl.averaging.compression.compressor import Compressor
 from p2pfl.averaging.compression.named import NO_COMPRESSION, make_compressor
-from p2pfl.averaging.contract_checks import validate_algorithm, validate_compressor, validate_rule
 from p2pfl.averaging.robust.named import make_rule
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
@@ -75,12 +74,16 @@ def make_method(
     """
     selected_algorithm, robust_rule = make_algorithm(algorithm_spec), make_rule(rule_spec, rounds)
     selected_compressor = make_compressor(compressor_spec, _TEST_LAYOUT)
-    if plugins.split_function_spec(algorithm_spec) is not None:
-        selected_algorithm = validate_algorithm(selected_algorithm)
-    if selected_compressor is not None and plugins.split_function_spec(compressor_spec) is not None:
-        validate_compressor(selected_compressor, _TEST_LAYOUT.size)
-    if robust_rule is not None and plugins.split_function_spec(rule_spec) is not None:
-        validate_rule(robust_rule)
+    custom = {spec for spec in (algorithm_spec, compressor_spec, rule_spec) if plugins.split_function_spec(spec)}
+    if custom:
+        from p2pfl.averaging.contract_checks import validate_algorithm, validate_compressor, validate_rule
+
+        if algorithm_spec in custom:
+            selected_algorithm = validate_algorithm(selected_algorithm)
+        if selected_compressor is not None and compressor_spec in custom:
+            validate_compressor(selected_compressor, _TEST_LAYOUT.size)
+        if robust_rule is not None and rule_spec in custom:
+            validate_rule(robust_rule)
     problem = component_incompatibility(selected_algorithm, selected_compressor, robust_rule)
     if not problem and by_examples:
         problem = sample_weighting_incompatibility(selected_algorithm, robust_rule)

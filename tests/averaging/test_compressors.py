@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.averaging.compression.compressor import Compressor
-from p2pfl.averaging.compression.named import COMPRESSORS, make_compressor
+from p2pfl.averaging.compression.named import make_compressor
+from p2pfl.averaging.compression.registry import COMPRESSORS
 from p2pfl.errors import ProtocolError, RecipeError
 from p2pfl.vectors.layout import FloatName, ModelLayout
 from tests.support.messages import mentions

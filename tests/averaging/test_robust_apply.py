@@ -5,7 +5,8 @@ import torch
 
 from p2pfl.averaging.mixing.kernel import mix
 from p2pfl.averaging.robust.apply import _BLOCK_SIZE, _MIN_UNBATCHED_SIZE, aggregate_rows, aggregate_vectors
-from p2pfl.averaging.robust.named import RULES, make_rule
+from p2pfl.averaging.robust.named import make_rule
+from p2pfl.averaging.robust.registry import RULES
 from p2pfl.averaging.robust.rule import Rule, Tensor
 
 SPECS = [f"{before}{name}" for name in RULES for before in ("", "nnm+")]

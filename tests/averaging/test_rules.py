@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from p2pfl.averaging.robust.apply import aggregate_rows, aggregate_vectors
-from p2pfl.averaging.robust.named import RULES, make_rule
+from p2pfl.averaging.robust.named import make_rule
+from p2pfl.averaging.robust.registry import RULES
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
 from p2pfl.recipe.recipe import NetworkRecipe

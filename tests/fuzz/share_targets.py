@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import torch
 
-from p2pfl.averaging.compression.named import COMPRESSORS
+from p2pfl.averaging.compression.registry import COMPRESSORS
 from p2pfl.errors import ProtocolError
 from p2pfl.vectors.layout import ModelLayout
 

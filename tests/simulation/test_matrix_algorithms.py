@@ -11,7 +11,7 @@ import torch
 
 import p2pfl
 from p2pfl.averaging import algorithm_steps
-from p2pfl.averaging.compression import named
+from p2pfl.averaging.compression import registry
 from p2pfl.averaging.compression.compressor import Compressor, Memory
 from p2pfl.averaging.shares.share import share_layout
 from p2pfl.errors import ModelError, RecipeError
@@ -70,7 +70,7 @@ def halves(layout: ModelLayout) -> Compressor:
 
 @pytest.fixture(autouse=True)
 def _compressors(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(named, "COMPRESSORS", {**named.COMPRESSORS, "coarse": coarse, "halves": halves})
+    monkeypatch.setattr(registry, "COMPRESSORS", {**registry.COMPRESSORS, "coarse": coarse, "halves": halves})
 
 
 def push_sum_weights(case: Problem) -> Array:
@@ -308,7 +308,7 @@ def test_compressed_share_size_is_counted_per_sender(tmp_path: Path) -> None:
 
         return Compressor("uneven", encode, decode, 1 << 20)
 
-    named.COMPRESSORS["uneven"] = uneven  # type: ignore[index]  # the fixture's copy
+    registry.COMPRESSORS["uneven"] = uneven  # type: ignore[index]  # the fixture's copy
     run = p2pfl.simulate(
         algorithm="gossip", compressor="uneven", peers=4, rounds=2, workers=1, topology="star", out=tmp_path,
         data=f"quadratic:dim={DIM}", seed=3,

@@ -1,35 +1,17 @@
 """Creates Byzantine-robust aggregation rules from spec strings of the form `NAME[:key=value,…]`.
 
-The prefix `nnm+` adds nearest-neighbor mixing. To add a rule, write a function that returns a `Rule` and has annotated
-parameters with defaults, and register it here.
+The prefix `nnm+` adds nearest-neighbor mixing. The rules in `registry` are imported only if a recipe names one.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
-from p2pfl.averaging.robust.balance import balance
-from p2pfl.averaging.robust.clip import clip
-from p2pfl.averaging.robust.geometric import geometric_median
-from p2pfl.averaging.robust.krum import krum, multi_krum
-from p2pfl.averaging.robust.nearest_mixing import after_mixing
 from p2pfl.averaging.robust.rule import Rule
-from p2pfl.averaging.robust.trimmed import median, trimmed_mean
-from p2pfl.averaging.robust.ubar import ubar
 from p2pfl.errors import RecipeError
 from p2pfl.specs import create_from_spec, parameter_defaults
 from p2pfl.specs.plugins import NNM_PREFIX
 
 MEAN = "mean"  # spec for plain weighted averaging, which is not robust
-RULES: Mapping[str, Callable[..., Rule]] = {
-    "trimmed-mean": trimmed_mean,
-    "median": median,
-    "krum": krum,
-    "multi-krum": multi_krum,
-    "geometric-median": geometric_median,
-    "clip": clip,
-    "balance": balance,
-    "ubar": ubar,
-}
 
 
 def make_rule(spec: str, rounds: int = 0) -> Rule | None:
@@ -45,6 +27,9 @@ def make_rule(spec: str, rounds: int = 0) -> Rule | None:
     """
     if spec == MEAN:
         return None
+    from p2pfl.averaging.robust.nearest_mixing import after_mixing
+    from p2pfl.averaging.robust.registry import RULES
+
     factories = {
         name: partial(factory, rounds=rounds) if _should_pass_rounds(factory, rounds) else factory
         for name, factory in RULES.items()
@@ -62,6 +47,8 @@ def make_rule(spec: str, rounds: int = 0) -> Rule | None:
 
 def depends_on_total_rounds(spec: str) -> bool:
     """Return whether the robust rule described by `spec` depends on the total number of rounds in the run."""
+    from p2pfl.averaging.robust.registry import RULES
+
     name, _, options = spec.removeprefix(NNM_PREFIX).partition(":")
     return name in RULES and "rounds" in parameter_defaults(RULES[name]) and "rounds=" not in options
 
