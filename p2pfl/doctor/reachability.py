@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfl.doctor.findings import Finding, note, problem
 from p2pfl.errors import Unreachable
-from p2pfl.live.access.list_peers import ReportedLink
+from p2pfl.live.access.reported_status import ReportedLink
 from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
 from p2pfl.network.addresses.host_port import parse_host, split_address
 from p2pfl.network.addresses.port_probe import PortState, firewall_instructions, probe_tcp_port

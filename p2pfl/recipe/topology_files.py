@@ -33,7 +33,6 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.printable import without_period
 from p2pfl.recipe.size_limits import check_topology_size, max_table_bytes
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, has_bom, parse_toml, read_text, toml_hint
-from p2pfl.recipe.topology_tables import ARRAY_SUFFIXES, TEXT_SUFFIXES, read_array, read_table
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.specs import parse
 from p2pfl.types import seat_order
@@ -44,7 +43,9 @@ if TYPE_CHECKING:
 
 _Node: TypeAlias = int | str
 _GRAPH_SUFFIXES = (".graphml", ".gml", ".gexf")  # formats read by networkx
-_SUFFIXES = (".toml", *_GRAPH_SUFFIXES, *TEXT_SUFFIXES, *ARRAY_SUFFIXES)
+_TEXT_SUFFIXES = (".edgelist", ".txt", ".csv", ".tsv")
+_ARRAY_SUFFIXES = (".npy", ".npz")
+_SUFFIXES = (".toml", *_GRAPH_SUFFIXES, *_TEXT_SUFFIXES, *_ARRAY_SUFFIXES)
 _MAX_NODES = 1 << 14  # limits the memory that a mistyped node number in a file can allocate
 
 
@@ -220,12 +221,14 @@ def _format_bundled_names() -> str:
 
 
 def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
+    from p2pfl.recipe.topology_tables import read_array, read_table
+
     suffix = path.suffix.lower()
     try:
         readers = {
             ".toml": _read_toml_topology,
             **dict.fromkeys(_GRAPH_SUFFIXES, _read_graph_topology),
-            **dict.fromkeys(ARRAY_SUFFIXES, read_array),
+            **dict.fromkeys(_ARRAY_SUFFIXES, read_array),
         }
         topology = readers.get(suffix, read_table)(path)
         if connected and not topology.connected:

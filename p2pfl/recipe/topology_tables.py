@@ -17,8 +17,6 @@ from p2pfl.types import seat_order
 if TYPE_CHECKING:
     import networkx as nx  # imported lazily, because only edge lists need it
 
-TEXT_SUFFIXES = (".edgelist", ".txt", ".csv", ".tsv")
-ARRAY_SUFFIXES = (".npy", ".npz")
 
 _SENDER_HEADERS = ("source", "from", "node1", "sender", "src")  # common headers for an edge's first node
 _RECEIVER_HEADERS = ("target", "to", "node2", "receiver", "dst")  # matching headers for the second node

@@ -23,14 +23,8 @@ from torch import nn
 
 from p2pfl.cli.peer.peers import _print_peers
 from p2pfl.events import Listening, RunEvent
-from p2pfl.live.access.list_peers import (
-    NO_ANSWER,
-    NOT_A_PEER,
-    ListedPeer,
-    ReportedStatus,
-    merge_duplicates,
-    parse_status,
-)
+from p2pfl.live.access.list_peers import NO_ANSWER, NOT_A_PEER, ListedPeer, merge_duplicates
+from p2pfl.live.access.reported_status import ReportedStatus, parse_status
 from p2pfl.live.peer import Peer
 from p2pfl.network.discovery.candidates import Announcement, ignore
 from p2pfl.network.discovery.mdns import MdnsDiscovery

@@ -119,7 +119,7 @@ def http_head_seeds() -> list[bytes]:
 
 
 def feed_status(data: bytes) -> None:
-    from p2pfl.live.access.list_peers import parse_status
+    from p2pfl.live.access.reported_status import parse_status
 
     status = parse_status(data)
     if status is not None and not all(

@@ -7,15 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.events import LinkChanged, RunEvent, Told, Warned
-from p2pfl.live.access.list_peers import (
-    KnownNetwork,
-    ListedPeer,
-    ReportedLink,
-    add_linked_peers,
-    describe_links,
-    merge_duplicates,
-    parse_status,
-)
+from p2pfl.live.access.list_peers import KnownNetwork, ListedPeer, add_linked_peers, describe_links, merge_duplicates
+from p2pfl.live.access.reported_status import ReportedLink, parse_status
 from p2pfl.live.monitors import link_monitor
 from p2pfl.live.monitors.link_monitor import LinkMonitor
 from p2pfl.network.memory import MemoryNetwork

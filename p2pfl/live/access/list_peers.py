@@ -6,14 +6,12 @@ cannot see their names.
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import astuple, dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated
-
-import msgspec
-from msgspec import Meta
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from p2pfl.errors import Unreachable
-from p2pfl.printable import format_path, printable
+from p2pfl.live.access.reported_status import ReportedLink, parse_status
+from p2pfl.printable import format_path
 from p2pfl.types import PeerId
 
 if TYPE_CHECKING:
@@ -29,34 +27,6 @@ _MAX_CONCURRENT_QUERIES = 32  # maximum number of concurrent status queries
 _ADDRESS_TIMEOUT_S = 1.5  # timeout for one address
 _PEER_TIMEOUT_S = 4.0  # timeout for all addresses of one peer
 _ALIAS_LENGTH = 26  # length of the alias that replaces a peer id in an encrypted network
-
-_ShortString = Annotated[str, Meta(max_length=128)]
-
-
-@dataclass(frozen=True)
-class ReportedLink:
-    """A link that a peer reports to another peer. See `events.LinkChanged` for `kind` and `forwarder`."""
-
-    name: _ShortString
-    id: _ShortString
-    kind: _ShortString
-    forwarder: _ShortString = ""
-
-
-class ReportedStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The status that a peer reports about itself."""
-
-    name: _ShortString
-    id: _ShortString
-    addresses: Annotated[tuple[_ShortString, ...], Meta(max_length=64)] = ()
-    network: _ShortString = ""
-    model: _ShortString = ""
-    round: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
-    state: _ShortString = ""
-    attacks: _ShortString = ""
-    isolated: bool = False
-    version: _ShortString = ""  # p2pfl version, not reported by releases up to 0.1.0
-    links: tuple[ReportedLink, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -81,27 +51,6 @@ class ListedPeer:
     @property
     def link_summary(self) -> str:
         return describe_links(self.links)
-
-
-def parse_status(data: bytes) -> ReportedStatus | None:
-    """Parse a peer's JSON status and strip control characters, or return None if the status is malformed."""
-    try:
-        status = msgspec.json.decode(data, type=ReportedStatus)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return None
-    return ReportedStatus(
-        name=printable(status.name),
-        id=printable(status.id),
-        addresses=tuple(printable(address) for address in status.addresses),
-        network=printable(status.network),
-        model=printable(status.model),
-        round=status.round,
-        state=printable(status.state),
-        attacks=printable(status.attacks),
-        isolated=status.isolated,
-        version=printable(status.version),
-        links=tuple(ReportedLink(*map(printable, astuple(link))) for link in status.links),
-    )
 
 
 def describe_links(links: Iterable[ReportedLink]) -> str:

@@ -58,7 +58,6 @@ from p2pfl.recipe.from_settings import build_network_recipe, effective_settings,
 from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
-from p2pfl.recipe.user_code.source_digests import hash_function_source
 from p2pfl.specs import is_function_reference, plugins
 from p2pfl.storage.models.checkpoint import CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
@@ -359,6 +358,10 @@ class LearnerSetup:
         model = getattr(self.model, "own_model", None)
         if model is not None and is_function_reference(recipe.model):
             functions["model"] = import_user_function(model)
+        if not functions:
+            return {}
+        from p2pfl.recipe.user_code.source_digests import hash_function_source
+
         digests = {key: hash_function_source(function) for key, function in functions.items()}
         return {key: digest for key, digest in digests.items() if digest}
 

@@ -8,7 +8,7 @@ from functools import lru_cache
 from itertools import accumulate, count
 
 from p2pfl.events import LinkChanged, Sink, Told, Warned
-from p2pfl.live.access.list_peers import ReportedLink
+from p2pfl.live.access.reported_status import ReportedLink
 from p2pfl.network.addresses.sockets import resolve_host
 from p2pfl.network.addresses.source_binding import is_lan_host
 from p2pfl.network.paths.finder import paths_of

@@ -1,0 +1,58 @@
+"""Defines and parses the status that a peer reports about itself and its links."""
+
+from dataclasses import astuple, dataclass
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from p2pfl.printable import printable
+
+_ShortString = Annotated[str, Meta(max_length=128)]
+
+
+@dataclass(frozen=True)
+class ReportedLink:
+    """A link that a peer reports to another peer. See `events.LinkChanged` for `kind` and `forwarder`."""
+
+    name: _ShortString
+    id: _ShortString
+    kind: _ShortString
+    forwarder: _ShortString = ""
+
+
+class ReportedStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The status that a peer reports about itself."""
+
+    name: _ShortString
+    id: _ShortString
+    addresses: Annotated[tuple[_ShortString, ...], Meta(max_length=64)] = ()
+    network: _ShortString = ""
+    model: _ShortString = ""
+    round: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
+    state: _ShortString = ""
+    attacks: _ShortString = ""
+    isolated: bool = False
+    version: _ShortString = ""  # p2pfl version, not reported by releases up to 0.1.0
+    links: tuple[ReportedLink, ...] = ()
+
+
+def parse_status(data: bytes) -> ReportedStatus | None:
+    """Parse a peer's JSON status and strip control characters, or return None if the status is malformed."""
+    try:
+        status = msgspec.json.decode(data, type=ReportedStatus)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return None
+    return ReportedStatus(
+        name=printable(status.name),
+        id=printable(status.id),
+        addresses=tuple(printable(address) for address in status.addresses),
+        network=printable(status.network),
+        model=printable(status.model),
+        round=status.round,
+        state=printable(status.state),
+        attacks=printable(status.attacks),
+        isolated=status.isolated,
+        version=printable(status.version),
+        links=tuple(ReportedLink(*map(printable, astuple(link))) for link in status.links),
+    )
