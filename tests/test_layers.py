@@ -334,6 +334,32 @@ def test_importing_a_peer_loads_no_analysis_library() -> None:
     assert (process.stdout, process.stderr) == ("[]\n", "")
 
 
+def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
+    needed_modules = {  # by folder; a peer with a built-in dataset and --no-page loads no other module of the folder
+        "averaging.compression": {"compressor", "encoding", "named"},
+        "averaging.robust": {"apply", "named", "rule"},
+        "data.images": {"specification"},
+        "data.sources": {"load"},
+        "data.tables": {"column", "declared_preprocessing", "numbers", "specification"},
+        "data.text": {"encoding", "vocabulary"},
+        "learning.models": {"named", "next_word", "pretrained"},
+        **{folder: set() for folder in ("analysis", "audit", "bench", "desk", "fits", "grid", "page", "relay")},
+    }
+    program = (
+        "import sys, p2pfl.cli.app\n"
+        "p2pfl.cli.app.app(sys.argv[1:], standalone_mode=False)\n"
+        "print(*(name.removeprefix('p2pfl.') for name in sys.modules if name.startswith('p2pfl.')))"
+    )
+    flags = ["--insecure", "--no-page", "--alone", "no", "--min-peers", "1", "--rounds", "1", "--steps", "1"]
+    command = [sys.executable, "-c", program, "start", *flags, "--network", "plain-imports", "--out", str(tmp_path)]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    assert list(tmp_path.rglob("*.safetensors"))
+    loaded = process.stdout.splitlines()[-1].split()
+    assert "live.peer" in loaded
+    for folder, needed in needed_modules.items():
+        assert {name.removeprefix(f"{folder}.") for name in loaded if name.startswith(f"{folder}.")} <= needed
+
+
 def test_protocol_messages_and_events_import_no_io_modules() -> None:
     program = (
         "import sys, p2pfl.protocol.messages, p2pfl.events; print('asyncio' in sys.modules, 'socket' in sys.modules)"
