@@ -17,4 +17,6 @@ def test_memory_is_trimmed_once_per_minute(monkeypatch) -> None:
     for now_s[0] in (159.0, 160.0, 161.0, 219.0, 220.0):
         trimmer.trim_if_due()
     assert len(calls) == 2
+    trimmer.trim()  # regardless of the interval
+    assert len(calls) == 3
     MemoryTrimmer()._trim(0)  # the real function exists and returns

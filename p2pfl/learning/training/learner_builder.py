@@ -33,7 +33,7 @@ from p2pfl.data.schema.schema import (
     numeric_column_values,
     without_scales,
 )
-from p2pfl.data.sources.load import Data, image_source, is_builtin_data, is_table_source, load_data, part_of
+from p2pfl.data.sources.load import BUNDLED, Data, image_source, is_builtin_data, is_table_source, load_data, part_of
 from p2pfl.data.tables.specification import TablePreprocessing
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
@@ -131,9 +131,9 @@ class LearnerBuilder:
         """Load and cache the full dataset, or raise `DataError` if it cannot be read."""
         if isinstance(self.data, Data):
             return self.data
-        if self._full_dataset is None:
-            self._full_dataset = self._load_dataset(self.data, self._encoding)
-        return self._full_dataset
+        if (data := self._full_dataset) is None:
+            data = self._full_dataset = self._load_dataset(self.data, self._encoding)
+        return data
 
     def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
         return load_data(
@@ -273,7 +273,8 @@ class LearnerBuilder:
         if decided and agreed_schema:
             full_dataset = convert_to_schema(full_dataset, decode_agreed_schema(agreed_schema)).data
         is_declared = is_private or self._is_declared
-        is_fixed = decided or (is_declared and full_dataset.preparation.get("kind") == "table")
+        is_table = full_dataset.preparation.get("kind") == "table"
+        is_fixed = decided or (is_declared and is_table)
 
         @lru_cache(maxsize=4)  # called again on every event in the lobby
         def encode_local_schema(columns: tuple[str, ...], summed: Scales = ()) -> bytes:
@@ -298,10 +299,12 @@ class LearnerBuilder:
         if agreement.refused:
             raise DataError(f"this peer{agreement.refused[0]}")
         local_schema = agreement.common
-        fits_size_limit = max(len(local_schema), len(encode_local_schema(()))) <= MAX_SCHEMA_BYTES
+        encoded = encode_local_schema(())
+        fits_size_limit = max(len(local_schema), len(encoded)) <= MAX_SCHEMA_BYTES
         self.local_schema = (
             LocalSchema(
-                encode_local_schema,
+                # Only a table's schema depends on the arguments. For other data, do not keep the dataset alive.
+                encode_local_schema if is_table else lambda columns, summed: encoded,
                 negotiate,
                 local_schema,
                 encode_schema(without_scales(decode_agreed_schema(local_schema))),
@@ -391,7 +394,15 @@ class LearnerBuilder:
         self.loaded, self.plan = with_input_form(data, learner.training_examples), learner.plan
         self._revision = partial(hub_revision, learner.model) if hub_revision(learner.model) else str
         attach_metrics(learner, self.metrics, validation_set or None)
+        self._release_other_partitions(recipe)
         return learner
+
+    def _release_other_partitions(self, recipe: NetworkRecipe) -> None:
+        """Drop the cached dataset if this peer uses one partition, and `read` can quickly load the same data again."""
+        data = self.read()
+        is_bundled = self.name in BUNDLED and is_builtin_data(data)
+        if self.part is not None and is_bundled and data.preparation.get("kind") == "image" and not recipe.stops_early:
+            self._full_dataset = None
 
     def _resolve_model_name(self, recipe: NetworkRecipe) -> str:
         """Return the name of the model to build for a recipe.
@@ -424,7 +435,8 @@ class LearnerBuilder:
         if self.loaded is None or self.recipe is None:
             return ModelMetadata()
         metadata = self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
-        counted = self.loaded if self.part is None else self.read()  # partitions share the test set of the whole
+        # Partitions share the test set of the whole. Only a run that stops early has decision weights.
+        counted = self.read() if self.part is not None and self.recipe.stops_early else self.loaded
         weights = compute_decision_weights(counted, metadata.labels, self.recipe)
         return msgspec.structs.replace(metadata, decision_weights=weights, revision=self._revision() or msgspec.UNSET)
 

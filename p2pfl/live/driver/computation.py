@@ -156,6 +156,7 @@ class ComputeWorker:
             if (saved := prepared.selection) is not None:
                 self.moving_average = MovingAverage(saved.tensors["average"], saved.facts["count"])
             self._averaging = prepared.averaging or PeerAverager(make_method(), learner.layout)
+            self._freed.trim()  # loading leaves freed buffers behind, and the first round may be hours away
             return prepared
 
         return await self._run_in_worker(work)
