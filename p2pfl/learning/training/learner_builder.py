@@ -15,7 +15,7 @@ import torch
 from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
-from p2pfl.data.images.loading import DRAFT, image_preprocessing
+from p2pfl.data.images.specification import DRAFT, image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
 from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes
@@ -33,12 +33,8 @@ from p2pfl.data.schema.schema import (
     numeric_column_values,
     without_scales,
 )
-from p2pfl.data.sources.load import Data, image_source, is_builtin_data, load_data, part_of
-from p2pfl.data.sources.quadratic import loss_for_dataset
-from p2pfl.data.sources.seen_rows import keep_sides, record_split
-from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.preprocessing import TablePreprocessing
-from p2pfl.data.tables.reading import reads_as_table
+from p2pfl.data.sources.load import BUNDLED, Data, image_source, is_builtin_data, is_table_source, load_data, part_of
+from p2pfl.data.tables.specification import TablePreprocessing
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
@@ -60,6 +56,7 @@ from p2pfl.recipe.auto import DataProfile
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
+from p2pfl.specs.dataset_names import QUADRATIC
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.storage.models.training_records import TrainingRecord
 
@@ -134,16 +131,16 @@ class LearnerBuilder:
         """Load and cache the full dataset, or raise `DataError` if it cannot be read."""
         if isinstance(self.data, Data):
             return self.data
-        if self._full_dataset is None:
-            self._full_dataset = self._load_dataset(self.data, self._encoding)
-        return self._full_dataset
+        if (data := self._full_dataset) is None:
+            data = self._full_dataset = self._load_dataset(self.data, self._encoding)
+        return data
 
     def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
         return load_data(
             name,
             **self.options,
             encoding=encoding,
-            one_class=not self.is_demo_data and reads_as_table(name, self.options),
+            one_class=not self.is_demo_data and is_table_source(name, self.options),
             root=self.root,
             private=self._is_private,
             legacy=self.legacy,
@@ -163,6 +160,8 @@ class LearnerBuilder:
             full_dataset = self._load_dataset(self.name, {**full_dataset.preparation, **image_preprocessing(shape)})
         self.notes = ()
         if not is_builtin_data(full_dataset):
+            from p2pfl.data.sources.seen_rows import record_split
+
             train, test = self._keep_sides(full_dataset.train, full_dataset.test, "test")
             full_dataset = replace(full_dataset, train=train, test=test)
             self.record_rows = partial(record_split, train=train, test=test)
@@ -174,6 +173,8 @@ class LearnerBuilder:
 
     def _keep_sides(self, train: Examples, held_out: Examples, stage: str) -> tuple[Examples, Examples]:
         if self.record is not None:
+            from p2pfl.data.sources.seen_rows import keep_sides
+
             train, held_out, notes = keep_sides(self.record, train, held_out, stage, per_row=self._is_private)
             self.notes += notes
         return train, held_out
@@ -183,7 +184,7 @@ class LearnerBuilder:
         """Whether the dataset is an image folder whose images are resized to a declared or default shape."""
         data = self.read()
         origin = data.train.origin if isinstance(self.data, str) and data.preparation.get("kind") == "image" else ""
-        is_folder = origin != "" and (Path(origin).is_dir() or is_table(origin))
+        is_folder = origin != "" and (Path(origin).is_dir() or is_table_source(origin, {}))
         is_resized = "image_size" in self.options or isinstance(data.train, LazyExamples)
         return is_folder and (self._is_private or self._is_declared or is_resized)
 
@@ -216,7 +217,7 @@ class LearnerBuilder:
         # A resumed run keeps its scales. With peer-level privacy, the noise also covers how they encode the rows.
         may_infer_schema = self._is_resumed and privacy is not None and privacy.unit == "peer"
         encoding = self._initial_encoding(privacy is not None)
-        is_undeclared = not encoding and "preparation" not in self.options and reads_as_table(self.name, self.options)
+        is_undeclared = not encoding and "preparation" not in self.options and is_table_source(self.name, self.options)
         if is_private and not may_infer_schema and is_undeclared and not image_source(self.name, self.options, True):
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
@@ -233,7 +234,7 @@ class LearnerBuilder:
             applies = (earlier.is_init or DRAFT in saved) and bool(image_source(self.data, self.options, has_noise))
         else:  # a run that adopted its encoding keeps it when it is resumed
             has_encoding = saved.get("kind") == "table" and (earlier.is_init or earlier.metadata.split == "current")
-            applies = has_encoding and has_noise and reads_as_table(self.data, self.options)
+            applies = has_encoding and has_noise and is_table_source(self.data, self.options)
         return saved if applies and is_public else None
 
     def _with_public_schema(self, data: Data, classes: Sequence[str], common: bytes = b"") -> ConvertedData:
@@ -272,7 +273,8 @@ class LearnerBuilder:
         if decided and agreed_schema:
             full_dataset = convert_to_schema(full_dataset, decode_agreed_schema(agreed_schema)).data
         is_declared = is_private or self._is_declared
-        is_fixed = decided or (is_declared and full_dataset.preparation.get("kind") == "table")
+        is_table = full_dataset.preparation.get("kind") == "table"
+        is_fixed = decided or (is_declared and is_table)
 
         @lru_cache(maxsize=4)  # called again on every event in the lobby
         def encode_local_schema(columns: tuple[str, ...], summed: Scales = ()) -> bytes:
@@ -297,10 +299,12 @@ class LearnerBuilder:
         if agreement.refused:
             raise DataError(f"this peer{agreement.refused[0]}")
         local_schema = agreement.common
-        fits_size_limit = max(len(local_schema), len(encode_local_schema(()))) <= MAX_SCHEMA_BYTES
+        encoded = encode_local_schema(())
+        fits_size_limit = max(len(local_schema), len(encoded)) <= MAX_SCHEMA_BYTES
         self.local_schema = (
             LocalSchema(
-                encode_local_schema,
+                # Only a table's schema depends on the arguments. For other data, do not keep the dataset alive.
+                encode_local_schema if is_table else lambda columns, summed: encoded,
                 negotiate,
                 local_schema,
                 encode_schema(without_scales(decode_agreed_schema(local_schema))),
@@ -379,7 +383,7 @@ class LearnerBuilder:
             build_model(adapt_model_spec(data, model), data.input_shape, data.outputs, recipe.seed_for("init")),
             data.train,
             data.test if len(data.test) else None,
-            loss=loss_for_dataset(self.name),
+            loss=_dataset_loss(self.name),
             metrics=task_metrics(data),
             class_names=data.labels,
             seat=self.seat,
@@ -390,7 +394,15 @@ class LearnerBuilder:
         self.loaded, self.plan = with_input_form(data, learner.training_examples), learner.plan
         self._revision = partial(hub_revision, learner.model) if hub_revision(learner.model) else str
         attach_metrics(learner, self.metrics, validation_set or None)
+        self._release_other_partitions(recipe)
         return learner
+
+    def _release_other_partitions(self, recipe: NetworkRecipe) -> None:
+        """Drop the cached dataset if this peer uses one partition, and `read` can quickly load the same data again."""
+        data = self.read()
+        is_bundled = self.name in BUNDLED and is_builtin_data(data)
+        if self.part is not None and is_bundled and data.preparation.get("kind") == "image" and not recipe.stops_early:
+            self._full_dataset = None
 
     def _resolve_model_name(self, recipe: NetworkRecipe) -> str:
         """Return the name of the model to build for a recipe.
@@ -423,7 +435,8 @@ class LearnerBuilder:
         if self.loaded is None or self.recipe is None:
             return ModelMetadata()
         metadata = self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
-        counted = self.loaded if self.part is None else self.read()  # partitions share the test set of the whole
+        # Partitions share the test set of the whole. Only a run that stops early has decision weights.
+        counted = self.read() if self.part is not None and self.recipe.stops_early else self.loaded
         weights = compute_decision_weights(counted, metadata.labels, self.recipe)
         return msgspec.structs.replace(metadata, decision_weights=weights, revision=self._revision() or msgspec.UNSET)
 
@@ -446,12 +459,21 @@ def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None, ta
     Means and standard deviations are computed from the rows. An outlier therefore changes the inputs of all rows, not
     just its own gradient.
     """
-    if privacy is None or not is_table(data, target):
+    if privacy is None or not is_table_source(data, {"target": target}):
         return ""
     return (
         "the privacy guarantee (epsilon) does not cover the means, standard deviations and categories that are "
         "computed from the rows of a .csv file"
     )
+
+
+def _dataset_loss(name: str) -> Loss | None:
+    """Return the loss of a quadratic dataset, or None for any other dataset, whose targets determine the loss."""
+    if name.partition(":")[0] != QUADRATIC:
+        return None
+    from p2pfl.data.sources.quadratic import loss_for_dataset
+
+    return loss_for_dataset(name)
 
 
 def task_metrics(data: Data, loss: Loss | None = None) -> dict[str, Metric]:
