@@ -24,12 +24,11 @@ from p2pfl.cli.options.recipe_flags import Settings, setting_option, with_settin
 from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder
 from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_json
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.recipe.auto import describe_choices
 from p2pfl.recipe.read_options import read_options
-from p2pfl.recipe.settings import NETWORK, SETTINGS
+from p2pfl.recipe.settings import NETWORK, OUTPUT, SETTINGS
 from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import MODELS_DIR
 from p2pfl.types import AUTO, Setting

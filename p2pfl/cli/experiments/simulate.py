@@ -20,7 +20,6 @@ from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.run_folders import create_run_folder, safe_file_name
 from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import (
     OVERLAP_NOTICE,
     format_best_round,
@@ -36,7 +35,7 @@ from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_join, shell_quote
 from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.read_options import read_options
-from p2pfl.recipe.settings import SIMULATOR
+from p2pfl.recipe.settings import OUTPUT, SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_rows
 

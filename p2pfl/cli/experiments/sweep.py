@@ -20,14 +20,13 @@ from p2pfl.cli.options.page import AllowHost, OptionalPage, check_page_options, 
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_json, print_line, progress_bars
 from p2pfl.cli.output.tables import TableColumn, number_column, print_column_summary, print_table, text_column
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.recipe.folds import expand_folds
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
-from p2pfl.recipe.settings import SETTINGS
+from p2pfl.recipe.settings import OUTPUT, SETTINGS
 from p2pfl.storage.run_layout import SWEEP_RESULTS_FILE
 
 if TYPE_CHECKING:

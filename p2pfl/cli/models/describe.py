@@ -13,12 +13,12 @@ from p2pfl.cli.options import common as options
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
 from p2pfl.cli.options.table_options import infer_table_options
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.output.tables import number_column, print_table, text_column
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import pluralize, printable, shell_join
 from p2pfl.recipe.read_options import ReadOptions, read_arguments, read_options
+from p2pfl.recipe.settings import OUTPUT
 from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:

@@ -6,9 +6,8 @@ from typing import Annotated
 import typer
 
 from p2pfl.cli.options.recipe_flags import setting_option
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.network.addresses.host_port import validate_announced_addresses
-from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, SIMULATOR
+from p2pfl.recipe.settings import AVERAGING, DATA, NETWORK, OUTPUT, SIMULATOR
 
 Preset = Annotated[
     str | None,

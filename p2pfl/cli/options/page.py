@@ -15,10 +15,10 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options.service import is_service
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_line
 from p2pfl.errors import NetworkError, UsageError
 from p2pfl.printable import printable, shell_quote
+from p2pfl.recipe.settings import OUTPUT
 
 if TYPE_CHECKING:
     from p2pfl.page.runs.run_view import RunView

@@ -17,10 +17,10 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.cli.options.service_units import STOP_TIMEOUT_S, ServiceSpec, launchd_plist, service_name, systemd_unit
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.cli.output.printing import print_json, print_line
 from p2pfl.errors import DataError, P2pflError, UsageError
 from p2pfl.printable import shell_join, shell_quote, without_period
+from p2pfl.recipe.settings import OUTPUT
 
 SERVICE_ENV_VAR = "P2PFL_SERVICE"  # environment variable that holds the service manager's name inside a service
 # Copied to the service, so that it finds its modules, caches and GPU, and dials the same hosts directly.

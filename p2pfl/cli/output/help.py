@@ -25,7 +25,6 @@ from p2pfl.telemetry.streams import unescaped_stream
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 HELP_ALL_FLAG = "--help-all"
-OUTPUT = "Output"  # help heading of the options that control output
 _UNBOUNDED_INTEGER_OPTIONS = ("seed", "top", "last")  # options that are only hashed or compared, so any size works
 _MAX_FLAG_WIDTH = 24  # in terminal cells; longer flags wrap onto a second line
 _ARGUMENT = re.compile(r"([\[{]*)([\w|/-]+)[\]}]*(\.*)\]*")  # Typer versions write MODEL, {MODEL} or [[SWEEP]]

@@ -22,8 +22,8 @@ from p2pfl.cli.options.page import (
     serve_page,
 )
 from p2pfl.cli.output import printing
-from p2pfl.cli.output.help import OUTPUT
 from p2pfl.printable import printable
+from p2pfl.recipe.settings import OUTPUT
 
 if TYPE_CHECKING:
     from p2pfl.storage.open_pages import OpenPage

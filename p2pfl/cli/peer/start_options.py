@@ -11,8 +11,7 @@ from p2pfl.cli.options.page import AllowHost, NoPage, Page
 from p2pfl.cli.options.project_folder import ProjectFolderArgument
 from p2pfl.cli.options.recipe_flags import Settings, setting_option
 from p2pfl.cli.options.service import AsService
-from p2pfl.cli.output.help import OUTPUT
-from p2pfl.recipe.settings import DATA, NETWORK, SETTINGS, TRAINING
+from p2pfl.recipe.settings import DATA, NETWORK, OUTPUT, SETTINGS, TRAINING
 
 
 @dataclass(kw_only=True)
