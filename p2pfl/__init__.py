@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from p2pfl.averaging.algorithms.algorithm import Algorithm, Local, LocalResult, Steering, StepCorrection
     from p2pfl.averaging.compression.compressor import Compressor
     from p2pfl.averaging.robust.rule import Rule
+    from p2pfl.budget.ledger import Ledger
     from p2pfl.data.sources.load import Data, load_data
     from p2pfl.errors import P2pflError
     from p2pfl.fits.peers import secure_fit
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
     from p2pfl.simulation.scalars.engine import average
     from p2pfl.simulation.simulate import simulate
     from p2pfl.simulation.sweeps.sweep import sweep
-    from p2pfl.storage.budget.ledger import Ledger
     from p2pfl.storage.keys.network_keys import create_network, join_network
 
 # Public names are imported on first use, so that the command line starts without importing torch.
@@ -64,7 +64,7 @@ _HOMES = {
     "FederatedDataset": "p2pfl.grid.remote.loader",
     "FitResult": "p2pfl.fits.result",
     "Learner": "p2pfl.learning.learner",
-    "Ledger": "p2pfl.storage.budget.ledger",
+    "Ledger": "p2pfl.budget.ledger",
     "Local": "p2pfl.averaging.algorithms.algorithm",
     "LocalNetwork": "p2pfl.live.local",
     "LocalResult": "p2pfl.averaging.algorithms.algorithm",

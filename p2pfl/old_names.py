@@ -22,7 +22,7 @@ DEPRECATED: Mapping[str, str] = {
     "p2pfl.analysis.plates": "p2pfl.analysis.report.figures",
     "p2pfl.grid.node.connecting": "p2pfl.grid.client",
     "p2pfl.home": "p2pfl.storage.keys.network_keys",
-    "p2pfl.ledger": "p2pfl.storage.budget.ledger",
+    "p2pfl.ledger": "p2pfl.budget.ledger",
     "p2pfl.local": "p2pfl.live.local",
     "p2pfl.peer": "p2pfl.live.peer",
     "p2pfl.simulation.sweep": "p2pfl.simulation.sweeps.sweep",
@@ -49,7 +49,8 @@ MOVED: Mapping[str, str] = {
     "p2pfl.simulation.data_split": "p2pfl.simulation.setup.data_split",
     "p2pfl.simulation.resolve": "p2pfl.simulation.setup.resolve",
     "p2pfl.simulation.simulated_run": "p2pfl.simulation.results.simulated_run",
-    "p2pfl.storage.ledger": "p2pfl.storage.budget.ledger",
+    "p2pfl.storage.ledger": "p2pfl.budget.ledger",
+    "p2pfl.storage.budget.ledger": "p2pfl.budget.ledger",
     "p2pfl.storage.network_keys": "p2pfl.storage.keys.network_keys",
 }
 # Old names by the module that provides them now. A value is the current name, or "module:name" in another module.
@@ -122,9 +123,9 @@ RENAMED: Mapping[str, Mapping[str, str]] = {
         "THRESHOLDS": "simulation.scalars.engine:VARIANCE_THRESHOLDS",
         "run_scalars": "simulation.scalars.engine:run_scalars",
     },
-    "storage.budget.ledger": {"Account": "storage.budget.account:Account"},
+    "budget.ledger": {"Account": "budget.account:Account"},
 }
-_REMOVED_PACKAGES = {"p2pfl.grid.safe"}  # Python imports the parent of an old path first
+_REMOVED_PACKAGES = {"p2pfl.grid.safe", "p2pfl.storage.budget"}  # Python imports the parent of an old path first
 _INTERNAL_PACKAGES = {"importlib", "_frozen_importlib", __name__.partition(".")[0]}
 
 

@@ -36,10 +36,10 @@ LAYERS = {
     "network": 3,
     "runtime": 3,
     # inputs and outputs of a run
+    "budget": 4,
     "data": 4,
     "learning": 4,
     "recipe": 4,
-    "release": 4,
     "safe_graph": 4,
     "storage": 4,
     "telemetry": 4,

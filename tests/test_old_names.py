@@ -171,8 +171,7 @@ def test_deprecated_path_warns_caller_and_resolves_to_current_module() -> None:
     assert (process.returncode, process.stdout) == (0, "")
     warning_lines = [line for line in process.stderr.splitlines() if "DeprecationWarning" in line]
     assert warning_lines == [
-        "<string>:1: DeprecationWarning: p2pfl.ledger is deprecated because it has moved to "
-        "p2pfl.storage.budget.ledger",
+        "<string>:1: DeprecationWarning: p2pfl.ledger is deprecated because it has moved to p2pfl.budget.ledger",
         "<string>:2: DeprecationWarning: p2pfl.analysis.plates is deprecated because it has moved to "
         "p2pfl.analysis.report.figures",
         "<string>:3: DeprecationWarning: p2pfl.recipe.Recipe is deprecated because it has moved to "

@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from p2pfl.budget.gate import ReleaseGate
 from p2pfl.events import RoundFinished, RunEvent
 from p2pfl.learning.learner import Learner
 from p2pfl.live.access.credentials import NetworkAccess
@@ -19,7 +20,6 @@ from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import BestRound
-from p2pfl.release.gate import ReleaseGate
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.types import Setting
 from p2pfl.vectors.layout import Vector

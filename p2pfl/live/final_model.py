@@ -9,6 +9,8 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.shares.frozen_weights import complete_vector
+from p2pfl.budget.model_files import save_model_source
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.fine_tuning import fine_tune
@@ -19,8 +21,6 @@ from p2pfl.live.extension import RunState
 from p2pfl.live.result import Result
 from p2pfl.live.state.peer_files import ModelSaveResult
 from p2pfl.protocol.membership.table import display_names
-from p2pfl.release.model_files import save_model_source
-from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.vectors.layout import Vector
 

@@ -13,6 +13,8 @@ from typing import Any
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.data.examples import JSON, Data, Task
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import (
@@ -53,11 +55,9 @@ from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.topology_files import TopologyLike
 from p2pfl.recipe.topology_writing import portable_topology
-from p2pfl.release.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.runtime.tasks import run_with_graceful_stop
-from p2pfl.storage.budget.account import Account
 from p2pfl.storage.keys.identities import LockedIdentity
 from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.telemetry.trackers.resolve import resolve_tracker

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import torch
 
+from p2pfl.budget.ledger import remember_shown
 from p2pfl.errors import IdentityTaken, NetworkError, RecipeError, UsageError
 from p2pfl.events import (
     NOT_ENCRYPTED,
@@ -63,7 +64,6 @@ from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.from_settings import custom_code_flags, peer_settings_error
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.runtime.tasks import run_uncancelable
-from p2pfl.storage.budget.ledger import remember_shown
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
 from p2pfl.types import PeerId, Setting

@@ -17,6 +17,8 @@ from dataclasses import dataclass, replace
 import msgspec
 import numpy as np
 
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import ModelError, NetworkError, ProtocolError, UsageError
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.ckks import check_ciphertexts
@@ -48,8 +50,6 @@ from p2pfl.relay.messages import (
     share_path,
     sign_item,
 )
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.source import ReleaseSource
 from p2pfl.trust.identity import Identity, peer_id
 from p2pfl.vectors.layout import ModelLayout, Vector, describe_layout_mismatch
 

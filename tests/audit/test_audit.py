@@ -10,13 +10,13 @@ from typer.testing import CliRunner
 
 from p2pfl.audit.audit import Attack, TimeBudget, audit
 from p2pfl.audit.report import Report
+from p2pfl.budget.ledger import Ledger
 from p2pfl.cli.app import app
 from p2pfl.errors import DataError, RecipeError, UsageError
 from p2pfl.learning.models.named import Builder
 from p2pfl.privacy.release_chain import Release
 from p2pfl.recipe.from_settings import build_run_recipe
 from p2pfl.simulation.setup.resolve import resolve
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.storage.files.home import home
 from tests.support.messages import mentions, naming
 

@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 from scipy.stats import norm
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.desk.requests.risk import explain_membership_risk, format_number
 from p2pfl.errors import BudgetError
 from p2pfl.grid.policy.explanations import explain_epsilon
 from p2pfl.privacy.accounting import Spend, calibrate_noise, compute_epsilon
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy
 from p2pfl.privacy.leakage import pairwise_epsilon
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from tests.support.commands import run_command
 from tests.support.messages import mentions
 

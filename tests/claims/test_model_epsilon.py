@@ -15,6 +15,9 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger, Limit, name_of, set_limit
+from p2pfl.budget.model_files import resolve_model_source, with_current_budget
 from p2pfl.cli.peer.relay import _save_average
 from p2pfl.errors import BudgetError, RecipeError
 from p2pfl.events import Listening, RoundFinished
@@ -25,9 +28,6 @@ from p2pfl.privacy.aggregation.homomorphic import DecryptedAverage
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import to_toml
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.model_files import resolve_model_source, with_current_budget
-from p2pfl.storage.budget.ledger import Ledger, Limit, name_of, set_limit
 from p2pfl.storage.models.model_files import read_layout, read_model_metadata, read_vector, save_model
 from tests.support.commands import run_command
 

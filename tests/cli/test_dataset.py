@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from p2pfl.data.sources.row_hashes import store_row_hashes
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.grid.catalog.published_datasets import get_published_dataset
 from p2pfl.grid.messages.questions import ColumnQuery
 from p2pfl.grid.policy.release_counts import count_answers
 from p2pfl.grid.questions.worker import load_column_values
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from tests.support.commands import run_command
 from tests.support.messages import line_mentions, mentions
 

@@ -12,9 +12,9 @@ from PIL import Image
 from scipy.special import expit
 
 import p2pfl
-from p2pfl.release.model_files import save_model_source
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Limit, set_limit
+from p2pfl.budget.ledger import Limit, set_limit
+from p2pfl.budget.model_files import save_model_source
+from p2pfl.budget.source import ReleaseSource
 from tests.support.clinic import SEEN, write_clinic_model, write_image_model
 from tests.support.messages import mentions
 

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.cli import app
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.messages import MemberRecord
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from tests.support.messages import mentions
 
 ANN, BEN = "a" * 52, "b" * 52

@@ -10,14 +10,14 @@ import msgspec
 import pytest
 import torch
 
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
 from p2pfl.grid.policy.approval import ApprovedRun
 from p2pfl.grid.policy.checks import LoopSettings
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.grid.training.training_records import TrainingRecord
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.storage.budget.ledger import Ledger
 from tests.support.commands import run_command
 from tests.support.messages import line_mentions, mentions
 from tests.support.proposals import NO_NOISE_POLICY, OTHER, SCIENTIST, WEIGHTS, make_gate, proposal, request

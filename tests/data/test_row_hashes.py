@@ -12,13 +12,13 @@ import pytest
 import torch
 from PIL import Image
 
+from p2pfl.budget.ledger import Ledger, Limit, counted_as, limits, name_of, set_limit
+from p2pfl.budget.row_hashes import store_row_hashes
+from p2pfl.budget.row_overlaps import load_overlaps
 from p2pfl.data.examples import Examples
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.desk.shared.budgets import set_privacy_budget
 from p2pfl.privacy.release_chain import Release
-from p2pfl.storage.budget.ledger import Ledger, Limit, counted_as, limits, name_of, set_limit
-from p2pfl.storage.budget.row_overlaps import load_overlaps
 from tests.support.messages import mentions
 
 PATIENTS = [(20 + row, ("Berlin", "Köln")[row % 2], 60.5 + row) for row in range(20)]

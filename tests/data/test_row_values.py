@@ -8,13 +8,13 @@ import pandas as pd
 import pytest
 from PIL import Image
 
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
+from p2pfl.budget.row_hashes import store_row_hashes
+from p2pfl.budget.row_overlaps import load_overlaps, mark_separate
 from p2pfl.data.sources import row_values
-from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.data.sources.row_values import hash_row_sample
 from p2pfl.errors import UsageError
 from p2pfl.privacy.row_sketch import CellHasher
-from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
-from p2pfl.storage.budget.row_overlaps import load_overlaps, mark_separate
 
 Change = Callable[[pd.DataFrame], pd.DataFrame]
 

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 import p2pfl
+from p2pfl.budget.ledger import limits
 from p2pfl.desk.publishing.folders import browse
 from p2pfl.desk.publishing.owner_nodes import ConnectedMemberTracker, OwnerNodes
 from p2pfl.desk.publishing.similar_tables import find_similar_table
@@ -20,7 +21,6 @@ from p2pfl.grid.catalog.column_advice import analyze_table
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.grid.catalog.published_datasets import get_published_dataset, read_published_datasets
 from p2pfl.grid.catalog.schemas import ColumnSchema
-from p2pfl.storage.budget.ledger import limits
 from p2pfl.storage.keys.network_keys import create_network
 from tests.support.messages import mentions
 

@@ -5,6 +5,11 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger, Limit, limits, set_limit
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.runs import summarize_sent_models
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.desk.releases.overview import ReleaseOverview
 from p2pfl.desk.releases.tab import ReleasesTab
 from p2pfl.desk.shared.console_tab import ConsoleContext
@@ -14,11 +19,6 @@ from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.grid.training.training_records import TrainingRecord
 from p2pfl.privacy.release_chain import Release
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.release.runs import summarize_sent_models
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Ledger, Limit, limits, set_limit
 from tests.support.messages import mentions
 from tests.support.proposals import NO_NOISE_POLICY, NOW, OTHER, SCIENTIST, WEIGHTS, proposal, request
 

@@ -10,6 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
 from p2pfl.desk.requests.summary import RequestSummary, load_owner_records, summarize_request
 from p2pfl.desk.requests.tab import RequestsTab
 from p2pfl.desk.shared.console_tab import ConsoleContext
@@ -20,8 +22,6 @@ from p2pfl.grid.policy.terms import GraphSummary
 from p2pfl.grid.training.training_records import TrainingRecord
 from p2pfl.privacy.accounting import Spend, max_attack_accuracy
 from p2pfl.privacy.release_chain import Release
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.storage.keys.known_peers import KnownPeer, store_known_peers
 from p2pfl.storage.keys.network_keys import create_network
 from tests.support.messages import mentions, naming

@@ -9,6 +9,10 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
+from p2pfl.budget.log import open_release_log
 from p2pfl.errors import BudgetError
 from p2pfl.events import RoundFinished, RunEvent
 from p2pfl.grid.policy.approval import ApprovedRun
@@ -25,10 +29,6 @@ from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.privacy.release_chain import releases_visible_to
 from p2pfl.privacy.secure_random import SecureGenerator
 from p2pfl.recipe.recipe import NetworkRecipe
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.log import open_release_log
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.vectors.layout import vector_digest
 from tests.support.messages import mentions, naming
 from tests.support.proposals import NO_NOISE_POLICY, NOW, OTHER, SCIENTIST, WEIGHTS, make_gate, proposal, request

@@ -4,13 +4,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.ledger import Ledger
 from p2pfl.grid.policy.approval import ApprovedRun
 from p2pfl.grid.policy.checks import LoopSettings
 from p2pfl.grid.policy.ledger_recovery import recover_releases
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger
 from tests.support.proposals import NOW, SCIENTIST, WEIGHTS, make_gate, proposal, request
 
 POLICY = 'recipes = ["train"]\nwho = ["members"]\nepsilon = 100.0\n'

@@ -14,6 +14,7 @@ from safetensors.torch import save
 from torch import nn
 
 import p2pfl
+from p2pfl.budget.log import open_release_log
 from p2pfl.cli import app
 from p2pfl.data.sources.load import load_data
 from p2pfl.errors import ModelError, ProtocolError, UsageError
@@ -37,7 +38,6 @@ from p2pfl.learning.models.graph_files import write_model as write_with_graph
 from p2pfl.learning.models.named import build_model
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.recipe import to_toml
-from p2pfl.release.log import open_release_log
 from p2pfl.safe_graph.export import export
 from p2pfl.safe_graph.graph import GraphWeight, SafeGraph
 from p2pfl.storage.models.model_files import ModelMetadata, save_model

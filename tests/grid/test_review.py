@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl.budget.ledger import Limit, set_limit
 from p2pfl.errors import Denied
 from p2pfl.fits.request import FitRequest
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.questions.review import review_question
-from p2pfl.storage.budget.ledger import Limit, set_limit
 from tests.support.messages import mentions, naming
 from tests.support.patients import patients, write
 

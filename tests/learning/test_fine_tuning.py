@@ -8,6 +8,7 @@ import pytest
 import torch
 
 import p2pfl
+from p2pfl.budget.model_files import load_model_source
 from p2pfl.data.examples import Examples
 from p2pfl.errors import RecipeError
 from p2pfl.learning.learner import default_loss
@@ -16,7 +17,6 @@ from p2pfl.learning.training.fine_tuning import fine_tune, personalize
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.peer import no_discovery
 from p2pfl.recipe.from_settings import build_run_recipe
-from p2pfl.release.model_files import load_model_source
 from p2pfl.simulation.results.fine_tuning import fine_tune_models
 from p2pfl.storage.models.model_files import read_vector
 from p2pfl.vectors.layout import module_layout, module_to_vector

@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.budget.log import open_release_log
 from p2pfl.data.sources.load import to_data
 from p2pfl.desk.shared.release_summary import describe_log_entry
 from p2pfl.errors import UsageError
 from p2pfl.learning.training.learner_builder import LearnerBuilder
-from p2pfl.release.log import open_release_log
 from tests.support.messages import naming
 
 DATA = torch.linspace(-1, 1, 32).reshape(8, 4), torch.arange(8) % 2

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.storage.budget.ledger import Ledger
+from p2pfl.budget.ledger import Ledger
 from tests.support.live import Live, LiveProcess
 
 DP_SETTINGS = {"noise": 2.0, "clip": 1.0, "batch_size": 4, "steps": 2, "min_peers": 2}

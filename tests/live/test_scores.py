@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from p2pfl import LocalNetwork
+from p2pfl.budget.log import open_release_log
 from p2pfl.desk.shared.release_summary import describe_log_entry
 from p2pfl.events import Finished, ScoreShared, Warned
 from p2pfl.extensions.classroom import scores
 from p2pfl.live.state.config import ReleaseConfig
-from p2pfl.release.log import open_release_log
 
 
 @pytest.fixture(autouse=True)

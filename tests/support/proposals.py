@@ -4,15 +4,15 @@ import hashlib
 from datetime import UTC, datetime
 from typing import Any
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.grid.policy.approval import ApprovedRun
 from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.review import review_proposal
 from p2pfl.grid.policy.terms import GraphSummary
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.account import Account
 from p2pfl.types import Setting
 
 SCIENTIST, OTHER = "s" * 52, "o" * 52

@@ -22,6 +22,10 @@ from torch import nn
 
 import p2pfl
 import p2pfl.live.access.config
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import open_release_log
+from p2pfl.budget.runs import summarize_sent_models
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.desk.shared.budgets import make_epsilon_lookup
 from p2pfl.events import Listening, RoundFinished
 from p2pfl.grid.policy.approval import ApprovedRun
@@ -38,10 +42,6 @@ from p2pfl.relay.client import RelayClient
 from p2pfl.relay.messages import RelayGroup
 from p2pfl.relay.participation import RelayRound, advance_round
 from p2pfl.relay.server import RelayServer
-from p2pfl.release.log import open_release_log
-from p2pfl.release.runs import summarize_sent_models
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.storage.keys.identities import load_or_create_identity
 from p2pfl.trust.network_key import NetworkKey
 from p2pfl.vectors.layout import ModelLayout

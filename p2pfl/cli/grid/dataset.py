@@ -285,9 +285,9 @@ def _print_note(note: str) -> None:
 
 def _print_published(dataset: "PublishedDataset", json: bool, heading: str) -> None:
     """Print the public description of a dataset, followed by advice for its owner."""
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.log import open_release_log
     from p2pfl.grid.catalog.dataset_summary import public_summary
-    from p2pfl.release.log import open_release_log
-    from p2pfl.storage.budget.ledger import Ledger
 
     ledger, requested_datasets = Ledger(), {entry.data for entry in open_release_log().entries if entry.request}
     if shared_budget_note := ledger.shared_budget_note(dataset.ledger_name, requested_datasets):

@@ -14,9 +14,9 @@ from p2pfl.errors import P2pflError
 from p2pfl.printable import printable
 
 if TYPE_CHECKING:
+    from p2pfl.budget.log import ReleaseLogEntry
+    from p2pfl.budget.runs import RecipientSummary, RunReleaseSummary
     from p2pfl.desk.shared.release_summary import DisplayNames
-    from p2pfl.release.log import ReleaseLogEntry
-    from p2pfl.release.runs import RecipientSummary, RunReleaseSummary
 
 EXAMPLES = """Examples:
 
@@ -47,12 +47,12 @@ def command(
     """
     from msgspec.structs import asdict
 
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.log import open_release_log
+    from p2pfl.budget.runs import summarize_sent_models
     from p2pfl.desk.shared.budgets import make_epsilon_lookup
     from p2pfl.desk.shared.release_summary import summarize_releases
     from p2pfl.grid.policy.release_counts import count_ledger_differences
-    from p2pfl.release.log import open_release_log
-    from p2pfl.release.runs import summarize_sent_models
-    from p2pfl.storage.budget.ledger import Ledger
 
     log = open_release_log()  # also verifies every signature
     try:

@@ -95,13 +95,13 @@ def replay(
     """Show how a policy would decide on a request today. Nothing is modified."""
     from datetime import UTC, datetime
 
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.log import open_release_log
     from p2pfl.grid.policy.decision import decide_request
     from p2pfl.grid.policy.policy import read_policy
     from p2pfl.grid.policy.queue import RequestQueue
     from p2pfl.grid.policy.release_counts import count_updates
     from p2pfl.grid.policy.terms import load_release_history
-    from p2pfl.release.log import open_release_log
-    from p2pfl.storage.budget.ledger import Ledger
 
     parsed_policy, stored_request = read_policy(policy), RequestQueue().get(request)
     released_updates = count_updates(

@@ -16,9 +16,9 @@ from p2pfl.cli.output.tables import number_column, print_key_values, print_table
 from p2pfl.printable import printable
 
 if TYPE_CHECKING:
+    from p2pfl.budget.log import ReleaseLogEntry
     from p2pfl.desk.requests.summary import RequestStage, RequestSummary
     from p2pfl.grid.policy.queue import TrainingRequest
-    from p2pfl.release.log import ReleaseLogEntry
 
 app = CommandApp(
     help="List, approve or deny requests to train on your data.",
@@ -38,9 +38,9 @@ def list_(
     """List, approve or deny requests to train on your data."""
     if context.invoked_subcommand is not None:
         return
+    from p2pfl.budget.log import open_release_log
     from p2pfl.desk.requests.summary import OPEN_STAGES, request_stage
     from p2pfl.grid.policy.queue import RequestQueue
-    from p2pfl.release.log import open_release_log
 
     log, now = open_release_log().entries, datetime.now(UTC)
     requests = [(request, request_stage(request, log, now)) for request in RequestQueue().all()]
@@ -287,9 +287,9 @@ def _training_outcome(request: "TrainingRequest", log: "Sequence[ReleaseLogEntry
     """
     import msgspec
 
+    from p2pfl.budget.ledger import Ledger
     from p2pfl.grid.policy.budgets import epsilon_spent
     from p2pfl.grid.training.training_records import read_training
-    from p2pfl.storage.budget.ledger import Ledger
 
     training = read_training(request.id)
     if training is None:

@@ -166,11 +166,11 @@ def average(
     ring = resolve_key_ring(network, None)
     member_name = name or _default_member_name(ring.name)
     with console.status("loading the model …"):
-        from p2pfl.data.sources.row_hashes import store_row_hashes
+        from p2pfl.budget.model_files import resolve_model_source
+        from p2pfl.budget.row_hashes import store_row_hashes
         from p2pfl.privacy.aggregation.homomorphic import estimate_encryption_cost
         from p2pfl.relay.messages import RelayGroup
         from p2pfl.relay.participation import RelayRound, advance_round
-        from p2pfl.release.model_files import resolve_model_source
         from p2pfl.storage.keys.identities import load_or_create_identity
         from p2pfl.storage.models.model_files import read_vector
 
@@ -231,9 +231,9 @@ def _save_average(
     """Save the averaged model in the same format as the members' model files."""
     import msgspec
 
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.model_files import save_model_source
     from p2pfl.relay.participation import average_to_tensor
-    from p2pfl.release.model_files import save_model_source
-    from p2pfl.storage.budget.ledger import Ledger
     from p2pfl.storage.models.model_files import save_model
     from p2pfl.storage.models.model_metadata import round_up_epsilon
 

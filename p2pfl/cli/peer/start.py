@@ -260,8 +260,8 @@ class _PeerStart:
         )
 
     def _create_peer(self, sinks: tuple[Sink, ...]) -> "Peer":
+        from p2pfl.budget.ledger import name_of
         from p2pfl.live.peer import Peer
-        from p2pfl.storage.budget.ledger import name_of
         from p2pfl.telemetry.run_folder.writer import RunFolderSink
 
         options, builder = self._options, self._builder

@@ -135,14 +135,14 @@ def _read_columns(
     Raises:
         UsageError: A column does not exist, or it has empty cells and `missing` is "refuse".
     """
-    from p2pfl.data.sources.row_hashes import store_row_hashes
+    from p2pfl.budget.gate import totals_refusal_reason
+    from p2pfl.budget.ledger import name_of
+    from p2pfl.budget.row_hashes import store_row_hashes
     from p2pfl.data.tables.reading import read_with_schema
     from p2pfl.fits.columns import with_declared_categories
     from p2pfl.fits.formula import parse_request
     from p2pfl.fits.request import FitRequest
-    from p2pfl.release.gate import totals_refusal_reason
     from p2pfl.specs import did_you_mean_suffix
-    from p2pfl.storage.budget.ledger import name_of
 
     table = read_with_schema(path, reading)
     frame = table.frame[[*table.schema.names("input"), *table.schema.names("target")]].copy()

@@ -182,7 +182,7 @@ def _report_to_json(recipe: "Recipe", report: "Report") -> dict[str, Any]:
 
 def _budget_usage(recipe: "Recipe") -> dict[str, float]:
     """Return the epsilon that the recipe's dataset has spent over all runs, with its limit and delta."""
-    from p2pfl.storage.budget.ledger import Ledger, Limit, delta_for, name_of
+    from p2pfl.budget.ledger import Ledger, Limit, delta_for, name_of
 
     ledger, name = Ledger(), name_of(recipe.data)
     limit = ledger.limit(name) or Limit()
@@ -369,8 +369,8 @@ def request_details(request: "TrainingRequest", loop: "TrainingLoop") -> dict[st
     """Return the details of a request that are shown with its audit report."""
     from datetime import UTC, datetime
 
+    from p2pfl.budget.log import open_release_log
     from p2pfl.grid.policy.release_counts import count_releases
-    from p2pfl.release.log import open_release_log
 
     return {
         "id": request.id,

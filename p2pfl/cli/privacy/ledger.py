@@ -15,7 +15,7 @@ from p2pfl.errors import UsageError
 from p2pfl.printable import printable, shell_join
 
 if TYPE_CHECKING:
-    from p2pfl.storage.budget.ledger import Ledger, Limit
+    from p2pfl.budget.ledger import Ledger, Limit
 
 _DatasetArgument = Annotated[
     str, typer.Argument(help="The dataset, as passed to --data or as named in the privacy ledger.", show_default=False)
@@ -38,9 +38,9 @@ def register_commands(app: typer.Typer) -> None:
 
 def ledger(json: options.Json = False) -> None:
     """Show the privacy budget that each dataset has spent over all differentially private runs."""
+    from p2pfl.budget.ledger import Ledger, limits
+    from p2pfl.budget.shared_budgets import strip_reader_options
     from p2pfl.desk.shared.budgets import budget_usage, format_remaining_budget
-    from p2pfl.storage.budget.ledger import Ledger, limits
-    from p2pfl.storage.budget.shared_budgets import strip_reader_options
     from p2pfl.storage.keys.known_peers import known_peer_names
 
     privacy_ledger, budget_limits, peers = Ledger(), limits(), known_peer_names()
@@ -102,9 +102,9 @@ def limit(
     ] = None,
 ) -> None:
     """Set the privacy budget of a dataset. Peers on this machine stop before exceeding it."""
+    from p2pfl.budget.ledger import name_of
     from p2pfl.desk.shared.budgets import set_privacy_budget
     from p2pfl.privacy.accounting import check_privacy_parameters
-    from p2pfl.storage.budget.ledger import name_of
 
     check_privacy_parameters(delta if delta is not None else 1e-5, epsilon)
     name = _resolve_ledger_name(data, name_of(data))
@@ -126,8 +126,8 @@ def approve(
     """Allow a peer to receive models trained on a dataset. Unapproved peers then receive none."""
     import msgspec
 
+    from p2pfl.budget.ledger import Ledger, name_of, set_limit
     from p2pfl.privacy.accounting import check_privacy_parameters
-    from p2pfl.storage.budget.ledger import Ledger, name_of, set_limit
 
     if epsilon:
         check_privacy_parameters(1e-5, epsilon)
@@ -163,9 +163,9 @@ def separate(
 
     The command fails if too many rows match, because the datasets then describe the same people.
     """
-    from p2pfl.data.sources.row_hashes import store_row_hashes
-    from p2pfl.storage.budget.ledger import Ledger, name_of
-    from p2pfl.storage.budget.row_overlaps import mark_separate as separate_rows
+    from p2pfl.budget.ledger import Ledger, name_of
+    from p2pfl.budget.row_hashes import store_row_hashes
+    from p2pfl.budget.row_overlaps import mark_separate as separate_rows
 
     name = _resolve_ledger_name(data, name_of(data))
     names = [_resolve_ledger_name(other, name_of(other)) for other in others]
@@ -188,8 +188,8 @@ def _print_shared_budgets(privacy_ledger: "Ledger", name: str) -> None:
 def _load_limit(name: str) -> "Limit":
     """Record the row hashes of a dataset, report any shared budget, and return its privacy limits."""
     with printing.console(False).status("reading the data …"):
-        from p2pfl.data.sources.row_hashes import store_row_hashes
-        from p2pfl.storage.budget.ledger import Ledger
+        from p2pfl.budget.ledger import Ledger
+        from p2pfl.budget.row_hashes import store_row_hashes
 
         store_row_hashes(name)
     ledger = Ledger()
@@ -199,8 +199,8 @@ def _load_limit(name: str) -> "Limit":
 
 def _resolve_ledger_name(data: str, name: str) -> str:
     """Return the name of a dataset in the privacy ledger, raising `UsageError` if the dataset is unknown."""
-    from p2pfl.storage.budget.ledger import counted
-    from p2pfl.storage.budget.shared_budgets import strip_reader_options
+    from p2pfl.budget.ledger import counted
+    from p2pfl.budget.shared_budgets import strip_reader_options
 
     names = set(map(strip_reader_options, counted()))
     for candidate in (strip_reader_options(data), str(Path(name).absolute())):  # the file may have been renamed since
@@ -245,10 +245,10 @@ def rebuild() -> None:
     All readable entries are kept. Because the lost releases are unknown, the privacy budget of every dataset is marked
     as spent.
     """
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.ledger_rebuild import rebuild_ledger, rebuild_log
+    from p2pfl.budget.log import ReleaseLogEntry, open_release_log
     from p2pfl.grid.catalog.published_datasets import read_published_datasets
-    from p2pfl.release.log import ReleaseLogEntry, open_release_log
-    from p2pfl.storage.budget.ledger import Ledger
-    from p2pfl.storage.budget.ledger_rebuild import rebuild_ledger, rebuild_log
     from p2pfl.storage.files.home import home
 
     console = printing.console(False)

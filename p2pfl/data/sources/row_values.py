@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from p2pfl.errors import suppress_warnings
 from p2pfl.privacy.row_linkage import HashedColumn, RowSample
-from p2pfl.privacy.row_sketch import CellHasher
+from p2pfl.privacy.row_sketch import CellHasher, Words
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -181,3 +181,17 @@ def _dates_to_seconds(cells: "pd.Series[Any]") -> _Numbers:
         date_format = guess_datetime_format(str(cells.dropna().iloc[-1])) or "ISO8601"
         times = pd.to_datetime(cells, format=date_format, errors="coerce", utc=True)
     return np.asarray((times - times.min()).dt.total_seconds(), dtype=np.float64)
+
+
+def hash_column(cells: "pd.Series[Any]", column: int, hashes: CellHasher) -> Words:
+    """Hash each cell of a column, by value if it is numeric and as a string otherwise. Empty cells hash to 0."""
+    import pandas as pd
+
+    codes, distinct = pd.factorize(cells)  # parsing is slow, so parse each distinct value once
+    numbers = pd.to_numeric(pd.Series(distinct), errors="coerce").to_numpy(dtype=np.float64, na_value=np.nan, copy=True)
+    cell_hashes = hashes.hash_numbers(
+        column, np.where(np.isinf(numbers), np.nan, numbers)
+    )  # infinity is missing, as in `files`
+    is_string = np.isnan(numbers)
+    cell_hashes[is_string] = hashes.hash_strings(column, distinct[is_string].tolist())
+    return np.append(cell_hashes, np.uint64(0))[codes]  # an empty cell has the code -1

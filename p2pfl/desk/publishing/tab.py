@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 
 import msgspec
 
+from p2pfl.budget.ledger import EPSILON, Ledger, Limit, set_limit
+from p2pfl.budget.log import open_release_log
 from p2pfl.desk.publishing.folders import browse
 from p2pfl.desk.publishing.owner_nodes import ConnectedMemberTracker, OwnerNodes, ServiceInstaller
 from p2pfl.desk.publishing.preview import preview_dataset, unique_dataset_name
@@ -27,9 +29,7 @@ from p2pfl.grid.policy.explanations import explain_epsilon, list_presets
 from p2pfl.grid.policy.policy import read_policy
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.printable import printable
-from p2pfl.release.log import open_release_log
 from p2pfl.runtime.poller import Poller
-from p2pfl.storage.budget.ledger import EPSILON, Ledger, Limit, set_limit
 from p2pfl.storage.keys.identities import local_peer_ids
 
 if TYPE_CHECKING:

@@ -7,6 +7,9 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from p2pfl.budget.ledger import Ledger, limits
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.runs import summarize_sent_models
 from p2pfl.desk.requests.summary import RequestStage, request_stage
 from p2pfl.desk.shared.budgets import budget_usage, format_remaining_budget, make_epsilon_lookup
 from p2pfl.desk.shared.refusals import explain_denial_to_owner
@@ -20,9 +23,6 @@ from p2pfl.grid.policy.release_counts import count_releases
 from p2pfl.grid.training.training_records import read_training
 from p2pfl.printable import printable
 from p2pfl.privacy.release_chain import release_spends
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.release.runs import summarize_sent_models
-from p2pfl.storage.budget.ledger import Ledger, limits
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.signed_log import SignedLog
 

@@ -95,12 +95,12 @@ def _withdraw(payload: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _export_log(payload: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the complete release log as a table with a "header" and "rows", for export as CSV."""
+    from p2pfl.budget.ledger import Ledger
+    from p2pfl.budget.log import open_release_log
+    from p2pfl.budget.runs import summarize_sent_models
     from p2pfl.desk.shared.budgets import make_epsilon_lookup
     from p2pfl.desk.shared.release_summary import load_display_names, release_table
     from p2pfl.grid.policy.queue import RequestQueue
-    from p2pfl.release.log import open_release_log
-    from p2pfl.release.runs import summarize_sent_models
-    from p2pfl.storage.budget.ledger import Ledger
 
     entries = open_release_log().entries
     runs = summarize_sent_models(entries, make_epsilon_lookup(Ledger()))

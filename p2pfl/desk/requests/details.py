@@ -4,6 +4,8 @@ import math
 from collections.abc import Sequence
 from typing import TypedDict
 
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.desk.requests.summary import LabeledText
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases
@@ -11,8 +13,6 @@ from p2pfl.grid.policy.terms import releases_known_to
 from p2pfl.printable import pluralize
 from p2pfl.privacy.accounting import compute_epsilon
 from p2pfl.privacy.release_chain import release_spends
-from p2pfl.release.log import ReleaseLogEntry
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.types import PeerId
 
 _MAX_LISTED_SHAPES = 8  # maximum number of parameter shapes listed

@@ -10,6 +10,8 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
 from p2pfl.desk.requests.risk import BudgetBar, RiskAssessment, SampleNoun, assess_risk, describe_budget, format_number
 from p2pfl.desk.shared.budgets import make_epsilon_lookup
 from p2pfl.desk.shared.refusals import explain_denial_to_owner
@@ -20,8 +22,6 @@ from p2pfl.grid.policy.queue import MAX_QUESTIONS, OwnerQuestion, RequestQueue, 
 from p2pfl.grid.policy.release_counts import count_releases
 from p2pfl.grid.training.training_records import TrainingRecord, display_reason, read_training
 from p2pfl.printable import format_names, pluralize, printable
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.storage.keys.known_peers import known_peer_names
 from p2pfl.types import PeerId
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.budget.ledger import DELTA, Ledger, Limit, delta_for, set_limit
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.accounting import check_privacy_parameters, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
-from p2pfl.storage.budget.ledger import DELTA, Ledger, Limit, delta_for, set_limit
 from p2pfl.types import PeerId
 
 

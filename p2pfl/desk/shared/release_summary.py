@@ -8,13 +8,13 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from p2pfl.budget.log import ReleaseLogEntry
+from p2pfl.budget.runs import RunReleaseSummary
 from p2pfl.fits.request import METHOD_TITLES
 from p2pfl.grid.catalog.published_datasets import read_published_datasets
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases
 from p2pfl.printable import pluralize, printable
-from p2pfl.release.log import ReleaseLogEntry
-from p2pfl.release.runs import RunReleaseSummary
 from p2pfl.storage.keys.known_peers import known_peer_names
 from p2pfl.types import PeerId
 
@@ -106,7 +106,7 @@ def summarize_releases(
     """Group the entries of the release log into one summary per request, run or query, newest first.
 
     Args:
-        runs: The result of `release.runs.summarize_sent_models` for the same entries.
+        runs: The result of `budget.runs.summarize_sent_models` for the same entries.
     """
     groups: dict[tuple[str, ...], list[ReleaseLogEntry]] = defaultdict(list)
     for entry in entries:

@@ -8,9 +8,10 @@ from typing import Unpack
 import msgspec
 import torch
 
+from p2pfl.budget.log import open_release_log
+from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.load import NAMES, load_data
-from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.data.tables.column import ColumnDeclaration
 from p2pfl.data.tables.preprocessing import decode_table_preprocessing, encode_inputs
 from p2pfl.data.tables.schema_file import NO_GROUP
@@ -32,7 +33,6 @@ from p2pfl.grid.catalog.source_options import with_options
 from p2pfl.grid.policy.policy import parse_policy, policy_text
 from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import ReadOptions
-from p2pfl.release.log import open_release_log
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, explain_write_errors, make_private_folder
 from p2pfl.storage.files.json_file import JsonFile

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.grid.catalog.cards import MAX_CATALOG_BYTES, MAX_MODELS, MAX_NAME_LENGTH, MAX_TOTAL_MOCK_BYTES, ModelCard
 from p2pfl.grid.catalog.published_datasets import (
@@ -18,7 +19,6 @@ from p2pfl.grid.catalog.published_datasets import (
     models_folder,
     read_published_datasets,
 )
-from p2pfl.release.source import ReleaseSource
 from p2pfl.storage.files.home import explain_write_errors
 from p2pfl.storage.files.json_file import JsonFile, read_json_files
 from p2pfl.types import PeerId

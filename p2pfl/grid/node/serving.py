@@ -9,6 +9,9 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.log import open_release_log
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.events import PeerGone, PeerJoined, RunEvent, Sink
 from p2pfl.grid.catalog.cards import DatasetCard, ModelCard
@@ -17,9 +20,6 @@ from p2pfl.grid.catalog.published_models import model_cards, read_published_mode
 from p2pfl.grid.node.file_watch import watch_files
 from p2pfl.grid.node.node import FORWARDER_SEAT, GridNode
 from p2pfl.network.addresses.host_port import MAX_ANNOUNCED
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.log import open_release_log
-from p2pfl.release.source import ReleaseSource
 from p2pfl.runtime.processes import raise_open_file_limit
 
 # A service is an async context manager that is entered after the node starts and exited before the node leaves.

@@ -11,6 +11,11 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.grid.policy.checks import ApprovedRunState, LoopSettings, TrainedRound, check_approval, first_check_failure
 from p2pfl.grid.policy.decision import RequestTerms
 from p2pfl.grid.policy.disclosure import noisy_accuracy
@@ -22,11 +27,6 @@ from p2pfl.grid.policy.terms import GraphSummary, compute_terms
 from p2pfl.privacy.accounting import compute_epsilon
 from p2pfl.privacy.release_chain import release_spends, releases_visible_to
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
-from p2pfl.release.gate import ReleaseGate, ReleasePolicy
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector, vector_digest
 

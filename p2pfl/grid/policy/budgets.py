@@ -5,12 +5,12 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from p2pfl.budget.ledger import Ledger, Limit
+from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases, count_updates
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
-from p2pfl.release.log import ReleaseLogEntry
-from p2pfl.storage.budget.ledger import Ledger, Limit
 
 BudgetScope: TypeAlias = Literal["proposer", "everybody"]
 

@@ -11,10 +11,10 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from p2pfl.budget.ledger import EPSILON
 from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind
 from p2pfl.printable import pluralize
 from p2pfl.privacy.accounting import Spend, compute_epsilon
-from p2pfl.storage.budget.ledger import EPSILON
 from p2pfl.types import PeerId
 
 Verdict: TypeAlias = Literal["approved", "queued", "denied"]

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from p2pfl.budget.ledger import DELTA, Ledger
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.privacy.release_chain import Release
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.storage.budget.ledger import DELTA, Ledger
 
 
 def recover_releases(queue: RequestQueue) -> int:

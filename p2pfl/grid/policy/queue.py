@@ -15,13 +15,13 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from p2pfl.budget.log import open_release_log
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.grid.policy.decision import Decision, RequestTerms
 from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.policy.release_counts import NO_RELEASES, ReleaseCounts, count_releases
 from p2pfl.printable import without_period
-from p2pfl.release.log import open_release_log
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import PRIVATE_FILE_MODE, create_and_lock_folder, explain_write_errors, home
 from p2pfl.storage.files.json_file import JsonFile, read_json_files

@@ -4,9 +4,9 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.privacy.release_chain import Release
-from p2pfl.release.log import ReleaseLogEntry
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.types import PeerId
 
 

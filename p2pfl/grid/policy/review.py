@@ -2,6 +2,8 @@
 
 from datetime import datetime
 
+from p2pfl.budget.ledger import Ledger
+from p2pfl.budget.log import open_release_log
 from p2pfl.grid.policy.decision import decide_request
 from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.proposal import Proposal
@@ -9,8 +11,6 @@ from p2pfl.grid.policy.queue import Approval, TrainingRequest, approval_expiry, 
 from p2pfl.grid.policy.release_counts import count_updates
 from p2pfl.grid.policy.terms import GraphSummary, compute_terms, load_release_history
 from p2pfl.privacy.accounting import compute_epsilon
-from p2pfl.release.log import open_release_log
-from p2pfl.storage.budget.ledger import Ledger
 from p2pfl.types import PeerId
 
 

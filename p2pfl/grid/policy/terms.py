@@ -4,13 +4,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from p2pfl.budget.ledger import Ledger, Limit
 from p2pfl.errors import MissingExtra, ProtocolError, UsageError
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS
 from p2pfl.privacy.aggregation.recovery import recovery_threshold
 from p2pfl.privacy.release_chain import Release, release_spends, releases_visible_to
-from p2pfl.storage.budget.ledger import Ledger, Limit
 from p2pfl.types import AUTO, PeerId
 
 if TYPE_CHECKING:

@@ -8,6 +8,8 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.model_files import with_current_budget
 from p2pfl.errors import BudgetError, Denied, P2pflError, UsageError
 from p2pfl.grid.catalog.cards import MAX_MODEL_BYTES, ModelCard, Name
 from p2pfl.grid.catalog.published_models import PublishedModel, read_published_models
@@ -15,8 +17,6 @@ from p2pfl.grid.child.jobs import ReleaseModelJob
 from p2pfl.grid.child.process import run_job
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.model_files import with_current_budget
 from p2pfl.types import PeerId
 
 _RELEASE_CHECK_TIMEOUT_S = 120.0  # allows a slow machine to import PyTorch and read its release log

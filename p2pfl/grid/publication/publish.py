@@ -14,8 +14,12 @@ import msgspec
 import torch
 
 from p2pfl.analysis.loading.run import Run as OwnRun
+from p2pfl.budget.gate import model_refusal_reason
+from p2pfl.budget.ledger import Ledger, name_of
+from p2pfl.budget.model_files import model_privacy, resolve_model_source, withholds_totals
+from p2pfl.budget.row_hashes import store_row_hashes
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.data.sources.load import NAMES, load_data
-from p2pfl.data.sources.row_hashes import store_row_hashes
 from p2pfl.errors import ModelError, UsageError
 from p2pfl.grid.catalog.cards import MAX_LABELS, MAX_MODEL_BYTES, MAX_NAME_LENGTH, MAX_SETTING_LENGTH, ModelCard
 from p2pfl.grid.catalog.dataset_publication import NAME_PATTERN, normalize_tags
@@ -32,13 +36,9 @@ from p2pfl.grid.training.training_records import read_training, read_trainings, 
 from p2pfl.learning.models.graph_files import join_weights, load_model, read_graph, write_model
 from p2pfl.learning.models.named import build_model
 from p2pfl.recipe.recipe import MUTABLE_SETTINGS, NetworkRecipe
-from p2pfl.release.gate import model_refusal_reason
-from p2pfl.release.model_files import model_privacy, resolve_model_source, withholds_totals
-from p2pfl.release.source import ReleaseSource
 from p2pfl.safe_graph.export import export
 from p2pfl.safe_graph.graph import SafeGraph
 from p2pfl.safe_graph.module import SafeModule
-from p2pfl.storage.budget.ledger import Ledger, name_of
 from p2pfl.storage.files.home import explain_write_errors, make_private_folder
 from p2pfl.storage.models.model_files import ModelMetadata, read_model_metadata
 from p2pfl.storage.run_layout import RECIPE_FILE, SUMMARY_FILE

@@ -6,6 +6,9 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from p2pfl.budget import queried_groups
+from p2pfl.budget.gate import totals_refusal_reason
+from p2pfl.budget.log import open_release_log
 from p2pfl.errors import Denied, UsageError
 from p2pfl.fits.formula import parse_request
 from p2pfl.fits.request import REVISIONS, FitError, FitRequest
@@ -16,9 +19,6 @@ from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind, parse_policy
 from p2pfl.grid.policy.release_counts import count_answers
 from p2pfl.grid.questions.columns import local_column_name, missing_column_reason, schema_mismatch_reason
 from p2pfl.grid.questions.grouping import MIN_OWNERS
-from p2pfl.release.gate import totals_refusal_reason
-from p2pfl.release.log import open_release_log
-from p2pfl.storage.budget import queried_groups
 from p2pfl.trust.network_key import companion_network_name
 from p2pfl.types import PeerId
 

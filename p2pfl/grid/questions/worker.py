@@ -8,6 +8,11 @@ import numpy.typing as npt
 import torch
 from msgspec.structs import replace
 
+from p2pfl.budget import queried_groups
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
+from p2pfl.budget.log import ReleaseLogEntry
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.preprocessing import (
     category_indices,
@@ -43,11 +48,6 @@ from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumR
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.printable import printable
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Values
-from p2pfl.release.gate import ReleaseGate, ReleasePolicy
-from p2pfl.release.log import ReleaseLogEntry
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget import queried_groups
-from p2pfl.storage.budget.account import Account
 from p2pfl.trust.identity import Identity
 
 if TYPE_CHECKING:

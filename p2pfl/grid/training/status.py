@@ -4,6 +4,7 @@ from datetime import datetime
 
 import msgspec
 
+from p2pfl.budget.log import open_release_log
 from p2pfl.grid.messages.training import MAX_TEXT_LENGTH, ProposalStatus
 from p2pfl.grid.policy.disclosure import round_up_epsilon
 from p2pfl.grid.policy.queue import TrainingRequest
@@ -15,7 +16,6 @@ from p2pfl.grid.training.training_records import (
     TrainingRecord,
     trained_model_file,
 )
-from p2pfl.release.log import open_release_log
 
 
 def build_proposal_status(request: TrainingRequest, training: TrainingRecord | None, now: datetime) -> ProposalStatus:

@@ -13,6 +13,7 @@ import torch
 from p2pfl.averaging.method import make_method
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.share import ModelShare
+from p2pfl.budget.gate import ReleaseGate
 from p2pfl.errors import BudgetError, ModelError, TrainingError, UsageError
 from p2pfl.learning.devices import is_thread_safe
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK, Evaluation, HasOptimizerState, Learner, Training
@@ -41,7 +42,6 @@ from p2pfl.protocol.participant import (
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.scale_sum import empty_contribution
-from p2pfl.release.gate import ReleaseGate
 from p2pfl.runtime.malloc_trim import MemoryTrimmer
 from p2pfl.runtime.worker_thread import DaemonExecutor
 from p2pfl.vectors.layout import ModelLayout, Vector

@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache, partial
 from typing import NamedTuple
 
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.log import ReleaseKind
 from p2pfl.data.schema.schema import PeerSchema, column_scales, decode_agreed_schema, decode_peer_schema
 from p2pfl.data.tables.specification import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
@@ -26,8 +28,6 @@ from p2pfl.protocol.messages import (
 from p2pfl.protocol.schema_types import MaskScales
 from p2pfl.protocol.starting.lobby_gossip import decode_lobby_notice
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.log import ReleaseKind
 from p2pfl.types import PeerId
 
 _FINGERPRINT = "a fingerprint of the data"

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.budget import queried_groups
 from p2pfl.data.schema.schema import MIN_ROWS_TO_DISCLOSE
 from p2pfl.errors import UsageError
 from p2pfl.privacy.aggregation.additive import DIGIT_BITS, make_secret_share
@@ -13,7 +14,6 @@ from p2pfl.privacy.aggregation.masks import KeyExchange, derive_masking
 from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.scale_sum import empty_contribution
-from p2pfl.storage.budget import queried_groups
 from p2pfl.types import PeerId
 
 

@@ -9,6 +9,8 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseAccount, ReleaseGate, ReleasePolicy
 from p2pfl.events import Sink
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.live.access.config import ConnectionConfig
@@ -16,8 +18,6 @@ from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.state.peer_files import PeerFiles
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import SavedRounds
-from p2pfl.release.gate import ReleaseAccount, ReleaseGate, ReleasePolicy
-from p2pfl.storage.budget.account import Account
 from p2pfl.storage.models.model_files import CheckpointMetadata, ModelMetadata
 from p2pfl.storage.models.model_metadata import UNACCOUNTED
 

@@ -4,6 +4,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
+from p2pfl.budget.ledger import Ledger, counted, limits
+from p2pfl.budget.model_files import load_model_source, resolve_model_source
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
@@ -11,11 +16,6 @@ from p2pfl.live.access.credentials import NetworkAccess
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.prepared import Prepared
-from p2pfl.release.gate import ReleaseGate, ReleasePolicy
-from p2pfl.release.model_files import load_model_source, resolve_model_source
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, counted, limits
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, round_up_epsilon
 
 
@@ -44,7 +44,7 @@ def open_release_gate(
     plan, examples = getattr(learner, "plan", None), getattr(learner, "own_examples", None)
     has_noise = plan is not None and bool(plan.noise)
     if has_noise or counted():  # only a privacy budget needs the hashes, and hashing imports the table readers
-        from p2pfl.data.sources.row_hashes import store_row_hashes
+        from p2pfl.budget.row_hashes import store_row_hashes
 
         store_row_hashes(dataset_name, () if examples is None else (examples,), spends=has_noise)
     ledger = Ledger()

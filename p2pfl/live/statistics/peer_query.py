@@ -11,7 +11,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from p2pfl.data.sources.row_hashes import store_row_hashes
+from p2pfl.budget import queried_groups
+from p2pfl.budget.gate import ReleaseGate, totals_refusal_reason
+from p2pfl.budget.ledger import name_of
+from p2pfl.budget.row_hashes import store_row_hashes
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError, NetworkError, RecipeError, UsageError
 from p2pfl.events import Listening, RunEvent, Sink
 from p2pfl.live.access.credentials import as_key_ring, require_key_ring
@@ -25,10 +29,6 @@ from p2pfl.live.statistics.secure_sum import (
 )
 from p2pfl.network.transport import Transport
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
-from p2pfl.release.gate import ReleaseGate, totals_refusal_reason
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget import queried_groups
-from p2pfl.storage.budget.ledger import name_of
 from p2pfl.storage.keys.identities import lock_identity
 from p2pfl.storage.keys.network_keys import default_network
 from p2pfl.trust.network_key import FORWARD_PURPOSE, KeyRing, NetworkKey

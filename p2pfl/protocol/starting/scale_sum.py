@@ -3,7 +3,7 @@
 Each member sends its row count, sum and sum of squares as one masked integer that looks random
 (`privacy.aggregation.additive`). Adding all contributions gives the statistics of all rows without revealing those of
 any member. When a member joins or leaves, the set of senders changes, and the members ask the
-driver again whether another sum would reveal a member's data (`storage.budget.queried_groups`).
+driver again whether another sum would reveal a member's data (`budget.queried_groups`).
 
 With many members, masks are shared only within groups of consecutive seats. The work of a member is then bounded, and
 the members learn the sum of each group.

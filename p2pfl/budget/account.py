@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from p2pfl.budget.ledger import Ledger, Limit, delta_for
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import HashChainSuffix, Release, release_spends, releases_visible_to
-from p2pfl.storage.budget.ledger import Ledger, Limit, delta_for
 from p2pfl.types import PeerId
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ class Account:
             round: The round number.
             steps: The number of training steps taken in the round.
             recipients: The peers that will receive the model.
-            summed: Ignored, because a sum costs as much as the models in it. See `release.gate.ReleaseAccount`.
+            summed: Ignored, because a sum costs as much as the models in it. See `budget.gate.ReleaseAccount`.
 
         Returns:
             The updated `hash_chain_suffix`.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from p2pfl.release.log import ReleaseKind, ReleaseLogEntry
+from p2pfl.budget.log import ReleaseKind, ReleaseLogEntry
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.json_file import read_json_files
 from p2pfl.types import PeerId

@@ -1,6 +1,6 @@
 """Defines the release log, a signed record of all information derived from private data that is sent out.
 
-Only `release.gate` writes to the log, and it always does so before the data is sent.
+Only `budget.gate` writes to the log, and it always does so before the data is sent.
 """
 
 import hashlib
@@ -106,7 +106,7 @@ class ReleaseLogEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
     @property
     def is_run_model(self) -> bool:
-        """Whether this entry records models sent in a run that the data owner started (see `release.runs`)."""
+        """Whether this entry records models sent in a run that the data owner started (see `budget.runs`)."""
         return not self.request and self.what in ("update", "snapshot")
 
 

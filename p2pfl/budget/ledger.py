@@ -21,19 +21,19 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from p2pfl.budget.row_overlaps import load_overlaps
+from p2pfl.budget.shared_budgets import (
+    budget_group,
+    merge_option_variants,
+    related_datasets,
+    strip_reader_options,
+)
 from p2pfl.old_names import renamed_getattr
 from p2pfl.printable import shell_join
 from p2pfl.privacy.accounting import check_privacy_parameters, compute_epsilon
 from p2pfl.privacy.release_chain import HashChainSuffix, Release, release_spends
 from p2pfl.protocol.messages import MAX_LEDGER_DIGESTS
 from p2pfl.specs import split_path
-from p2pfl.storage.budget.row_overlaps import load_overlaps
-from p2pfl.storage.budget.shared_budgets import (
-    budget_group,
-    merge_option_variants,
-    related_datasets,
-    strip_reader_options,
-)
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.files.signed_log import SignedLog

@@ -1,4 +1,4 @@
-"""Hashes dataset rows, so that `storage.budget.row_overlaps` can recognize them in another file or format.
+"""Hashes dataset rows, so that `budget.row_overlaps` can recognize them in another file or format.
 
 Table cells are identified by their column name, and numbers by their value. The `row_values` module adds a row sample
 that still matches after larger changes. An image is identified by its pixels, regardless of its file, format or class.
@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_row_sample, sample_row_indices
+from p2pfl.budget.ledger import counted
+from p2pfl.budget.row_overlaps import HashedRows, load_overlaps, register_rows
+from p2pfl.budget.shared_budgets import strip_reader_options
+from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_column, hash_row_sample, sample_row_indices
 from p2pfl.data.tables.decoding import is_table, read_text, sheet_names
 from p2pfl.data.tables.files import TableFile, is_string_column, read_table
 from p2pfl.errors import DataError
 from p2pfl.privacy.row_sketch import CellHasher, TableSketch, Words, build_sketch, merge_chunks
-from p2pfl.storage.budget.ledger import counted
-from p2pfl.storage.budget.row_overlaps import HashedRows, load_overlaps, register_rows
-from p2pfl.storage.budget.shared_budgets import strip_reader_options
 
 if TYPE_CHECKING:  # importing PyTorch takes seconds, and tables do not need it
     import pandas as pd
@@ -203,20 +203,6 @@ def _hash_cells(frame: "pd.DataFrame", hashes: CellHasher) -> dict[int, Words]:
         column = hashes.column_id(str(name))
         cell_hashes[column] = hash_column(frame.iloc[:, index], column, hashes)
     return cell_hashes
-
-
-def hash_column(cells: "pd.Series[Any]", column: int, hashes: CellHasher) -> Words:
-    """Hash each cell of a column, by value if it is numeric and as a string otherwise. Empty cells hash to 0."""
-    import pandas as pd
-
-    codes, distinct = pd.factorize(cells)  # parsing is slow, so parse each distinct value once
-    numbers = pd.to_numeric(pd.Series(distinct), errors="coerce").to_numpy(dtype=np.float64, na_value=np.nan, copy=True)
-    cell_hashes = hashes.hash_numbers(
-        column, np.where(np.isinf(numbers), np.nan, numbers)
-    )  # infinity is missing, as in `files`
-    is_string = np.isnan(numbers)
-    cell_hashes[is_string] = hashes.hash_strings(column, distinct[is_string].tolist())
-    return np.append(cell_hashes, np.uint64(0))[codes]  # an empty cell has the code -1
 
 
 # Texts

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.log import open_release_log
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema, encode_schema
 from p2pfl.live.driver.data_messages import DataMessageLogger
 from p2pfl.protocol.messages import ModelReady, Ping
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.log import open_release_log
-from p2pfl.release.source import ReleaseSource
 
 ANN, BEN = "a" * 52, "b" * 52
 

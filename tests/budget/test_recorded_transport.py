@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.release.log import open_release_log
-from p2pfl.release.runs import summarize_sent_models
+from p2pfl.budget.log import open_release_log
+from p2pfl.budget.runs import summarize_sent_models
 from tests.support import programs, recorded_runs
 
 SCRIPT = Path(recorded_runs.__file__)

@@ -15,10 +15,10 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from p2pfl.budget.ledger import SHOWN, Ledger, Limit, Shown, delta_for, limits
+from p2pfl.budget.row_overlaps import load_overlaps
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.release_chain import Release, release_spends
-from p2pfl.storage.budget.ledger import SHOWN, Ledger, Limit, Shown, delta_for, limits
-from p2pfl.storage.budget.row_overlaps import load_overlaps
 from p2pfl.storage.files.home import explain_write_errors, home, lock_folder
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.files.signed_log import OFFSET_FILE, E, LogOffset, SignedLog, readable_entries

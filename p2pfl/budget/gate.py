@@ -15,15 +15,15 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.ledger import Ledger, counted, counted_as, delta_for
+from p2pfl.budget.log import ReleaseKind, ReleaseLogEntry, open_release_log
+from p2pfl.budget.runs import LogReservations
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError
 from p2pfl.privacy.accounting import compute_epsilon
 from p2pfl.privacy.release_chain import HashChainSuffix, Release, release_spends, releases_visible_to
 from p2pfl.protocol.messages import MemberRecord
-from p2pfl.release.log import ReleaseKind, ReleaseLogEntry, open_release_log
-from p2pfl.release.runs import LogReservations
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, counted, counted_as, delta_for
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, ModelPrivacy, round_up_epsilon
 from p2pfl.types import PeerId
 

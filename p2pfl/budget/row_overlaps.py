@@ -8,41 +8,33 @@
 These files never leave the machine. Hashes of removed rows are retained, so that an old copy of a file is recognized.
 """
 
-import base64
 import hashlib
-import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 import msgspec
 import numpy as np
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from p2pfl.errors import UsageError
 from p2pfl.privacy.row_linkage import HashedColumn, RowSample, link_rows, sample_from_sketch
 from p2pfl.privacy.row_sketch import CellHasher, RowOverlap, TableSketch, Words, estimate_overlap, merge_versions
-from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
-    PRIVATE_FILE_MODE,
     explain_write_errors,
     home,
     lock_folder,
     make_private_folder,
-    read_text,
 )
 from p2pfl.storage.files.json_file import JsonFile
+from p2pfl.storage.keys.row_key import derive_key, load_or_create_key, read_encrypted, write_encrypted
 
 # Format version of the stored hashes. Version 0 had no row counts, and version 1 had no row samples or texts.
 _FORMAT_VERSION = 2
 _MAX_SAMPLES = 4  # row samples stored per dataset: the first one and the most recent ones
 _MIN_RETAINED_FRACTION = 0.75  # a file that retains a smaller fraction of its rows is considered replaced
 _SUBSTANTIAL_OVERLAP = 0.25  # below this overlap, the owner may declare two datasets separate
-_KEY_BYTES = 32
 _LOCK = ".rows.lock"  # held during comparisons, so that concurrent processes see each other's rows
-_NONCE_BYTES = 12
 _MAX_ROW_COUNT = (1 << 32) - 1
 
 
@@ -81,7 +73,6 @@ class DatasetOverlaps(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 OverlapTable: TypeAlias = Mapping[str, DatasetOverlaps]  # keyed by dataset name
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -300,29 +291,6 @@ def _overlaps_file(folder: Path | None = None) -> JsonFile[dict[str, DatasetOver
     )
 
 
-def load_or_create_key(folder: Path) -> bytes:
-    """Read this machine's secret key for hashing dataset rows, creating the key on first use."""
-    path = folder / "rows.key"
-    text = read_text(path)
-    if text is None:
-        if load_overlaps(folder):
-            raise _damaged_file_error(path, "is missing")
-        text = base64.b64encode(secrets.token_bytes(_KEY_BYTES)).decode()
-        with explain_write_errors(path):
-            atomic_files.write(path, text.encode() + b"\n", mode=PRIVATE_FILE_MODE)
-    try:
-        key = base64.b64decode(text, validate=False)
-    except ValueError:
-        key = b""
-    if len(key) != _KEY_BYTES:
-        raise _damaged_file_error(path, "is damaged")
-    return key
-
-
-def derive_key(key: bytes, purpose: bytes) -> bytes:
-    return hashlib.blake2b(purpose, digest_size=_KEY_BYTES, key=key).digest()
-
-
 def _sketch_path(folder: Path, key: bytes, data: str) -> Path:
     name = hashlib.blake2b(data.encode(errors="surrogateescape"), digest_size=16, key=key).hexdigest()
     return folder / "rows" / f"{name}.sealed"
@@ -373,27 +341,6 @@ def _load_samples(folder: Path, key: bytes, data: str) -> list[RowSample]:
     return [RowSample([column(*fields) for fields in sample.columns], sample.coverage) for sample in stored]
 
 
-def write_encrypted(path: Path, key: bytes, stored: object) -> None:
-    nonce = secrets.token_bytes(_NONCE_BYTES)
-    # Encrypt the hashes: equal cells have equal hashes, so their frequencies could reveal a column's contents.
-    sealed = ChaCha20Poly1305(derive_key(key, b"files")).encrypt(nonce, msgspec.msgpack.encode(stored), None)
-    atomic_files.write(path, nonce, sealed, mode=PRIVATE_FILE_MODE)
-
-
-def read_encrypted(path: Path, key: bytes, kind: type[list[_T]]) -> list[_T]:
-    try:
-        sealed = path.read_bytes()
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}") from error
-    try:
-        text = ChaCha20Poly1305(derive_key(key, b"files")).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], None)
-        return msgspec.msgpack.decode(text, type=kind)
-    except (InvalidTag, ValueError) as error:  # msgspec errors are subclasses of ValueError
-        raise _damaged_file_error(path, "is damaged") from error
-
-
 def _encode_hashes(words: Words) -> bytes:
     return words.astype("<u8").tobytes()
 
@@ -408,12 +355,3 @@ def _decode_sketch(stored: _StoredSketch) -> TableSketch:
     )
     counts = np.frombuffer(stored.counts, dtype="<u4").astype(np.uint64) if stored.counts else np.zeros_like(rows)
     return TableSketch(columns, rows, counts, cells.reshape(-1, len(columns)), stored.last)
-
-
-def _damaged_file_error(path: Path, problem: str) -> UsageError:
-    folder = path.parent if path.name == "rows.key" else path.parent.parent
-    return UsageError(
-        f"{path} {problem}, so copies of known datasets cannot be recognized. Restore the file from a backup. If "
-        f"there is no backup, delete rows.key, rows.json and rows/ in {folder}. Privacy budgets are then linked only "
-        "between files that are read afterwards."
-    )

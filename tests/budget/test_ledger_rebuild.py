@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.ledger import Ledger, Limit, limits, remember_shown, set_limit
+from p2pfl.budget.ledger_rebuild import rebuild_ledger
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.membership.ledgers import LedgerTracker
 from p2pfl.protocol.messages import MemberRecord
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, Limit, limits, remember_shown, set_limit
-from p2pfl.storage.budget.ledger_rebuild import rebuild_ledger
 from p2pfl.trust.identity import Identity
 from tests.support.messages import mentions, naming
 

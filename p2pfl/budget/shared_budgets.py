@@ -4,8 +4,8 @@ import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from p2pfl.budget.row_overlaps import DatasetOverlaps, OverlapTable
 from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
-from p2pfl.storage.budget.row_overlaps import DatasetOverlaps, OverlapTable
 from p2pfl.storage.run_layout import RECIPE_FILE
 
 MIN_SHARED_FRACTION = 0.5  # datasets share a budget if one contains at least this fraction of the other's rows

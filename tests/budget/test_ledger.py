@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.ledger import Ledger, Limit, limits, name_of, set_limit
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, Limit, limits, name_of, set_limit
 from tests.support.messages import mentions, naming
 
 PLAN = PrivacyPlan(
@@ -108,7 +108,7 @@ class TestFile:
     def test_every_release_is_recorded_despite_sigkill(self, home: Path) -> None:
         script = (
             "import os\n"
-            "from p2pfl.storage.budget.ledger import Ledger\n"
+            "from p2pfl.budget.ledger import Ledger\n"
             "from p2pfl.privacy.release_chain import Release\n"
             "ledger = Ledger()\n"
             "run = str(os.getpid())\n"

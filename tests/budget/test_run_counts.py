@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from p2pfl.budget.log import ReleaseLogEntry
+from p2pfl.budget.runs import LogReservations, summarize_sent_models
 from p2pfl.errors import UsageError
-from p2pfl.release.log import ReleaseLogEntry
-from p2pfl.release.runs import LogReservations, summarize_sent_models
 
 ANN, BEN, CLEO = "a" * 52, "b" * 52, "c" * 52
 TIME = "2026-12-01T10:00:00+00:00"

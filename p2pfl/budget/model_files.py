@@ -8,9 +8,9 @@ The record stays on this machine. A model file therefore contains no private pat
 import hashlib
 from pathlib import Path
 
+from p2pfl.budget.ledger import Ledger, counted, name_of
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import UsageError
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.ledger import Ledger, counted, name_of
 from p2pfl.storage.files.home import home
 from p2pfl.storage.files.json_file import JsonFile
 from p2pfl.storage.models.model_metadata import SIMULATED, UNACCOUNTED, ModelMetadata, ModelPrivacy

@@ -2,14 +2,14 @@
 
 import pytest
 
+from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate
+from p2pfl.budget.ledger import Ledger, Limit, set_limit
+from p2pfl.budget.log import ReleaseLogEntry, open_release_log
+from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.privacy.release_chain import releases_visible_to
-from p2pfl.release.gate import ReleaseGate
-from p2pfl.release.log import ReleaseLogEntry, open_release_log
-from p2pfl.release.source import ReleaseSource
-from p2pfl.storage.budget.account import Account
-from p2pfl.storage.budget.ledger import Ledger, Limit, set_limit
 from tests.support.messages import naming
 
 ANN, BEN = "a" * 52, "b" * 52

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pfl.budget.row_overlaps import DatasetOverlaps, HashedRows, load_overlaps, mark_separate, register_rows
+from p2pfl.budget.shared_budgets import budget_group
 from p2pfl.errors import UsageError
 from p2pfl.privacy.row_sketch import CellHasher, build_sketch
-from p2pfl.storage.budget.row_overlaps import DatasetOverlaps, HashedRows, load_overlaps, mark_separate, register_rows
-from p2pfl.storage.budget.shared_budgets import budget_group
 from tests.support.messages import naming
 
 

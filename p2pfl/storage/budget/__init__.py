@@ -1,1 +1,0 @@
-"""Stores how much of its privacy budget each dataset has spent."""
