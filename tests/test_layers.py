@@ -27,6 +27,7 @@ LAYERS = {
     # mathematics
     "averaging": 1,
     "graphs": 1,
+    "optimization": 1,
     "privacy": 1,
     "trust": 1,
     "vectors": 1,

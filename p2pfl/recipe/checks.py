@@ -3,12 +3,12 @@
 from p2pfl.averaging.attacks.named import make_attack
 from p2pfl.averaging.compression.named import NO_COMPRESSION
 from p2pfl.averaging.method import Method
-from p2pfl.averaging.optimizers.losses import named_loss, parse_class_weights
-from p2pfl.averaging.optimizers.named import make_lr_schedule, make_optimizer, optimizer_incompatibility
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
 from p2pfl.graphs import named
 from p2pfl.graphs.weighting import MIXING_METHODS, SIGNED_MIXING_METHODS, apply_mixing_method
+from p2pfl.optimization.losses import named_loss, parse_class_weights
+from p2pfl.optimization.named import make_lr_schedule, make_optimizer, optimizer_incompatibility
 from p2pfl.recipe.settings import MAX_SEED, SETTINGS, NetworkSettings
 from p2pfl.specs import parse_name, plugins
 

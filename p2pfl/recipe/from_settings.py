@@ -9,8 +9,8 @@ from typing import Any, TypeVar, get_args, get_type_hints
 import msgspec
 
 from p2pfl.averaging.method import CustomComponent
-from p2pfl.averaging.optimizers.named import optimizer_default_lr
 from p2pfl.errors import RecipeError, UsageError
+from p2pfl.optimization.named import optimizer_default_lr
 from p2pfl.printable import shell_quote
 from p2pfl.protocol.rounds.neighborhood import why_too_many_peers
 from p2pfl.recipe.auto import DataProfile, as_recipe_fields, choose_settings, explicit_settings, is_auto

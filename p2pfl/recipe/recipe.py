@@ -7,9 +7,6 @@ from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict
 import msgspec
 
 from p2pfl.averaging.method import Method, make_method
-from p2pfl.averaging.optimizers.losses import NamedLoss, named_loss
-from p2pfl.averaging.optimizers.named import make_lr_schedule, make_optimizer
-from p2pfl.averaging.optimizers.optimizer import OptimizerConfig
 from p2pfl.averaging.timetable import Timetable
 from p2pfl.graphs import named
 from p2pfl.graphs.sample_weighting import fedavg_weights, sample_weighted_row
@@ -17,6 +14,9 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.old_names import renamed_getattr
+from p2pfl.optimization.losses import NamedLoss, named_loss
+from p2pfl.optimization.named import make_lr_schedule, make_optimizer
+from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.printable import html_table, pluralize
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.checks import NON_AVERAGING_ALGORITHMS

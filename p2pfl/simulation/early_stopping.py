@@ -8,7 +8,6 @@ import msgspec
 import numpy as np
 import torch
 
-from p2pfl.averaging.stopping import StoppingRule, reporting_seats
 from p2pfl.data.examples import Examples
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import TrainingError
@@ -16,6 +15,7 @@ from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import MovingAverage, total_loss
 from p2pfl.learning.training.rollback import LR_FACTOR, MAX_ROLLBACKS, has_diverged, rollback_warning
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.optimization.stopping import StoppingRule, reporting_seats
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.simulation.results.csv_rows import round_metrics

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.averaging.catalog import build_catalog
+from p2pfl.recipe.catalog import build_catalog
 from p2pfl.recipe.presets import PRESETS
 from tests.support.commands import run_command
 from tests.support.messages import mentions

@@ -6,7 +6,6 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.averaging.stopping import StoppingRule, reporting_seats
 from p2pfl.budget.log import open_release_log
 from p2pfl.data.examples import Examples
 from p2pfl.errors import TrainingError, UsageError
@@ -14,6 +13,7 @@ from p2pfl.events import RoundFinished, Told
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import MovingAverage, reported_loss
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.optimization.stopping import StoppingRule, reporting_seats
 from p2pfl.privacy.differential import PrivacySettings
 from p2pfl.recipe.toml import read_recipe
 from tests.support.linear_learners import never_stop

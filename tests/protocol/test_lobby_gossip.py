@@ -5,9 +5,9 @@ from statistics import fmean, pstdev
 import pytest
 from msgspec.structs import replace
 
-from p2pfl.averaging.stopping import reporting_seats
 from p2pfl.data.schema.schema import column_scales, decode_agreed_schema
 from p2pfl.events import RoundFinished, Started
+from p2pfl.optimization.stopping import reporting_seats
 from p2pfl.protocol.loss_reports import LOSS_TOPICS, decode_report
 from p2pfl.protocol.participant import DialFailed, PeerDiscovered
 from p2pfl.protocol.starting.lobby_gossip import decode_lobby_notice

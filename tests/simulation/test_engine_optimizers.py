@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.averaging.optimizers.named import make_lr_schedule, make_optimizer
 from p2pfl.errors import RecipeError
 from p2pfl.graphs.mixing import mixing_matrix
+from p2pfl.optimization.named import make_lr_schedule, make_optimizer
 from p2pfl.recipe.from_settings import build_run_recipe
 from p2pfl.simulation.setup.engine_interface import InitialState
 from p2pfl.simulation.setup.resolve import resolve

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.averaging.catalog import build_catalog
+from p2pfl.recipe.catalog import build_catalog
 
 
 def render_choices() -> bytes:

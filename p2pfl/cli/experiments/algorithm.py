@@ -130,7 +130,7 @@ def show(
 
 def _describe_custom(name: str) -> ComponentInfo:
     """Import the custom function `name`, such as mine.py:dpsgd, and describe the component that it returns."""
-    from p2pfl.averaging.catalog import describe_custom_component  # imported late because it loads PyTorch
+    from p2pfl.recipe.catalog import describe_custom_component  # imported late because it loads PyTorch
 
     register_custom_functions({"algorithm": name})
     return describe_custom_component(name)

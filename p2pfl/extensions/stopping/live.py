@@ -4,11 +4,11 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from p2pfl.averaging.stopping import StoppingRule
 from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.learning.training.converged import pack_selection
 from p2pfl.live.extension import LiveExtension
 from p2pfl.live.result import Result
+from p2pfl.optimization.stopping import StoppingRule
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.storage.models.checkpoint import CheckpointContents

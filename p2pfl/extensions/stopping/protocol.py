@@ -17,8 +17,8 @@ from math import inf
 
 import msgspec
 
-from p2pfl.averaging.stopping import LOCAL, Losses, StoppingRule, reporting_seats
 from p2pfl.errors import ProtocolError
+from p2pfl.optimization.stopping import LOCAL, Losses, StoppingRule, reporting_seats
 from p2pfl.privacy.aggregation.differencing import DifferencingGuard
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumSender, SecureSumSpec, derive_masking
 from p2pfl.protocol.extension.hooks import ProtocolExtension, RoundDecision

@@ -9,7 +9,6 @@ import torch
 from torch.utils.data import TensorDataset
 
 from p2pfl.averaging.mixing.kernel import is_finite
-from p2pfl.averaging.optimizers.losses import LOSSES, NamedLoss
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples, TensorSamples
 from p2pfl.errors import DataError, ModelError, TrainingError
@@ -33,6 +32,7 @@ from p2pfl.learning.modules import has_only_known_layers, perturbed_weights, pre
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.optimizer_step import ModuleOptimizer
+from p2pfl.optimization.losses import LOSSES, NamedLoss
 from p2pfl.privacy.differential import PrivacySettings, plan_privacy, privatize_update
 from p2pfl.privacy.secure_random import KEY_BYTES, SecureGenerator
 from p2pfl.seeds import derive_seed

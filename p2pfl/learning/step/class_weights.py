@@ -6,11 +6,11 @@ from typing import Any
 
 import torch
 
-from p2pfl.averaging.optimizers.losses import BALANCED, LOSSES, NamedLoss, parse_class_weights
 from p2pfl.data.examples import Examples
 from p2pfl.data.model_call import extract_logits
 from p2pfl.errors import RecipeError
 from p2pfl.learning.learner import Loss, as_class_indices, default_loss, is_classification
+from p2pfl.optimization.losses import BALANCED, LOSSES, NamedLoss, parse_class_weights
 from p2pfl.printable import printable
 from p2pfl.specs import parse_name
 from p2pfl.specs.matching import find_name

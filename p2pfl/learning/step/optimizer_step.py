@@ -9,10 +9,10 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from p2pfl.averaging.optimizers.optimizer import OptimizerConfig
 from p2pfl.errors import ModelError, suppress_warnings
 from p2pfl.learning.learner import OptimizerFactory, ScheduleFactory
 from p2pfl.learning.step import optimizer_state
+from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.vectors.layout import ModelLayout
 from p2pfl.vectors.state import State
 

@@ -7,12 +7,12 @@ from itertools import takewhile
 
 import torch
 
-from p2pfl.averaging.stopping import StoppingRule
 from p2pfl.data.examples import Examples
 from p2pfl.data.validation import validation_mask
 from p2pfl.errors import DataError
 from p2pfl.learning.learner import Evaluation, Learner
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.optimization.stopping import StoppingRule
 from p2pfl.recipe.auto import VALIDATION_FRACTION
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.vectors.layout import Vector

@@ -12,7 +12,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images.specification import DRAFT, image_preprocessing
@@ -49,6 +48,7 @@ from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.optimization.losses import NamedLoss
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.schema_types import LocalSchema, Scales

@@ -13,8 +13,6 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.averaging.optimizers.losses import NamedLoss
-from p2pfl.averaging.optimizers.optimizer import OptimizerConfig
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import to_examples, to_learner_datasets, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
@@ -45,6 +43,8 @@ from p2pfl.learning.step.training_batches import TrainingBatches
 from p2pfl.learning.step_correction import step_corrector
 from p2pfl.learning.training.neighbor_loss import LOCAL_LOSS_SAMPLES
 from p2pfl.learning.training.rollback import RoundRollback
+from p2pfl.optimization.losses import NamedLoss
+from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Buffers

@@ -10,7 +10,6 @@ import msgspec
 import torch
 from torch import nn
 
-from p2pfl.averaging.optimizers.losses import AUTO
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.frozen_weights import (
     complete_layout,
@@ -46,6 +45,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.learning.training.neighbor_loss import check_supports_local_loss
 from p2pfl.learning.training.peer_metrics import attach_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
+from p2pfl.optimization.losses import AUTO
 from p2pfl.printable import pluralize
 from p2pfl.privacy.aggregation.totals import Values
 from p2pfl.privacy.differential import PrivacySettings

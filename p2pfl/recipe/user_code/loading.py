@@ -109,10 +109,10 @@ def _built_in_implementations(key: str) -> Mapping[str, object]:
     """Return p2pfl's built-in implementations for a setting, by name."""
     from p2pfl.averaging.algorithms.named import ALGORITHMS  # these import PyTorch
     from p2pfl.averaging.compression.registry import COMPRESSORS
-    from p2pfl.averaging.optimizers.losses import LOSSES
-    from p2pfl.averaging.optimizers.named import OPTIMIZERS, SCHEDULES
     from p2pfl.averaging.robust.registry import RULES
     from p2pfl.graphs import named
+    from p2pfl.optimization.losses import LOSSES
+    from p2pfl.optimization.named import OPTIMIZERS, SCHEDULES
 
     names: Mapping[str, Mapping[str, object]] = {
         "algorithm": ALGORITHMS,

@@ -13,11 +13,11 @@ from torch import nn
 
 from p2pfl.averaging.algorithms.named import ALGORITHMS
 from p2pfl.averaging.compression.named import make_compressor
-from p2pfl.averaging.optimizers.named import DEFAULT_LR_BY_OPTIMIZER
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.learning.learner import DatasetLike, Loss
 from p2pfl.learning.models.named import Builder
+from p2pfl.optimization.named import DEFAULT_LR_BY_OPTIMIZER
 from p2pfl.printable import shell_join
 from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe

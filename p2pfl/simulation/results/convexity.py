@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.optimization.losses import NamedLoss
 from p2pfl.simulation.results.convex_solver import RegressionMinimum, RegressionObjective, estimate_solver_cost
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round

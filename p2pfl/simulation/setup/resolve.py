@@ -13,7 +13,6 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.compatibility import topology_incompatibility
-from p2pfl.averaging.optimizers.losses import named_loss
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data import partition
 from p2pfl.data.examples import Data, Examples, is_sequences
@@ -39,6 +38,7 @@ from p2pfl.learning.step.loss import BatchLoss, InputConversion, check_mixed_pre
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.old_names import lazy_getattr
+from p2pfl.optimization.losses import named_loss
 from p2pfl.printable import pluralize
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto

@@ -18,9 +18,9 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.averaging.optimizers.losses import NamedLoss
 from p2pfl.learning.learner import default_loss
 from p2pfl.learning.step_correction import StepCorrector, split_step_correction
+from p2pfl.optimization.losses import NamedLoss
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batches import InputGatherer, iter_index_chunks, max_chunk_size, steps_per_round

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import torch
 
-from p2pfl.averaging.optimizers.optimizer import Optimizer, Tensors
+from p2pfl.optimization.optimizer import Optimizer, Tensors
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.averaging.optimizers.losses import named_loss
 from p2pfl.errors import P2pflError, RecipeError
+from p2pfl.optimization.losses import named_loss
 from tests.support.messages import naming
 
 SMALL = {"data": "digits", "model": "logistic", "peers": 3, "rounds": 2, "steps": 2}

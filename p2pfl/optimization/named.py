@@ -15,10 +15,10 @@ from typing import Any
 import torch
 
 from p2pfl.averaging.algorithms.algorithm import Algorithm
-from p2pfl.averaging.optimizers import schedules
-from p2pfl.averaging.optimizers.optimizer import Optimizer, adam, adamw, sgd
-from p2pfl.averaging.optimizers.schedules import LrSchedule
 from p2pfl.errors import RecipeError
+from p2pfl.optimization import schedules
+from p2pfl.optimization.optimizer import Optimizer, adam, adamw, sgd
+from p2pfl.optimization.schedules import LrSchedule
 from p2pfl.specs import create_from_spec, parse_name, plugins
 
 OPTIMIZERS: Mapping[str, Callable[..., Optimizer]] = {"sgd": sgd, "adam": adam, "adamw": adamw}

@@ -1,6 +1,6 @@
 """Tests for the rule that selects the best round from the peers' validation losses."""
 
-from p2pfl.averaging.stopping import LOCAL, StoppingRule, reporting_seats
+from p2pfl.optimization.stopping import LOCAL, StoppingRule, reporting_seats
 
 
 def decide(rounds, patience=2, **options) -> tuple[int, bool]:

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.averaging.optimizers.named import OPTIMIZERS, SCHEDULES, make_lr_schedule, make_optimizer
 from p2pfl.errors import RecipeError
+from p2pfl.optimization.named import OPTIMIZERS, SCHEDULES, make_lr_schedule, make_optimizer
 from p2pfl.specs import plugins
 from tests.support.messages import naming
 

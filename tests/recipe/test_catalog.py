@@ -5,15 +5,15 @@ import torch
 
 from p2pfl.averaging.algorithms.named import ALGORITHMS, make_algorithm
 from p2pfl.averaging.attacks.named import ATTACKS
-from p2pfl.averaging.catalog import REFERENCE_LAYOUT, ComponentInfo, build_catalog
 from p2pfl.averaging.catalog_cache import load_component_catalog
 from p2pfl.averaging.compatibility import topology_incompatibility
 from p2pfl.averaging.compression.named import make_compressor
 from p2pfl.averaging.compression.registry import COMPRESSORS
-from p2pfl.averaging.optimizers.losses import LOSSES
-from p2pfl.averaging.optimizers.named import OPTIMIZERS, SCHEDULES
 from p2pfl.averaging.robust.named import make_rule
 from p2pfl.averaging.robust.registry import RULES
+from p2pfl.optimization.losses import LOSSES
+from p2pfl.optimization.named import OPTIMIZERS, SCHEDULES
+from p2pfl.recipe.catalog import REFERENCE_LAYOUT, ComponentInfo, build_catalog
 from p2pfl.recipe.from_settings import build_run_recipe
 from tests.support.messages import mentions
 

@@ -18,12 +18,12 @@ from p2pfl.averaging.catalog_cache import ComponentInfo
 from p2pfl.averaging.compression.compressor import Compressor
 from p2pfl.averaging.compression.registry import COMPRESSORS
 from p2pfl.averaging.contract_checks import validate_algorithm
-from p2pfl.averaging.optimizers.losses import LOSSES
-from p2pfl.averaging.optimizers.named import OPTIMIZERS, SCHEDULES, optimizer_incompatibility
 from p2pfl.averaging.robust.nearest_mixing import after_mixing
 from p2pfl.averaging.robust.registry import RULES
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
+from p2pfl.optimization.losses import LOSSES
+from p2pfl.optimization.named import OPTIMIZERS, SCHEDULES, optimizer_incompatibility
 from p2pfl.specs import (
     create_from_spec,
     docstring_details,

@@ -1,1 +1,0 @@
-"""Optimizers, loss functions and learning rate schedules."""

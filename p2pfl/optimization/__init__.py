@@ -1,0 +1,1 @@
+"""Defines the losses, optimizers, learning rate schedules and the rule for stopping early."""
