@@ -37,12 +37,12 @@ MOVED: Mapping[str, str] = {
     "p2pfl.analysis.report_figures": "p2pfl.analysis.report.figures",
     "p2pfl.analysis.runs": "p2pfl.analysis.loading.run",
     "p2pfl.analysis.style": "p2pfl.analysis.plots.style",
-    "p2pfl.cli.scenarios": "p2pfl.cli.demo.scenarios",
+    "p2pfl.cli.scenarios": "p2pfl.demo.scenarios",
     "p2pfl.grid.safe.files": "p2pfl.learning.inference.predictor",
     "p2pfl.learning.data": "p2pfl.data.sources.load",
     "p2pfl.learning.examples": "p2pfl.data.examples",
-    "p2pfl.learning.keyboard_gains": "p2pfl.cli.demo.compare_keyboards",
-    "p2pfl.learning.member_gains": "p2pfl.cli.demo.compare_members",
+    "p2pfl.learning.keyboard_gains": "p2pfl.demo.keyboards",
+    "p2pfl.learning.member_gains": "p2pfl.demo.members",
     "p2pfl.learning.models": "p2pfl.learning.models.named",  # also a package now
     "p2pfl.learning.torch_learner": "p2pfl.learning.training.torch_learner",
     "p2pfl.live.secure_statistics": "p2pfl.live.statistics.secure_statistics",
@@ -51,6 +51,9 @@ MOVED: Mapping[str, str] = {
     "p2pfl.simulation.simulated_run": "p2pfl.simulation.results.simulated_run",
     "p2pfl.storage.ledger": "p2pfl.budget.ledger",
     "p2pfl.storage.budget.ledger": "p2pfl.budget.ledger",
+    "p2pfl.cli.demo.scenarios": "p2pfl.demo.scenarios",
+    "p2pfl.cli.demo.compare_members": "p2pfl.demo.members",
+    "p2pfl.cli.demo.compare_keyboards": "p2pfl.demo.keyboards",
     "p2pfl.storage.network_keys": "p2pfl.storage.keys.network_keys",
 }
 # Old names by the module that provides them now. A value is the current name, or "module:name" in another module.
@@ -74,7 +77,7 @@ RENAMED: Mapping[str, Mapping[str, str]] = {
         "cell": "analysis.formats.numbers:format_cell",
         "p_value": "analysis.formats.numbers:format_p_value",
     },
-    "cli.demo.compare_members": {"SELDOM": "old_names:_SELDOM", "verdict": "old_names:_verdict"},
+    "demo.members": {"SELDOM": "old_names:_SELDOM", "verdict": "old_names:_verdict"},
     "graphs.named": {
         "fitting": "check_node_count",
         "for_any_number": "is_buildable",

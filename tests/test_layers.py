@@ -53,6 +53,7 @@ LAYERS = {
     "analysis": 6,
     "audit": 6,
     "bench": 6,
+    "demo": 6,
     "desk": 6,
     "doctor": 6,
     "fits": 6,
@@ -61,7 +62,6 @@ LAYERS = {
     "page": 6,
     "cli": 7,
     # public modules
-    "demo": 8,
     "plots": 8,
     "presets": 8,
     "schedules": 8,

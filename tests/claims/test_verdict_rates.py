@@ -5,9 +5,9 @@ import pytest
 import torch
 from scipy.special import ndtr
 
-from p2pfl.cli.demo.compare_members import compare_members
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.source_rows import SourceRows
+from p2pfl.demo.members import compare_members
 from p2pfl.learning.inference.binary_metrics import placements
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.difference import paired_difference

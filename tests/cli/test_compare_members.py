@@ -6,10 +6,10 @@ import pytest
 import torch
 from rich.console import Console
 
-from p2pfl.cli.demo.compare_members import compare_members, figures, paired_verdict
 from p2pfl.cli.demo.gains_table import print_gains
-from p2pfl.cli.demo.scenarios import SCENARIOS
 from p2pfl.data.examples import NO_CLASS, Data, Examples
+from p2pfl.demo.members import compare_members, figures, paired_verdict
+from p2pfl.demo.scenarios import SCENARIOS
 
 
 @pytest.mark.sampled(2)

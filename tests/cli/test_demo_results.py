@@ -6,11 +6,11 @@ import re
 import pytest
 from rich.console import Console
 
-from p2pfl.cli.demo.gains import measure_privacy_cost
 from p2pfl.cli.demo.gains_table import print_gains
 from p2pfl.cli.demo.results import print_results
 from p2pfl.cli.demo.run import Demo
-from p2pfl.cli.demo.scenarios import SCENARIOS
+from p2pfl.demo.gains import measure_privacy_cost
+from p2pfl.demo.scenarios import SCENARIOS
 from p2pfl.errors import ModelError
 from tests.support.messages import line_mentions, mentions
 

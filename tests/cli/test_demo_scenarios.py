@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import p2pfl
-from p2pfl.cli.demo.scenarios import SCENARIOS, digits_settings, scenario_named
 from p2pfl.data.sources.load import load_data
+from p2pfl.demo.scenarios import SCENARIOS, digits_settings, scenario_named
 from p2pfl.errors import UsageError
 from tests.support import forked, programs
 from tests.support.messages import line_mentions, mentions, naming

@@ -12,9 +12,9 @@ from rich.console import Console
 
 from p2pfl.cli.demo.keyboard import load_word_predictors, measure_keyboards, print_suggestions, prompt_for_sentences
 from p2pfl.cli.demo.run import Demo
-from p2pfl.cli.demo.scenarios import SCENARIOS
 from p2pfl.cli.output.live_table import LiveTable
 from p2pfl.data.sources.load import load_data
+from p2pfl.demo.scenarios import SCENARIOS
 from p2pfl.errors import UsageError
 from p2pfl.events import RoundFinished, ShareRejected, StateChanged
 from p2pfl.learning.models.named import build_model

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 import torch
 
-from p2pfl.cli.demo.compare_keyboards import compare_keyboards
 from p2pfl.data.examples import Examples
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.text.encoding import context_windows
 from p2pfl.data.text.vocabulary import Vocabulary
+from p2pfl.demo.keyboards import compare_keyboards
 from p2pfl.errors import DataError, ModelError
 from p2pfl.learning.inference import keyboard
 from p2pfl.learning.inference.keyboard import WordCounts, suggest_words, suggest_words_from_counts

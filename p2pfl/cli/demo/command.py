@@ -10,10 +10,12 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
+from p2pfl.cli.demo.hospital import prompt_for_patients
+from p2pfl.cli.demo.keyboard import prompt_for_sentences
 from p2pfl.cli.demo.page import DemoPage
 from p2pfl.cli.demo.results import print_results
 from p2pfl.cli.demo.run import Demo, default_peer_names
-from p2pfl.cli.demo.scenarios import DIGITS, DIGITS_DATA, SCENARIOS, Scenario, digits_settings, scenario_named
+from p2pfl.cli.demo.voice import print_confused_digits
 from p2pfl.cli.options import checks
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.checks import apply_preset, check_finite_rounds, validate_settings
@@ -25,6 +27,7 @@ from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder
 from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json
+from p2pfl.demo.scenarios import DIGITS, DIGITS_DATA, SCENARIOS, Scenario, digits_settings, scenario_named
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.recipe.auto import describe_choices
 from p2pfl.recipe.read_options import read_options
@@ -33,6 +36,8 @@ from p2pfl.specs import is_function_reference
 from p2pfl.storage.run_layout import MODELS_DIR
 from p2pfl.types import AUTO, Setting
 
+# These let the user try the trained models. They run after the peers have exited, and import PyTorch only then.
+_ENDINGS = {"hospital": prompt_for_patients, "voice": print_confused_digits, "keyboard": prompt_for_sentences}
 EXAMPLES = """Examples:
 
 p2pfl demo
@@ -248,11 +253,11 @@ def _count_writers(data: str | None) -> int:
 
 def _try_models_interactively(scenario: Scenario, folder: Path, console: Console, custom_model: str | None) -> None:
     """Let the user try the trained models, if the demo runs in an interactive terminal. Ctrl-C exits."""
-    if scenario.ending is None or not (sys.stdin.isatty() and writes_to_terminal(console)):
+    if not (sys.stdin.isatty() and writes_to_terminal(console)):
         return
     console.print()
     try:
-        scenario.ending(folder, console, custom_model)
+        _ENDINGS[scenario.name](folder, console, custom_model)
     except (KeyboardInterrupt, EOFError):  # Ctrl-D raises EOFError
         console.print()
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, TypeAlias
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.demo.gains import read_holders
 from p2pfl.cli.output.printing import print_prose
 from p2pfl.cli.output.tables import number_column, print_table
+from p2pfl.demo.gains import read_holders
 from p2pfl.errors import UsageError
 from p2pfl.telemetry.run_folder.folder import RunFolder
 

@@ -7,9 +7,9 @@ from typing import Any, TypeAlias
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.demo.gains import read_holders
 from p2pfl.cli.output.printing import print_prose
 from p2pfl.cli.output.tables import print_table
+from p2pfl.demo.gains import read_holders
 from p2pfl.telemetry.run_folder.folder import RunFolder
 
 WordPredictor: TypeAlias = Callable[[str], list[tuple[str, float]]]  # maps a text to its most likely next words
@@ -30,8 +30,8 @@ def measure_keyboards(folder: Path, data: str, holders: Mapping[str, str]) -> li
     Raises:
         ModelError: A member's model is missing or cannot be read.
     """
-    from p2pfl.cli.demo.compare_keyboards import compare_keyboards
     from p2pfl.data.sources.load import load_data
+    from p2pfl.demo.keyboards import compare_keyboards
     from p2pfl.runtime.worker_pool import single_threaded
 
     dataset, results = load_data(data), []

@@ -7,7 +7,6 @@ from typing import Any
 
 from rich.console import Console
 
-from p2pfl.cli.demo.scenarios import Scenario
 from p2pfl.cli.options.page import (
     is_shared,
     open_browser,
@@ -16,6 +15,7 @@ from p2pfl.cli.options.page import (
     wait_until_closed,
     writes_to_terminal,
 )
+from p2pfl.demo.scenarios import Scenario
 from p2pfl.errors import P2pflError
 from p2pfl.events import RunEvent
 from p2pfl.page.runs.event_feed import EventFeed

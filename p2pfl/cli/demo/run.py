@@ -10,10 +10,9 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.demo.gains import measure_members, measure_privacy_cost
+from p2pfl.cli.demo.keyboard import measure_keyboards
 from p2pfl.cli.demo.page import DemoPage
 from p2pfl.cli.demo.peers import DemoPeers
-from p2pfl.cli.demo.scenarios import Scenario
 from p2pfl.cli.options.checks import EvaluationOptions, evaluation_options
 from p2pfl.cli.options.run_folders import safe_file_name
 from p2pfl.cli.options.suggested_commands import predict_command
@@ -21,6 +20,8 @@ from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output.live_table import LiveTable
 from p2pfl.cli.output.printing import OVERLAP_NOTICE, print_prose
 from p2pfl.cli.output.tables import print_column_summary
+from p2pfl.demo.gains import measure_members, measure_privacy_cost
+from p2pfl.demo.scenarios import Scenario
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.printable import shell_join, shell_quote
@@ -153,7 +154,7 @@ class Demo:
         self.console.print(Text(f"{description}; topology {recipe.topology}{averaging}"))
         if recipe.overlap:
             print_prose(self.console, OVERLAP_NOTICE)
-        if self.scenario is not None and self.scenario.measure is None:  # otherwise each peer uses its own test set
+        if self.scenario is not None and self.scenario.name != "keyboard":  # otherwise each peer uses its own test set
             print_prose(
                 self.console, f"accuracy: fraction of correct predictions on the test {self.scenario.everybodys}"
             )
@@ -235,8 +236,8 @@ class Demo:
             for name, holder in zip(self.names, self.scenario.holders, strict=True)
             if name in self.survivors and self.model_path(name).exists()
         }
-        if self.scenario.measure is not None:
-            return self.scenario.measure(self.folder, self.data, holders)
+        if self.scenario.name == "keyboard":
+            return measure_keyboards(self.folder, self.data, holders)
         custom_model = str(self.settings["model"]) if "model" in self.settings else None
         return measure_members(self.folder, self.data, holders, custom_model)
 

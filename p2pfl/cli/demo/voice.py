@@ -7,11 +7,11 @@ from typing import TypeAlias
 from rich.console import Console
 from rich.text import Text
 
-from p2pfl.cli.demo.gains import read_holders
 from p2pfl.cli.models.evaluate import confusion_matrix
 from p2pfl.cli.models.evaluate_report import top_misclassifications
 from p2pfl.cli.output.printing import print_prose
 from p2pfl.cli.output.tables import TableColumn, print_table, text_column
+from p2pfl.demo.gains import read_holders
 from p2pfl.telemetry.run_folder.folder import RunFolder
 
 ConfusionCounts: TypeAlias = Sequence[Sequence[int]]  # counts indexed by [true class][predicted class]

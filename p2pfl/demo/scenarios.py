@@ -2,16 +2,9 @@
 
 import importlib.util
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Any, TypeAlias
 
-from rich.console import Console
-
-from p2pfl.cli.demo.hospital import prompt_for_patients
-from p2pfl.cli.demo.keyboard import measure_keyboards, prompt_for_sentences
-from p2pfl.cli.demo.voice import print_confused_digits
 from p2pfl.errors import UsageError
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.specs import did_you_mean_suffix, parse_name
@@ -20,10 +13,6 @@ from p2pfl.types import AUTO, Setting
 DIGITS = "digits"  # the default demo, which has no scenario and splits one dataset among the peers
 DIGITS_DATA = "mnist10k"
 _MAX_LOCAL_BASELINES = 20  # with more members, only the first one gets a local-only baseline
-
-# Both callbacks run after the peers have exited, and import PyTorch only then.
-Ending: TypeAlias = Callable[[Path, Console, str | None], None]
-Measure: TypeAlias = Callable[[Path, str, Mapping[str, str]], list[dict[str, Any]]]
 
 
 @dataclass(frozen=True)
@@ -45,10 +34,6 @@ class Scenario:
         elsewhere: Sentence explaining why a member benefits from accuracy on the other members' data.
         holders: Names of the data holders, in the order of `Data.holders`.
         hiding: Suggested flags that enable differential privacy. Empty if the model learns too little with noise.
-        ending: Callback that lets the user try the trained models in a terminal. It receives the run folder, the
-            console and the user's custom model, if any.
-        measure: Function that computes `summary["members"]` from the run folder, the dataset name and the mapping from
-            member names to data holders. If None, `gains.measure_members` is used.
         pooled: Whether to train a centralized baseline on all data.
         alone: Number of members, counted from the first, that get a local-only baseline. None means all members.
     """
@@ -67,8 +52,6 @@ class Scenario:
     elsewhere: str = ""
     holders: tuple[str, ...] = ()
     hiding: str = ""
-    ending: Ending | None = None
-    measure: Measure | None = None
     pooled: bool = True
     alone: int | None = None
 
@@ -159,7 +142,6 @@ SCENARIOS: Mapping[str, Scenario] = {
             "other regions.",
             holders=("Cleveland", "Hungary", "Switzerland", "VA Long Beach"),
             hiding="--epsilon 4 --secure",
-            ending=prompt_for_patients,
         ),
         Scenario(
             "voice",
@@ -170,7 +152,6 @@ SCENARIOS: Mapping[str, Scenario] = {
             {"model": "mlp:dropout=0.5", "topology": "ring", "rounds": 60, "steps": 4},
             example="recording",
             holders=tuple(f"voice {number}" for number in range(1, 7)),
-            ending=print_confused_digits,
         ),
         Scenario(
             "keyboard",
@@ -191,8 +172,6 @@ SCENARIOS: Mapping[str, Scenario] = {
             extra="chitchat-dataset",
             example="word",
             holders=tuple(f"writer {number}" for number in range(1, 61)),
-            ending=prompt_for_sentences,
-            measure=measure_keyboards,
             pooled=False,
             alone=1,
         ),

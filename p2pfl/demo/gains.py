@@ -13,7 +13,7 @@ from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import Setting
 
 if TYPE_CHECKING:
-    from p2pfl.cli.demo.compare_members import Outputs
+    from p2pfl.demo.members import Outputs
     from p2pfl.recipe.recipe import Recipe
 
 _AUDIT_SAMPLES = 3  # number of samples that the privacy audit tries to reconstruct
@@ -33,8 +33,8 @@ def measure_members(
     Raises:
         ModelError: A member's model is missing or cannot be read.
     """
-    from p2pfl.cli.demo.compare_members import compare_members
     from p2pfl.data.sources.load import load_data
+    from p2pfl.demo.members import compare_members
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.runtime.worker_pool import single_threaded
@@ -98,7 +98,7 @@ def measure_privacy_cost(settings: Mapping[str, Setting], peers: int, data: str)
 
 def _mean_test_metrics(run: Any) -> dict[str, float]:
     """Return the test metrics of a simulation, averaged over all peers."""
-    from p2pfl.cli.demo.compare_members import figures
+    from p2pfl.demo.members import figures
     from p2pfl.learning.inference.predict import compute_outputs
 
     test = run.problem.data.test

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Any
 
-from p2pfl.cli.demo.compare_members import paired_verdict
 from p2pfl.data.examples import Data
 from p2pfl.data.sources.load import load_data
+from p2pfl.demo.members import paired_verdict
 from p2pfl.learning.inference.keyboard import Keyboard, WordCounts
 from p2pfl.learning.models.load import load_model
 from p2pfl.learning.models.next_word import is_in_top3
