@@ -60,6 +60,7 @@ LAYERS = {
     "grid": 6,
     "invitation": 6,
     "page": 6,
+    "service": 6,
     "cli": 7,
     # public modules
     "plots": 8,

@@ -8,10 +8,10 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import p2pfl
-from p2pfl.cli.options import service
 from p2pfl.errors import ModelError, RecipeError
 from p2pfl.protocol.frozen_weights import FrozenWeights
 from p2pfl.protocol.messages import RunDescriptor
+from p2pfl.service import install as service
 from p2pfl.storage.models.model_files import read_model_metadata
 from tests.support.messages import naming
 

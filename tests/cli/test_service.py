@@ -14,14 +14,14 @@ import pytest
 import torch
 
 from p2pfl.cli.app import main
-from p2pfl.cli.options import service
 from p2pfl.cli.options.service import SERVICE_ENV_VAR, exit_status, install_and_report
-from p2pfl.cli.options.service_units import ServiceSpec, launchd_plist, service_name, systemd_unit
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.errors import TrainingError, UsageError
 from p2pfl.events import Listening, RunEvent
 from p2pfl.learning.models.named import build_model
 from p2pfl.live.state.peer_files import PeerFiles
+from p2pfl.service import install as service
+from p2pfl.service.units import ServiceSpec, launchd_plist, service_name, systemd_unit
 from p2pfl.storage.keys.network_keys import create_network
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.storage.models.model_files import CheckpointMetadata

@@ -151,8 +151,8 @@ def _install_owner_service(interface: str | None, network: str) -> Mapping[str, 
     Raises:
         UsageError: The service cannot be installed.
     """
-    from p2pfl.cli.options.service import install_service
     from p2pfl.grid.owner_services import default_owner_name
+    from p2pfl.service.install import install_service
 
     arguments = ["serve", "--network", network, "--name", default_owner_name()]
     arguments += ["--interface", interface] if interface else []

@@ -20,7 +20,6 @@ from p2pfl.cli.options.project_folder import read_project
 from p2pfl.cli.options.recipe_flags import with_settings
 from p2pfl.cli.options.run_folders import create_run_folder, lock_new_run_folder, safe_file_name
 from p2pfl.cli.options.service import install_and_report, is_service
-from p2pfl.cli.options.service_units import EXIT_TERMINATED
 from p2pfl.cli.options.suggested_commands import (
     join_command,
     predict_command,
@@ -44,6 +43,7 @@ from p2pfl.recipe.auto import suggest_auto, without_auto
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.read_options import read_arguments, read_options
 from p2pfl.recipe.settings import SETTINGS
+from p2pfl.service.units import EXIT_TERMINATED
 from p2pfl.storage.files.rotation import Rotation
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.summary import PeerSummary

@@ -10,6 +10,7 @@ from pathlib import Path
 from p2pfl.errors import UsageError
 
 RESTART_DELAY_S = 30  # delay between restarts, so that a peer that keeps failing uses few resources
+SERVICE_ENV_VAR = "P2PFL_SERVICE"  # environment variable that holds the service manager's name inside a service
 STOP_TIMEOUT_S = 120  # time to notify the other peers and save the model before the process is killed
 EXIT_TERMINATED = 143  # exit status of a service that shut down gracefully after a signal
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f]")

@@ -1,0 +1,1 @@
+"""Runs a `p2pfl` command as a systemd or launchd service."""
