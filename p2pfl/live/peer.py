@@ -511,7 +511,7 @@ class Peer:
             UsageError: If the run has already completed the requested number of rounds.
             RecipeError: If the run was trained with different settings.
         """
-        arguments.proposed_settings(self._config, self._requested_settings, lambda warning: None)
+        arguments.proposed_settings(self._config, {**self._requested_settings}, lambda warning: None)
 
     def completed_model_path(self, rounds: int | None) -> Path | None:
         """Return the final model's path if the run to resume has already completed all rounds, or else None.

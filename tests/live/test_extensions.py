@@ -5,11 +5,13 @@ import re
 import shutil
 from pathlib import Path
 
+import pytest
 from safetensors.numpy import load_file
 
 from tests.support.live import TIMEOUT_S, Live
 from tests.support.sources import PACKAGE
 
+pytestmark = pytest.mark.exhaustive
 ROOT = PACKAGE.parent
 APPLICATIONS = ("grid", "desk", "fits", "relay", "audit", "bench")
 TRAINING = ("--data", "digits", "--model", "mlp", "--steps", "2", "--seed", "3")
