@@ -22,7 +22,10 @@ def programs() -> Iterator[tuple[str, str]]:
         if path.suffix == ".py":
             yield path.name, path.read_text(encoding="utf-8")
         elif path.suffix == ".md":
-            blocks = re.findall(r"^```python[^\n]*\n(.*?)^```", path.read_text(encoding="utf-8"), re.M | re.S)
+            # A block with a title in p2pfl/ shows a file of the package.
+            blocks = re.findall(
+                r"^```python(?! title=.p2pfl/)[^\n]*\n(.*?)^```", path.read_text(encoding="utf-8"), re.M | re.S
+            )
             yield from ((path.name, block) for block in blocks)
         elif path.suffix == ".ipynb":
             cells = json.loads(path.read_text(encoding="utf-8"))["cells"]
