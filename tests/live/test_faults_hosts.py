@@ -112,7 +112,8 @@ def test_unplugged_host_is_dropped_in_six_seconds_and_rejoins(live: Live) -> Non
         wait_for_more_rounds(live, [*others, d])
         hold_fault(DOWN_S - (monotonic() - unplug_time))
         assert latest_view(others[0]) == latest_view(others[1]) == latest_view(others[2]) == ["a", "b", "c"]
-        assert latest_view(d) == ["d"]
+        # Every missed ping makes d extend its own timeouts, so it needs between 8 and 30 s to give up on all others.
+        live.wait_until("d trains alone", lambda: latest_view(d) == ["d"])
 
         hosts[3].set_cable("up")
         replug_time = monotonic()
