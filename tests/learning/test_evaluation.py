@@ -145,10 +145,10 @@ def test_loss_is_probed_only_in_first_evaluation(loss: Any, predicted: Any, targ
     counting = CountingLoss(loss)
     evaluator = evaluator_of((CONFIDENT[torch.tensor(predicted)], torch.tensor(targets)), counting)
     first = evaluator({})
-    assert (first.accuracy, counting.calls.count(True)) == (accuracy, 3)
+    assert (first.accuracy, any(counting.calls)) == (accuracy, True)
     counting.calls.clear()
     assert evaluator({}) == first
-    assert counting.calls == [False] * 3
+    assert not any(counting.calls)
 
 
 def test_learner_probes_loss_only_in_first_round() -> None:
@@ -162,13 +162,32 @@ def test_learner_probes_loss_only_in_first_round() -> None:
         learner.validate(validation)
         learner.own_loss()
         calls_with_gradients.append(loss.calls.count(True))
-    assert calls_with_gradients == [3, 0, 0]
+    assert calls_with_gradients[0] > 0
+    assert calls_with_gradients[1:] == [0, 0]
 
 
 def test_changed_targets_are_probed_again() -> None:
     step = BatchLoss(Echo(), partial(cross_entropy, ignore_index=0))
     for targets, accuracy in (([1, 3], 0.5), ([1, 0], 1.0)):
         assert Evaluator(step, Examples(CONFIDENT[[1, 2]], torch.tensor(targets)), 2)({}).accuracy == accuracy
+
+
+def test_accuracy_follows_loss_that_changes_its_ignored_classes() -> None:
+    limit, targets = torch.tensor(0), torch.arange(4)
+    step = BatchLoss(Echo(), lambda out, y: cross_entropy(out, y.masked_fill(y >= limit, -100)))
+    evaluator = Evaluator(step, Examples(CONFIDENT[[0, 1, 0, 0]], targets), 4)
+    for classes, accuracy in ((2, 1.0), (4, 0.5), (3, 2 / 3)):
+        limit.fill_(classes)
+        assert evaluator({}).accuracy == accuracy
+
+
+def test_accuracy_appears_once_the_loss_scores_classes() -> None:
+    weight = torch.tensor(0.0)
+    step = BatchLoss(Echo(), lambda out, y: weight * cross_entropy(out, y) + out.square().mean())
+    evaluator = Evaluator(step, Examples(CONFIDENT, torch.tensor([0, 1, 2, 0])), 4)
+    assert evaluator({}).accuracy is None
+    weight.fill_(1.0)
+    assert evaluator({}).accuracy == 0.75
 
 
 def test_loss_that_skips_positions_keeps_its_accuracy() -> None:

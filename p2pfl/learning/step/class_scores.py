@@ -21,8 +21,9 @@ _MIN_AGREEMENT = 0.9  # fraction of the scored positions at which a loss must fa
 _MAX_REMEMBERED_BATCHES = 4096  # per loss, since a stream may never repeat a batch
 
 # What probing found for each loss and batch: the alignments that the loss scores, by index, with the classes that it
-# ignores. One batch cannot stand for the others, because it may lack the ignored class.
-_FINDINGS: WeakKeyDictionary[BatchLoss, dict[bytes, dict[int, list[int]]]] = WeakKeyDictionary()
+# ignores. One batch cannot stand for the others, because it may lack the ignored class. A finding holds while the loss
+# returns the same value for fixed outputs, which is stored with it.
+_FINDINGS: WeakKeyDictionary[BatchLoss, dict[bytes, tuple[float, dict[int, list[int]]]]] = WeakKeyDictionary()
 
 
 class ClassScores(NamedTuple):
@@ -47,20 +48,15 @@ class _Alignment(NamedTuple):
         return self._replace(classes=classes)
 
 
-def score_classes(
-    step: BatchLoss, outputs: Any, targets: Any, loss: float, batch_index: int | None = None
-) -> ClassScores | None:
+def score_classes(step: BatchLoss, outputs: Any, targets: Any, loss: float) -> ClassScores | None:
     """Compare a batch's predicted classes with its targets, or return None if the task is not classification.
 
     Args:
         loss: The loss of the batch, which shows how a model that computes its own loss reads the targets.
-        batch_index: The batch's position in an evaluation. If given, a custom loss is probed only the first time that
-            this batch is scored.
     """
     if not isinstance(targets, torch.Tensor) or targets.is_floating_point() or targets.is_complex():
         return None
-    # A loss that uses diverged weights reveals nothing about later models.
-    alignments = _find_alignments(step, outputs, targets, batch_index if math.isfinite(loss) else None)
+    alignments = _find_alignments(step, outputs, targets)
     is_default_loss = step.loss is None and not step.passes_targets
     if not alignments:
         return None
@@ -95,7 +91,7 @@ def _alignments(logits: torch.Tensor, targets: torch.Tensor) -> Iterator[_Alignm
             yield _Alignment(logits, dim, torch.where(is_class, classes, NO_CLASS))
 
 
-def _find_alignments(step: BatchLoss, outputs: Any, targets: torch.Tensor, batch_index: int | None) -> list[_Alignment]:
+def _find_alignments(step: BatchLoss, outputs: Any, targets: torch.Tensor) -> list[_Alignment]:
     """Return the ways to read the output that the loss treats as class scores, if there is one."""
     named = extract_logits(outputs)
     if step.loss is not None:
@@ -105,7 +101,7 @@ def _find_alignments(step: BatchLoss, outputs: Any, targets: torch.Tensor, batch
             for output, tensor in sorted(enumerate(tensors), key=lambda item: item[1] is not named)
             for alignment in _alignments(tensor, targets)
         ]
-        favored = _recall_or_probe(step, outputs, targets, candidates, batch_index) if candidates else None
+        favored = _recall_or_probe(step, outputs, targets, candidates) if candidates else None
         if favored is not None:
             return favored
         if isinstance(outputs, tuple | list) and len(tensors) > 1:  # any of them may be the logits
@@ -114,40 +110,38 @@ def _find_alignments(step: BatchLoss, outputs: Any, targets: torch.Tensor, batch
 
 
 def _recall_or_probe(
-    step: BatchLoss,
-    outputs: Any,
-    targets: torch.Tensor,
-    candidates: Sequence[tuple[int, _Alignment]],
-    batch_index: int | None,
+    step: BatchLoss, outputs: Any, targets: torch.Tensor, candidates: Sequence[tuple[int, _Alignment]]
 ) -> list[_Alignment] | None:
     """Return the candidates that a custom loss scores, or None if the loss cannot be probed.
 
     Args:
         candidates: The possible alignments, each with the index of its logits among the floating-point outputs.
     """
-    findings = _FINDINGS.setdefault(step, {})
-    key = None if batch_index is None else _batch_key(outputs, targets, batch_index)
-    if key in findings:
-        return [candidates[index][1].ignoring(ignored) for index, ignored in findings[key].items()]
-    gradients = _gradients_near_chance(step, outputs, targets)
-    if gradients is None:
+    findings, key = _FINDINGS.setdefault(step, {}), _batch_key(outputs, targets)
+    try:
+        with torch.no_grad():
+            value = float(step.compute(_noise_like(step, outputs, 0.05, 0.9), None, targets))
+        known_value, finding = findings.get(key, (math.nan, {}))
+        if value == known_value:
+            return [candidates[index][1].ignoring(ignored) for index, ignored in finding.items()]
+        gradients = _gradients_near_chance(step, outputs, targets)
+    except Exception:  # a custom loss can raise any exception
         return None
     favored, finding = _favored_by_loss(gradients, candidates), {}
     for index, scored in favored.items():
-        candidate, is_ignored = candidates[index][1], scored.classes == NO_CLASS
-        finding[index] = torch.unique(candidate.classes[is_ignored].cpu()).tolist()
-        # A mask that the classes do not explain is too large to keep, and a loss that scores nothing may do so later.
-        if is_ignored.all() or not torch.equal(candidate.ignoring(finding[index]).classes, scored.classes):
-            key = None
-    if key is not None and len(findings) < _MAX_REMEMBERED_BATCHES:
-        findings[key] = finding
+        candidate = candidates[index][1]
+        finding[index] = torch.unique(candidate.classes[scored.classes == NO_CLASS].cpu()).tolist()
+        if not torch.equal(candidate.ignoring(finding[index]).classes, scored.classes):
+            value = math.nan  # a mask that the classes do not explain is too large to keep
+    if key in findings or len(findings) < _MAX_REMEMBERED_BATCHES:
+        findings[key] = value, finding
     return list(favored.values())
 
 
-def _batch_key(outputs: Any, targets: torch.Tensor, batch_index: int) -> bytes:
+def _batch_key(outputs: Any, targets: torch.Tensor) -> bytes:
     """Return a digest of a batch without its floating-point values, which the probe replaces."""
     tensors = tensors_in((outputs, targets))
-    digest = hashlib.sha256(repr((batch_index, [tensor.shape for tensor in tensors])).encode())
+    digest = hashlib.sha256(repr([tensor.shape for tensor in tensors]).encode())
     for tensor in tensors:
         if not tensor.is_floating_point() and tensor.layout == torch.strided:
             digest.update(tensor.cpu().numpy(force=True).tobytes())
@@ -173,24 +167,25 @@ def _favored_by_loss(
     return favored
 
 
-def _gradients_near_chance(step: BatchLoss, outputs: Any, targets: Any) -> Sequence[torch.Tensor | None] | None:
-    """Return the loss's gradient for each floating-point output at values that favor no class, or None on failure."""
-    probes = []
+def _noise_like(step: BatchLoss, outputs: Any, low: float, width: float) -> Any:
+    """Return the outputs with fixed uniform noise instead of their floating-point values."""
 
-    def neutral(tensor: torch.Tensor) -> torch.Tensor:
+    def replace(tensor: torch.Tensor) -> torch.Tensor:
         if not tensor.is_floating_point():
             return tensor
-        noise = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0))  # so that samples differ
-        probes.append((0.3 + 0.01 * noise).to(tensor.device, step.dtype).requires_grad_())
-        return probes[-1]
+        noise = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0))
+        return (low + width * noise).to(tensor.device, step.dtype)
 
-    try:
-        # Later draws must not depend on whether a batch was probed.
-        with preserve_rng_state(step.device), torch.enable_grad():
-            loss = step.compute(map_tensors(neutral, outputs), None, targets)
-            return torch.autograd.grad(loss, probes, allow_unused=True)
-    except Exception:  # a custom loss can raise any exception
-        return None
+    return map_tensors(replace, outputs)
+
+
+def _gradients_near_chance(step: BatchLoss, outputs: Any, targets: Any) -> Sequence[torch.Tensor | None]:
+    """Return the loss's gradient for each floating-point output at values that favor no class."""
+    neutral = _noise_like(step, outputs, 0.3, 0.01)
+    probes = [tensor.requires_grad_() for tensor in tensors_in(neutral) if tensor.is_floating_point()]
+    # Later draws must not depend on whether a batch was probed.
+    with preserve_rng_state(step.device), torch.enable_grad():
+        return torch.autograd.grad(step.compute(neutral, None, targets), probes, allow_unused=True)
 
 
 def _cross_entropy(alignment: _Alignment) -> float:

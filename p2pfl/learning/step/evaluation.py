@@ -78,9 +78,9 @@ class Evaluator:
         loss_sum, weights, correct, scored, predicts_words, kept = 0.0, 0, 0, 0, False, []
         # With a fixed seed, the same weights give the same results even if the model or the dataset is random.
         with nullcontext() if self._is_predictable else preserve_rng_state(self._step.device, seed=0), torch.no_grad():
-            for index, part in enumerate(self._joined_batches()):
+            for part in self._joined_batches():
                 loss = float(self._step.compute(*part[:3]) if part.loss is None else part.loss)
-                classes = score_classes(self._step, part.outputs, part.targets, loss, index)
+                classes = score_classes(self._step, part.outputs, part.targets, loss)
                 weight = part.size if classes is None else classes.scored
                 loss_sum, weights = loss_sum + (loss * weight if weight else 0.0), weights + weight
                 if classes is not None:

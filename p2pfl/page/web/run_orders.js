@@ -5,7 +5,7 @@ import { html } from "./lib/preact.js";
 import { post } from "./store.js";
 import { count, names } from "./format.js";
 
-/** The buttons for a run whose `control` is a `RunStatus` (extensions/classroom/run_control.py). */
+/** The buttons for a run whose `control` is a `RunStatus` (types.py). */
 export function RunOrders({ id, control: { state, ready, unready } }) {
   const [start, { busy, error }] = useActionState();
   const send = (order) => () => start(() => post(`runs/${encodeURIComponent(id)}/orders/${order}`));
