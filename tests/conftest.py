@@ -5,13 +5,14 @@ Each test has its own `P2PFL_HOME`, so that no test reads or changes the user's 
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import TYPE_CHECKING
 
 import hypothesis
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
 # This must be set before the numerical libraries are loaded. The test models are too small to benefit from several
 # threads, and other workers use the remaining cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# A worker holds millions of objects, so frequent passes of the garbage collector would take much of its time.
+gc.set_threshold(20_000)
 
 # Make subprocesses import `p2pfl` and `tests.support` from this checkout, as the tests do.
 os.environ["PYTHONPATH"] = str(Path(__file__).resolve().parents[1])
@@ -92,6 +96,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     scheduling.sort_and_group(items)
 
 
+def pytest_collection_finish() -> None:
+    """Exclude the imported modules and the collected tests from garbage collection."""
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
     """Run a test only while all other workers are in the same phase or idle."""
@@ -114,10 +123,16 @@ def hangups() -> None:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
+@pytest.fixture(scope="session")
+def homes(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the parent of all home folders. It is separate, because `mktemp` lists its own folder on every call."""
+    return tmp_path_factory.mktemp("homes")
+
+
 @pytest.fixture(autouse=True)
-def home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+def home(homes: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Set `P2PFL_HOME` to a new path for this test and its subprocesses. The folder is created on first use."""
-    folder = tmp_path_factory.mktemp("home") / "p2pfl"
+    folder = Path(mkdtemp(dir=homes), "p2pfl")
     monkeypatch.setenv("P2PFL_HOME", str(folder))
     return folder
 

@@ -48,7 +48,6 @@ SKIPPED = {
     "192.168.": "address of another machine",
     "10.1.0.": "address of another machine",
     "tensorboard --logdir": "starts a server; telemetry/test_tensorboard.py reads the log files",
-    "how far a linear model gets": "repeats the training of the first grid guide",
     "p2pfl bench overlap": "is slow and needs root; bench/test_bench_overlap.py runs a small version",
     "--service": "installs a service on this machine; cli/test_service.py uses a fake systemd",
     "--out seen": "is slow; grid/test_auditing.py covers it",
@@ -73,7 +72,7 @@ READY_AFTER = {
     "p2pfl network invite": "The code is valid for one attempt",
 }
 # Approximate durations of the slowest pages, which start first so that none of them is left for the end.
-DURATIONS_S = {"README.md": 40, "docs/guides/grid.md": 50, "docs/guides/fits.md": 45}
+DURATIONS_S = {"README.md": 120, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
 EXIT_STATUSES = {"p2pfl doctor": 1}  # reports that only the loopback interface is up
 # Commands that run while peers are training. Any other command waits until the peers have finished.
 CONCURRENT_COMMANDS = ("p2pfl start", "p2pfl peers", "p2pfl network", "p2pfl statistics")
@@ -277,8 +276,7 @@ def _page_sequences() -> list[Sequence[str]]:
 
 
 def _marks(page: str) -> list[pytest.MarkDecorator]:
-    tier = pytest.mark.system if page in ("README.md", "docs/tutorial.md") else pytest.mark.exhaustive
-    return [tier, pytest.mark.computes, pytest.mark.waits(DURATIONS_S.get(page, 10))]
+    return [pytest.mark.computes, pytest.mark.waits(DURATIONS_S.get(page, 10))]
 
 
 def test_readme_starts_with_demo_and_test_commands() -> None:

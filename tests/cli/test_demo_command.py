@@ -184,7 +184,8 @@ def default_run(tmp_path_factory: pytest.TempPathFactory) -> DefaultRun:
     return DefaultRun(json.loads(process.stdout), process.stderr, folder, p2pfl.load_run(folder))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_collaborative_training_beats_local_only_training(default_run: DefaultRun) -> None:
     summary = default_run.summary
     assert summary["accuracy"]["mean"] >= 0.94
@@ -195,7 +196,8 @@ def test_collaborative_training_beats_local_only_training(default_run: DefaultRu
     assert summary["failures"] == {}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_summary_has_documented_keys_and_consistent_values(default_run: DefaultRun) -> None:
     assert set(default_run.summary) >= SUMMARY_KEYS
     settings = {key: default_run.summary[key] for key in ("peers", "rounds", "topology", "algorithm", "seed")}
@@ -207,7 +209,8 @@ def test_summary_has_documented_keys_and_consistent_values(default_run: DefaultR
     assert default_run.summary["accuracy"]["worst"] == min(accuracies.values())
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_progress_prints_one_line_per_round_on_stderr(default_run: DefaultRun) -> None:
     assert (
         len(
@@ -219,7 +222,8 @@ def test_progress_prints_one_line_per_round_on_stderr(default_run: DefaultRun) -
     )
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_metrics_have_one_row_per_peer_and_round(default_run: DefaultRun) -> None:
     metrics = default_run.run.metrics
     assert ",".join(metrics.columns) == METRICS_HEADER
@@ -230,7 +234,8 @@ def test_metrics_have_one_row_per_peer_and_round(default_run: DefaultRun) -> Non
     assert (metrics.sort_values("round").groupby("peer")["step"].last() == metrics.groupby("peer")["steps"].sum()).all()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_model_is_sent_once_per_edge_and_round(default_run: DefaultRun) -> None:
     edges = default_run.run.edges
     assert list(edges.columns) == ["round", "from", "to", "bytes"]
@@ -240,7 +245,8 @@ def test_model_is_sent_once_per_edge_and_round(default_run: DefaultRun) -> None:
     assert edges["bytes"].sum() == default_run.summary["bytes_received"] == default_run.summary["bytes_sent"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_partitions_are_skewed_and_cover_training_set(default_run: DefaultRun) -> None:
     partition = default_run.run.partition
     assert list(partition.columns) == ["peer", "label", "count"]
@@ -252,13 +258,15 @@ def test_partitions_are_skewed_and_cover_training_set(default_run: DefaultRun) -
     assert (counts.max(axis=1) > 2 * counts.mean(axis=1)).all()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_saved_recipe_matches_run(default_run: DefaultRun) -> None:
     recipe = default_run.run.recipe
     assert recipe == p2pfl.Recipe(alpha=0.3, min_peers=5, algorithm="gradient-tracking", lr=0.3, steps=20, rounds=60)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_saved_models_reach_accuracy_in_summary(default_run: DefaultRun) -> None:
     assert default_run.run.peers == tuple(NAMES)
     test = load_data("mnist10k").test
@@ -269,7 +277,8 @@ def test_saved_models_reach_accuracy_in_summary(default_run: DefaultRun) -> None
     assert accuracies == pytest.approx(default_run.summary["by_peer"], abs=1e-3)  # the thread count affects rounding
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_consensus_distance_matches_saved_models(default_run: DefaultRun) -> None:
     models = [default_run.run.model(name) for name in NAMES]
     stack = torch.stack([torch.cat([p.detach().reshape(-1) for p in model.parameters()]) for model in models]).double()
@@ -278,7 +287,8 @@ def test_consensus_distance_matches_saved_models(default_run: DefaultRun) -> Non
     assert default_run.summary["consensus_distance"] == pytest.approx(distance)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
+@pytest.mark.computes
 def test_all_events_are_recorded(default_run: DefaultRun) -> None:
     events = default_run.run.events
     assert sum(isinstance(event, RoundFinished) for event in events) == 300

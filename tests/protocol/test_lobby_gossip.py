@@ -31,7 +31,7 @@ def test_settings_and_classes_of_unlinked_member_reach_everyone():
     assert {agreed_schema(node).labels for node in net.nodes} == {("a", "b", "rare")}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_peers_with_incomplete_tables_pass_on_the_complete_start():
     net = large_network(40, rounds=0)
     advance(net, 3)
@@ -40,7 +40,7 @@ def test_peers_with_incomplete_tables_pass_on_the_complete_start():
     ] * 40
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_run_starts_after_lowest_seat_dies_in_lobby():
     net = large_network(16, min_peers=15)
     net[0].prepare_s = 100.0
@@ -53,7 +53,7 @@ def test_run_starts_after_lowest_seat_dies_in_lobby():
 
 
 @pytest.mark.parametrize(("has_earlier_release", "group_size"), [(False, 16), (True, 32)])
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_scales_of_all_rows_come_from_sums_in_bounded_groups(has_earlier_release, group_size):
     net = large_network(32, rounds=1)
     lobby = net[7].core._components.lobby
@@ -70,7 +70,7 @@ def test_scales_of_all_rows_come_from_sums_in_bounded_groups(has_earlier_release
 
 
 @pytest.mark.parametrize("settings", [{}, {"topology": "random-regular:k=4", "secure": True}], ids=str)
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_all_members_stop_by_the_losses_of_twelve(settings):
     net = large_network(20, rounds=30, stop_after=2, **settings)
     reporters = reporting_seats([str(index) for index in range(20)])
@@ -83,7 +83,7 @@ def test_all_members_stop_by_the_losses_of_twelve(settings):
 
 
 @pytest.mark.parametrize("arrival", [3.0, 0.0])
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_schema_without_noise_is_not_published_to_private_network(arrival):
     net, published = large_network(14, epsilon=1.0), []
     newcomer = net.add(14, at=arrival, asked={"min_peers": 14}, discovers="none")
@@ -95,7 +95,7 @@ def test_schema_without_noise_is_not_published_to_private_network(arrival):
     assert fingerprint({"min_peers": 14}) not in [message.fingerprint for message in ready if message]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_losses_are_not_published_while_an_excluded_peer_is_present():
     net = large_network(14, rounds=50, stop_after=20)
     excluded = net.add(14, discovers="first", prepare_s=100.0, seat="99")
@@ -107,7 +107,7 @@ def test_losses_are_not_published_while_an_excluded_peer_is_present():
     assert not any(report.loss for report in reports)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_secure_sum_of_totals_waits_for_a_link_whose_first_dials_fail():
     net = large_network(14, topology="complete", secure=True, totals=True, rounds=1, min_deadline_s=90.0)
     dial, pair = net.links.dial, {net[3].peer, net[4].peer}

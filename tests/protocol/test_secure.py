@@ -57,7 +57,7 @@ def drop_offers(dropped_peer: VirtualPeer, round: int) -> Callable[[VirtualPeer,
     return alter
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 @pytest.mark.parametrize("topology", ["complete", "random-regular:k=4,seed=1"])
 def test_secure_averaging_matches_plain_averaging_up_to_rounding(topology: str) -> None:
     secure, plain = (network(7, topology=topology, rounds=6, secure=secure) for secure in (True, False))
@@ -136,7 +136,7 @@ def test_corrupted_masked_share_is_detected_and_not_averaged() -> None:
     assert not any(rejection_reasons(node) for node in net.nodes[1:])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_killed_peer_pauses_sums_with_warning_and_models_stay_valid() -> None:
     net = secure_network(6, rounds=20)
     net.run_to_round(5)
@@ -166,7 +166,7 @@ def test_peers_keep_local_model_and_warn_if_too_few_senders_remain() -> None:
         assert not node.bodies or all(not served.masking for served in node.bodies.values())
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_share_masked_for_other_keys_is_rejected_by_digest() -> None:
     net = secure_network()
 
@@ -199,7 +199,7 @@ def test_run_with_unsafe_topology_does_not_start(peers: int, topology: str, prob
         assert "Choose the topology complete" in node.done.error
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_snapshots_are_served_only_to_newcomers() -> None:
     net = secure_network(5, rounds=30)
     net.run_to_round(3)
@@ -221,7 +221,7 @@ def test_snapshots_are_served_only_to_newcomers() -> None:
     assert late.rounds()[-1] == 29
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_newcomer_never_gets_locally_trained_model() -> None:
     """The loss of a peer pauses the sums, and the newcomer joins during that pause."""
     net = network(6, topology="complete", rounds=40, secure=True)
@@ -243,7 +243,7 @@ def test_newcomer_never_gets_locally_trained_model() -> None:
     assert is_local_model == [False]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_member_gets_no_snapshot_for_any_requested_round() -> None:
     net = secure_network(6, rounds=12)
     offered: list[str] = []
@@ -262,7 +262,7 @@ def test_member_gets_no_snapshot_for_any_requested_round() -> None:
     assert not offered
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 class TestRecovery:
     """Dropout recovery, which computes the sum of the remaining senders."""
 
@@ -374,7 +374,7 @@ def test_resumed_run_sends_no_shares_in_first_rounds() -> None:
         assert not rejection_reasons(node)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_rejoining_receiver_gets_no_sum_that_differs_by_one_sender() -> None:
     net = secure_network(7, rounds=30)
     net.run_to_round(6)
@@ -428,7 +428,7 @@ def test_totals_are_not_sent_if_run_starts_below_min_peers(min_peers: int) -> No
     assert sorted(shared) == (["n0", "n0", "n1", "n1", "n2", "n2"] if min_peers == 3 else [])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 @pytest.mark.parametrize("restarted", [False, True])
 def test_late_joiner_with_unreachable_member_does_not_block_sums(restarted: bool) -> None:
     net = network(6 if restarted else 5, topology="complete", rounds=60, secure=True)
@@ -449,7 +449,7 @@ def test_late_joiner_with_unreachable_member_does_not_block_sums(restarted: bool
     assert [len(node.all_mixes[-1].parties) for node in survivors] == [4, 5, 5, 5, 5, 4]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_legacy_peer_cannot_join_run_with_missing_links() -> None:
     net = secure_network(5, rounds=60)
     net.run_to_round(3)

@@ -42,7 +42,7 @@ def test_death_is_known_to_all_with_one_end_round(silent):
 
 
 @pytest.mark.parametrize("claim", ["signed", "forged witness", "unsigned", "record"])
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_one_member_cannot_have_another_declared_dead_even_without_refutation(claim):
     net = running_network(20)
     liar = net[1]
@@ -64,7 +64,7 @@ def test_one_member_cannot_have_another_declared_dead_even_without_refutation(cl
     assert not reported_dead(*net.nodes)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_member_refutes_two_witnesses_that_keep_lying():
     net = running_network(20)
     victim = stranger_to(net, net[1], net[2])
@@ -77,7 +77,7 @@ def test_member_refutes_two_witnesses_that_keep_lying():
     assert not lost_shares(net)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_death_is_noticed_if_all_but_one_linked_peer_die_too():
     net = running_network(20)
     victims = [net[4], *linked(net[4])[1:]]
@@ -87,7 +87,7 @@ def test_death_is_noticed_if_all_but_one_linked_peer_die_too():
     assert all(reported_dead(node) == {victim.name for victim in victims} for node in net.living)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_peer_that_joins_during_a_suspicion_learns_of_the_death_at_once():
     net = running_network()
     net.kill(net[4], silent=True)
@@ -97,7 +97,7 @@ def test_peer_that_joins_during_a_suspicion_learns_of_the_death_at_once():
 
 
 @pytest.mark.parametrize(("minority", "seconds"), [(1, 60), (3, 12), (9, 60)])
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_partition_heals_and_larger_side_keeps_training(minority, seconds):
     net = running_network(20, train_s=2.0)
     cut_off, majority = net.nodes[:minority], net.nodes[minority:]
@@ -118,7 +118,7 @@ def test_partition_heals_and_larger_side_keeps_training(minority, seconds):
     assert link_counts(net)[-1] <= 10
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_suspended_peer_returns_and_has_nobody_declared_dead():
     net = running_network(train_s=1.0)
     net.suspend(net[5], 20)
@@ -129,7 +129,7 @@ def test_suspended_peer_returns_and_has_nobody_declared_dead():
     assert abs(net[5].core.round - net[6].core.round) <= 1
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_second_accusation_right_after_a_refutation_is_refuted_in_time():
     net = running_network(20)
     victim = stranger_to(net, net[1], net[2])
@@ -143,7 +143,7 @@ def test_second_accusation_right_after_a_refutation_is_refuted_in_time():
     assert not reported_dead(*net.nodes)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_liar_cannot_postpone_first_round_of_distant_member():
     net = running_network(20, train_s=1.0)
     victim = stranger_to(net, net[1])
@@ -153,7 +153,7 @@ def test_liar_cannot_postpone_first_round_of_distant_member():
     assert not lost_shares(net)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_liar_cannot_backdate_a_death():
     net = running_network(20, train_s=1.0)
     victim, last_round = stranger_to(net, net[1]), net[1].core.round
@@ -165,7 +165,7 @@ def test_liar_cannot_backdate_a_death():
     assert "view mismatch" not in lost_shares(net)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.system
 def test_invented_member_without_addresses_is_declared_dead():
     net, key = running_network(), identity(1000)
     send_to_links(net, net[1], MembershipUpdate((sign_record(MemberRecord(key.peer, "50", "invented"), "test", key),)))
