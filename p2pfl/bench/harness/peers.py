@@ -62,7 +62,7 @@ def slow_loss(step_s: float) -> "Loss":
 
     def loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         if output.requires_grad:  # do not sleep during evaluation
-            time.sleep(step_s)
+            time.sleep(step_s)  # simulates computation without competing with the other peers for a core
         return torch.nn.functional.cross_entropy(output, target)
 
     return loss
