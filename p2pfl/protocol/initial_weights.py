@@ -13,12 +13,6 @@ from p2pfl.types import PeerId
 if TYPE_CHECKING:
     from p2pfl.vectors.layout import Vector
 
-PERMISSION = "--share-init (share_init=True in Python)"
-NEEDS_SAME_FILE_ERROR = (
-    "the run started from initial weights that its members have not allowed to be sent. Pass the same file with "
-    f"--init, or restart the run with {PERMISSION} on a peer that has the file."
-)
-
 
 @dataclass(frozen=True)
 class InitialWeights:

@@ -13,14 +13,19 @@ from p2pfl.errors import UsageError
 from p2pfl.events import Told, Warned
 from p2pfl.printable import printable
 from p2pfl.protocol.extension.hooks import ProtocolExtension
-from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR, PERMISSION, InitialWeights
-from p2pfl.protocol.messages import ModelReady, RunDescriptor
+from p2pfl.protocol.initial_weights import InitialWeights
+from p2pfl.protocol.messages import Join, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Emit, LoadInitialWeights
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.starting.ready_peers import with_resumed_frozen_weights
 from p2pfl.types import PeerId
 
+PERMISSION = "--share-init (share_init=True in Python)"
+NEEDS_SAME_FILE_ERROR = (
+    "the run started from initial weights that its members have not allowed to be sent. Pass the same file with "
+    f"--init, or restart the run with {PERMISSION} on a peer that has the file."
+)
 ALREADY_LOADED_ERROR = (
     "this peer's model already contains the weights of its --init file, which the run may not send without your "
     f"permission. Add {PERMISSION}, or pass a newly initialized model."
@@ -46,6 +51,13 @@ class WeightSelection(ProtocolExtension):
         if initial and not is_permitted and initial.digest == running.init:
             raise UsageError(ALREADY_LOADED_ERROR)
         return running
+
+    def model_source(self, running: RunDescriptor) -> PeerId:
+        return running.init_from
+
+    def join_refusal(self, request: Join, running: RunDescriptor) -> str:
+        # Only an earlier release sends such a request, because it cannot show that it has the initial weights.
+        return NEEDS_SAME_FILE_ERROR if running.init_private and not (request.has_init or request.round) else ""
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
         prepared, running = self._lobby.prepared, self._lobby.running

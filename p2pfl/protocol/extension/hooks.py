@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Literal, TypeAlias
 
-from p2pfl.protocol.messages import ModelReady, RunDescriptor
+from p2pfl.protocol.messages import Join, ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Effect, Mixed
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
@@ -34,6 +34,14 @@ class ProtocolExtension:
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
         """Return a run that this peer starts with the extension's fields filled in, or raise `UsageError`."""
         return running
+
+    def model_source(self, running: RunDescriptor) -> PeerId:
+        """Return the member whose model replaces all others at the start of the run, or an empty string."""
+        return ""
+
+    def join_refusal(self, request: Join, running: RunDescriptor) -> str:
+        """Return why the run cannot admit a newcomer whose earlier release lacks the extension, or an empty string."""
+        return ""
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
         """Return effects, and whether the peer may leave the lobby. `members` is None if it joins the run late."""

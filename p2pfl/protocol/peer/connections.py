@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from p2pfl.errors import ProtocolError
 from p2pfl.events import Warned
 from p2pfl.protocol.frozen_weights import old_release_warning
-from p2pfl.protocol.initial_weights import NEEDS_SAME_FILE_ERROR
 from p2pfl.protocol.membership.dissemination import MembershipChanges
 from p2pfl.protocol.membership.handshake import HelloAccepted
 from p2pfl.protocol.messages import (
@@ -212,9 +211,9 @@ def handle_join_request(components: PeerComponents, peer: PeerId, request: Join)
         # The newcomer runs release 0.1.0, so it cannot know this run's schema or neighbor assignment. That release
         # prints only the reason code.
         return messenger.send(peer, RejectionNotice("no common version"))
-    if run is not None and run.init_private and not (request.has_init or request.round):
-        # Only an earlier release sends this request, because it cannot show that it has the initial weights.
-        text = f"{member.name} cannot join with its earlier release of p2pfl: {NEEDS_SAME_FILE_ERROR}"
+    refusals = () if run is None else (extension.join_refusal(request, run) for extension in components.extensions)
+    if refusal := next(filter(None, refusals), ""):
+        text = f"{member.name} cannot join with its earlier release of p2pfl: {refusal}"
         return [*lifecycle.warnings.warn(text), *messenger.send(peer, RejectionNotice("no common version"))]
     if member.state in ("dead", "left"):
         # Only the peer itself can refute this state. It then repeats its request.

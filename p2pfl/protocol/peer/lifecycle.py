@@ -199,7 +199,7 @@ class Lifecycle:
         if prepared.layout != running.layout:
             self._barrier.clear()
             return self._become_observer(prepared, running)
-        cannot_join_later = prepared.rules.totals or running.init_from == self._id  # a one-time sum, or its own weights
+        cannot_join_later = prepared.rules.totals or self._model_source() == self._id  # a one-time sum, or its model
         is_undecided = self.state == "lobby" and not is_initial_member
         if cannot_join_later and is_undecided and self._barrier.should_wait_for_start(now):
             return []  # wait until this peer's membership is certain
@@ -219,6 +219,12 @@ class Lifecycle:
         effects += self._create_rounds(prepared, running, now, can_start=can_start)
         requests, self._early_requests = self._early_requests, {}
         return effects + [e for peer, request in requests.items() for e in self.handle_snapshot_request(peer, request)]
+
+    def _model_source(self) -> PeerId:
+        """Return the member whose model replaces all others at the start of the run, or an empty string."""
+        if (running := self._lobby.running) is None:
+            return ""
+        return next(filter(None, (extension.model_source(running) for extension in self._extensions)), "")
 
     def _create_rounds(
         self, prepared: Prepared, running: RunDescriptor, now: float, *, can_start: bool
@@ -249,7 +255,7 @@ class Lifecycle:
             return [*dropped, Emit(Warned(peer=self._id, text=text)), *self.leave("rounds")]
         self.state = "joining"
         state: list[Effect] = [Emit(StateChanged(peer=self._id, state="joining", round=running.start))]
-        if prepared.frozen.digest != running.frozen and not running.init_from:
+        if prepared.frozen.digest != running.frozen and not self._model_source():
             state.append(Emit(Warned(peer=self._id, text=FROZEN_MISMATCH_WARNING)))
         return dropped + state + (self._request_first_round(now) if me.since is None else self._request_snapshot(now))
 
@@ -302,7 +308,7 @@ class Lifecycle:
         if self.rounds is not None:
             self.rounds.round = since  # offers for earlier rounds do not apply to this peer
         self._layer.overlay.invalidate()
-        return self._joiner.request_snapshot(since, now)
+        return self._joiner.request_snapshot(since, self._model_source(), now)
 
     def _retry_join(self, now: float) -> list[Effect]:
         error = self._joiner.timeout_error(now)

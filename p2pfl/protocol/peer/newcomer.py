@@ -84,8 +84,12 @@ class RunJoiner:
         all_failed = self._introducer.unreachable_peers.issuperset(missing)
         return missing if all_failed or now >= self._connect_deadline else None
 
-    def request_snapshot(self, first_round: int, now: float) -> list[Effect]:
-        """Ask a member for a snapshot of the model with which the granted first round starts."""
+    def request_snapshot(self, first_round: int, source: PeerId, now: float) -> list[Effect]:
+        """Ask a member for the model with which the granted first round starts.
+
+        Args:
+            source: The member that supplies the run's first model, or an empty string.
+        """
         prepared, running = self._lobby.prepared, self._lobby.running
         # At the start of a run, it is unknown which members already have the model, so retry quickly.
         retry_s = FAST_RETRY_S if running is not None and first_round == running.start else self._retry_s
@@ -93,8 +97,8 @@ class RunJoiner:
         if prepared is not None and prepared.rules.secure and first_round:
             self.contact = choose_snapshot_sender(self._table.me.peer, first_round, self._table.view)
             candidates = [peer for peer in candidates if peer == self.contact]
-        if running is not None and first_round == running.start:  # at first, only the owner has the initial weights
-            candidates.sort(key=lambda peer: peer != running.init_from)
+        if running is not None and first_round == running.start:  # at first, only the source has the model
+            candidates.sort(key=lambda peer: peer != source)
         if self._table.is_large and len(candidates) == 1 and not self._has_waited_for_links:
             # Otherwise, the member whose address all newcomers were given would upload all their models.
             self._has_waited_for_links, self.retry_at = True, now + FAST_RETRY_S
