@@ -217,15 +217,15 @@ class _PeerStart:
         from p2pfl.telemetry.run_folder.folder import RunFolder
 
         options, builder, data = self._options, self._builder, self._options.data
-        init, share_init = options.extensions.get("init"), options.extensions.get("share_init", False)
         folder_name = "-".join(safe_file_name(text) for text in (self._network, options.run_name, self._name) if text)
         folder = options.out or Path("runs", folder_name)
         has_checkpoint = not self._is_new_run and any(folder.glob("checkpoints/*"))
         recipe = build_network_recipe(options.settings)
-        if not (has_checkpoint or init or recipe.privacy):  # with differential privacy, images have a fixed shape
+        checkpoint = RunFolder(folder).checkpoint_file(file_stem(self._name)) if has_checkpoint else None
+        builder.continue_from(EarlierModel.read(checkpoint))
+        has_model = any(extension.supply_model(builder, checkpoint) for extension in self._extensions)
+        if not (has_checkpoint or has_model or recipe.privacy):  # with differential privacy, images have a fixed shape
             check_default_model({**options.settings, **builder.options, "data": data})
-        checkpoint = RunFolder(folder).checkpoint_file(file_stem(self._name))
-        builder.continue_from(EarlierModel.read(checkpoint if has_checkpoint else None, init, share_init))
         with suggest_table_options(data, builder.options):
             with self._console.status(f"reading {builder.data} …"):
                 builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
@@ -256,7 +256,7 @@ class _PeerStart:
             int(without_auto(settings).get("rounds", SETTINGS["rounds"].default)),
             "" if options.peer and min_peers <= 2 else command_to_join,  # a peer with an address is not the first one
             encrypted=not self._insecure_warning,
-            min_peers=1 if options.extensions.get("hold") else min_peers,  # a held run waits for its opener instead
+            min_peers=1 if any(extension.decides_start for extension in self._extensions) else min_peers,
         )
 
     def _create_peer(self, sinks: tuple[Sink, ...]) -> "Peer":

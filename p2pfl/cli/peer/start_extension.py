@@ -10,12 +10,15 @@ from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
+    from p2pfl.learning.training.learner_builder import LearnerBuilder
     from p2pfl.live.peer import Peer
     from p2pfl.live.result import Result
 
 
 class CommandExtension:
     """The base class of an extension's `command.py`. Every hook is optional, and they are called in this order."""
+
+    decides_start = False  # whether the extension, rather than the number of peers, decides when the run starts
 
     # These are set once the peer has been created.
     peer: "Peer"
@@ -28,6 +31,10 @@ class CommandExtension:
 
     def check(self) -> None:
         """Raise `UsageError` for invalid options, before any key or data is read."""
+
+    def supply_model(self, builder: "LearnerBuilder", checkpoint: Path | None) -> bool:
+        """Give the builder a saved model to start from before the data is read, and return whether there is one."""
+        return False
 
     def run_instead(self) -> bool:
         """Do the command's work without running the peer if the options ask for that, and return whether they do."""

@@ -47,11 +47,12 @@ class HeldRun(CommandExtension):
     """The command part of held runs."""
 
     def check(self) -> None:
-        if self.options.extensions["hold"] and self.options.part and parse_peer_part(self.options.part) == (0, 0):
+        self.decides_start = self.options.extensions["hold"]
+        if self.decides_start and self.options.part and parse_peer_part(self.options.part) == (0, 0):
             raise UsageError("with --hold, --part auto needs the number of partitions. Pass it as in --part auto/30.")
 
     async def run_beside(self, report: Callable[[str], None]) -> None:
-        if self.options.extensions["hold"]:
+        if self.decides_start:
             await take_orders({"start": self.peer.start_run, "end": self.peer.end_run}, self.folder, report)
 
 

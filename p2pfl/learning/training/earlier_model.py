@@ -28,7 +28,7 @@ class EarlierModel:
     may_share: bool
 
     @classmethod
-    def read(cls, checkpoint: Path | None, init: Path | None, share_init: bool) -> "EarlierModel | None":
+    def read(cls, checkpoint: Path | None, init: Path | None = None, share_init: bool = False) -> "EarlierModel | None":
         """Describe the checkpoint, or else `init`. The result is None if there is neither, or for plain weights."""
         if (file := checkpoint or init) is not None:
             with suppress(ModelError):  # a damaged file is reported when its weights are read
