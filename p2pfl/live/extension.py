@@ -9,7 +9,6 @@ from p2pfl.budget.gate import ReleaseGate
 from p2pfl.events import RoundFinished, RunEvent
 from p2pfl.learning.learner import Learner
 from p2pfl.live.access.credentials import NetworkAccess
-from p2pfl.live.driver.computation import ShareForger
 from p2pfl.live.driver.driver import PeerDriver, RunOutcome
 from p2pfl.live.driver.event_reporter import RunCounters
 from p2pfl.live.monitors.isolation_monitor import IsolationMonitor
@@ -83,12 +82,10 @@ class RunState:
     counters: RunCounters = field(init=False)
     extensions: dict[str, LiveExtension] = field(default_factory=dict)  # by folder name
     core: PeerCore | None = None  # set once the peer is listening
-    recipe: NetworkRecipe | None = None  # this and the next four fields are set when the learner is built
+    recipe: NetworkRecipe | None = None  # this and the next three fields are set when the learner is built
     settings: dict[str, Setting] = field(default_factory=dict)
     schema: str = ""  # the agreed schema of the model's inputs and outputs
     gate: ReleaseGate | None = None  # None unless releases are recorded
-    has_rare_class: bool = False
-    forger: ShareForger | None = None
     member_snapshot: tuple[MemberRecord, ...] = ()  # a copy for the gate, which runs in other threads
     best: BestRound | None = None  # by this peer's own validation data
     result: Result | None = None

@@ -62,7 +62,6 @@ from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.protocol.starting.lobby import LobbyConfig
 from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.from_settings import custom_code_flags, peer_settings_error
-from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.runtime.tasks import run_uncancelable
 from p2pfl.telemetry.run_folder.writer import tee
 from p2pfl.telemetry.version import installed_version
@@ -126,7 +125,6 @@ class LivePeerRun:
                 builder.build,
                 builder.mask_scales,
                 lambda: state.gate,
-                lambda: state.forger,
                 lambda: self._threads,
                 builder.defer_error,
                 builder.release_weights,
@@ -315,10 +313,6 @@ class LivePeerRun:
             extension.on_event(event)
         if isinstance(event, RoundFinished):
             self.state.history.append(event)
-            metrics = {"round": event.round, "test_accuracy": event.test_accuracy, "test_loss": event.test_loss}
-            candidate = BestRound.of({**metrics, **event.metrics})
-            if candidate is not None and candidate.beats(self.state.best, by_loss=self.state.has_rare_class):
-                self.state.best = candidate
         elif isinstance(event, StateChanged):
             self._activity = event.state
         elif isinstance(event, ViewTaken) and self._available_threads:

@@ -5,10 +5,8 @@ from dataclasses import replace
 
 from p2pfl.errors import SchemaMismatch, UsageError
 from p2pfl.events import CHECK_DATA, Told
-from p2pfl.learning.decision import class_counts, rare_classes
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.learner_builder import LearnerBuilder
-from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.driver.data_messages import DataMessageLogger
 from p2pfl.live.driver.learner_setup import HasSchema
 from p2pfl.live.driver.scale_sum import masked_column_sums
@@ -66,10 +64,6 @@ class RunBuilder:
         if prepared.request_fingerprint and prepared.effective_settings:
             settings, self._is_auto = prepared.effective_settings, self._is_auto or is_auto(settings.get("model"))
         recorder.add_own_rows(learner)
-        if isinstance(learner, TorchLearner) and learner.training_examples is not None:
-            run.has_rare_class = bool(rare_classes(class_counts(learner.training_examples)))
-        if peer.checkpoint is not None and peer.output.files is not None:
-            run.best = peer.output.files.best_round_before(peer.checkpoint.round, by_loss=run.has_rare_class)
         run.schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._stored_network:
             column_scales.store_scales(self._stored_network, model.scales(effect.summed_columns))

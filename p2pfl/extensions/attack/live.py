@@ -86,7 +86,8 @@ class AttackMode(LiveExtension):
         assert run.recipe is not None
         assert prepared.averaging is not None
         with device_lock(learner):
-            run.forger = _make_attacker(self._spec, run.recipe, learner, prepared.averaging, run.config.training.seat)
+            attacker = _make_attacker(self._spec, run.recipe, learner, prepared.averaging, run.config.training.seat)
+        run.driver.forge_shares(attacker)
         return prepared
 
 

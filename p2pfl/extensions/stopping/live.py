@@ -1,15 +1,20 @@
-"""Makes the best round of a run with `stop_after` the final model, and keeps it in the checkpoints."""
+"""Tracks a live peer's best round. With `stop_after`, makes it the final model and keeps it in the checkpoints."""
 
 from dataclasses import replace
 
 from msgspec import structs
 
+from p2pfl.events import RoundFinished, RunEvent
 from p2pfl.extensions.stopping.protocol import StoppingExtension
+from p2pfl.learning.decision import class_counts, rare_classes
+from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.converged import pack_selection
+from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.live.extension import LiveExtension
 from p2pfl.live.result import Result
 from p2pfl.optimization.stopping import StoppingRule
 from p2pfl.protocol.peer.core import PeerCore
+from p2pfl.protocol.prepared import Prepared
 from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.vectors.layout import Vector
@@ -19,6 +24,7 @@ class BestRoundKeeper(LiveExtension):
     """The live part of stopping."""
 
     _protocol: StoppingExtension | None = None
+    _has_rare_class = False
 
     @property
     def _rule(self) -> StoppingRule[Vector] | None:
@@ -26,6 +32,21 @@ class BestRoundKeeper(LiveExtension):
 
     def attach(self, core: PeerCore) -> None:
         self._protocol = core.attach(StoppingExtension)
+
+    def on_learner_built(self, prepared: Prepared, learner: Learner) -> Prepared:
+        checkpoint, files = self.run.config.checkpoint, self.run.config.output.files
+        if isinstance(learner, TorchLearner) and learner.training_examples is not None:
+            self._has_rare_class = bool(rare_classes(class_counts(learner.training_examples)))
+        if checkpoint is not None and files is not None:
+            self.run.best = files.best_round_before(checkpoint.round, by_loss=self._has_rare_class)
+        return prepared
+
+    def on_event(self, event: RunEvent) -> None:
+        if isinstance(event, RoundFinished):
+            metrics = {"round": event.round, "test_accuracy": event.test_accuracy, "test_loss": event.test_loss}
+            candidate = BestRound.of({**metrics, **event.metrics})
+            if candidate is not None and candidate.beats(self.run.best, by_loss=self._has_rare_class):
+                self.run.best = candidate
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:
         rule, metadata, average = self._rule, saved.metadata, self.run.driver.moving_average

@@ -76,7 +76,6 @@ class WorkerHooks:
     prepare: Callable[[Prepare], tuple[Prepared, Learner]]  # builds the model and loads the data for a recipe
     add_scales: Callable[[MaskScales], ScalesMasked] = empty_contribution  # computes the masked column statistics
     releases: Callable[[], ReleaseGate | None] = lambda: None  # returns the release gate, or None if there is none
-    forger: Callable[[], ShareForger | None] = lambda: None  # returns None for an honest peer
     threads: Callable[[], int] = lambda: 0  # returns the next round's thread count, 0 for PyTorch's default
     defer: Callable[[Prepare, UsageError], PrepareDeferred | None] = lambda *_: None  # None if a build error is final
     release_init: Callable[[LoadInitialWeights], None] = lambda effect: None  # passes the weights through the gate
@@ -122,6 +121,7 @@ class ComputeWorker:
         self.algorithm_state: State | None = None
         self.row_sum: float | None = None
         self.moving_average: MovingAverage | None = None  # set if the run keeps its best round
+        self.forger: ShareForger | None = None  # None for an honest peer
         self._cannot_save_state = False  # set after warning that the learner's state cannot be saved
 
     @property
@@ -264,7 +264,7 @@ class ComputeWorker:
         Args:
             result: The statistics of the training steps that are new in this share.
         """
-        averaging, releases, forger, body = self.averaging, self._hooks.releases(), self._hooks.forger(), share.body
+        averaging, releases, forger, body = self.averaging, self._hooks.releases(), self.forger, share.body
         if forger is not None:
             body = forger.forge_share(effect.round, averaging.shared.extract(effect.vector), share.local_values)
         recorded = (
@@ -313,8 +313,7 @@ class ComputeWorker:
 
         def work() -> Mixed:
             start_time = time.perf_counter()
-            forger = self._hooks.forger()
-            if forger is not None:
+            if (forger := self.forger) is not None:
                 forger.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]

@@ -20,7 +20,7 @@ from p2pfl.events import Sink
 from p2pfl.learning.learner import Learner
 from p2pfl.learning.training.converged import MovingAverage
 from p2pfl.live.driver.checkpoint_writer import CheckpointWriter
-from p2pfl.live.driver.computation import ComputeWorker, WorkerHooks
+from p2pfl.live.driver.computation import ComputeWorker, ShareForger, WorkerHooks
 from p2pfl.live.driver.control_links import Clearance, ControlLinks
 from p2pfl.live.driver.event_reporter import EventReporter
 from p2pfl.live.driver.model_transfer import ModelTransfer
@@ -355,6 +355,10 @@ class PeerDriver:
     def moving_average(self) -> MovingAverage | None:
         """The moving average of the peer's model, or None unless the run has `stop_after`."""
         return self._worker.moving_average
+
+    def forge_shares(self, forger: ShareForger) -> None:
+        """Send the forger's models instead of the trained ones. Call this while the learner is built."""
+        self._worker.forger = forger
 
     def known_addresses(self, peer: PeerId) -> list[str]:
         """Return the addresses at which this peer has successfully connected to another peer."""
