@@ -68,7 +68,7 @@ LAYERS = {
     "schedules": 8,
     "": 8,  # the package itself, which imports the public names lazily
 }
-EXTENSION_LAYERS = {"protocol": 2, "command": 7}  # by the name of a module in an extension's folder
+EXTENSION_LAYERS = {"protocol": 2, "monitor": 2, "command": 7}  # by the name of a module in an extension's folder
 SIBLINGS = {"live", "simulation"}
 MAX_PURE_LAYER = 2  # layers up to this one do no I/O, and receive time and randomness as arguments
 IMPURE_MODULES = {
@@ -350,6 +350,10 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         "data.sources": {"load"},
         "data.tables": {"column", "declared_preprocessing", "numbers", "specification"},
         "data.text": {"encoding", "vocabulary"},
+        "extensions.attack": set(),
+        "extensions.classroom": {"live", "protocol", "scores"},
+        "extensions.initial_weights": {"live", "protocol"},
+        "extensions.stopping": {"live", "protocol"},
         "learning.models": {"named", "next_word", "pretrained"},
         **{folder: set() for folder in ("analysis", "audit", "bench", "desk", "fits", "grid", "page", "relay")},
     }

@@ -1,6 +1,6 @@
 """Finds the extensions, which are the folders in `p2pfl/extensions`, and imports their parts when they are used.
 
-An extension's `__init__.py` declares `OPTIONS`. It sets `IS_ALWAYS_USED` if it also acts without any of them.
+An extension's `__init__.py` declares `OPTIONS`. Its `ALWAYS_USED` lists the parts that also act without any of them.
 """
 
 import pkgutil
@@ -45,6 +45,6 @@ def load_extensions(part: Literal["live", "command"], options: Mapping[str, Any]
     return {
         name: import_module(path).EXTENSION
         for name, module in _declarations().items()
-        if getattr(module, "IS_ALWAYS_USED", False) or any(options[o.name] != o.default for o in module.OPTIONS)
+        if part in getattr(module, "ALWAYS_USED", ()) or any(options[o.name] != o.default for o in module.OPTIONS)
         if find_spec(path := f"{module.__name__}.{part}")
     }

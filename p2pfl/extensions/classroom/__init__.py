@@ -3,7 +3,7 @@
 from p2pfl.recipe.extensions import ExtensionOption
 from p2pfl.recipe.settings import NETWORK, OUTPUT
 
-IS_ALWAYS_USED = True  # any other member may hold the run or share its scores
+ALWAYS_USED = ("live",)  # any other member may hold the run or share its scores
 OPTIONS = (
     ExtensionOption(
         "hold",

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from p2pfl.recipe.extensions import ExtensionOption
 
-IS_ALWAYS_USED = True  # the peer that starts the run selects the weights, whichever member has them
+ALWAYS_USED = ("live",)  # the peer that starts the run selects the weights, whichever member has them
 OPTIONS = (
     ExtensionOption(
         "init",

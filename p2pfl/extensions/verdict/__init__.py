@@ -5,7 +5,7 @@ from typing import Literal
 from p2pfl.recipe.extensions import ExtensionOption
 from p2pfl.recipe.settings import OUTPUT
 
-IS_ALWAYS_USED = True
+ALWAYS_USED = ("live", "command")  # every run ends with a verdict, and any member may request `personalize`
 OPTIONS = (
     ExtensionOption(
         "alone",
