@@ -23,6 +23,7 @@ EXPECTED = {  # expected payload kinds, so that an empty recording cannot pass
 }
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.waits(2)
 @pytest.mark.parametrize("kill", [False, True], ids=["finished", "killed"])
 @pytest.mark.parametrize("kind", EXPECTED)

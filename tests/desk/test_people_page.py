@@ -34,6 +34,7 @@ def people_tab_url(live: Live, process: LiveProcess) -> str:
     return re.search(r"http://\S+", "\n".join(process.out + process.err))[0] + "#desk/people"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(15)
 def test_member_joins_by_code_and_is_then_banned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from playwright.sync_api import expect

@@ -108,6 +108,7 @@ def test_owner_publishes_updates_and_withdraws_dataset(page: "Page", patients: P
     assert read_published_datasets() == {}
 
 
+@pytest.mark.exhaustive
 def test_wizard_reports_invalid_path_and_retains_draft_across_tabs(page: "Page", patients: Path) -> None:
     from playwright.sync_api import expect
 

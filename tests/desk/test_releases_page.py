@@ -54,6 +54,7 @@ def owners(tmp_path, monkeypatch):
         yield machines
 
 
+@pytest.mark.exhaustive
 def test_release_log_shows_releases_denials_and_budget_controls(browser, owners, tmp_path, monkeypatch):
     from playwright.sync_api import expect
 

@@ -425,6 +425,7 @@ class TestHosts:
             assert mentions(report["findings"][0]["text"], "other machines respond", "blocks multicast")
             assert status == 1
 
+    @pytest.mark.exhaustive
     def test_interface_without_multicast_is_detected(self) -> None:
         with lan_with_member() as (local, _, _):
             local.run("ip", "link", "set", "eth0", "multicast", "off")
@@ -432,6 +433,7 @@ class TestHosts:
             assert ("no multicast", "eth0") in problems(report)
             assert status == 1
 
+    @pytest.mark.exhaustive
     def test_firewall_is_detected(self) -> None:
         with lan_with_member() as (local, remote, _):
             remote.run("nft", "add table inet wall")
@@ -444,6 +446,7 @@ class TestHosts:
             assert (code, place.rpartition(":")[2]) == ("firewall", "7470")
             assert status == 1
 
+    @pytest.mark.exhaustive
     def test_announced_port_without_listener_is_detected(self) -> None:
         token = create_network("home").key.token
         with lan(2) as (local, remote):
@@ -472,6 +475,7 @@ class TestHosts:
             assert status == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.namespaces
 @pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
 def test_nat_and_proxy_are_named_across_sites() -> None:

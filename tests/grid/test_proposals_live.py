@@ -72,6 +72,7 @@ def read_release_log(live: Live, key: str = "releases") -> list[dict[str, object
     return entries
 
 
+@pytest.mark.exhaustive
 @pytest.mark.computes
 @pytest.mark.waits(35)
 def test_owners_train_proposed_model_without_leaking_samples(

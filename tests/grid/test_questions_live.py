@@ -22,6 +22,7 @@ def rows(name: str) -> np.ndarray:
     return np.stack([rng.integers(18, 100, OWNERS[name]), rng.integers(0, 2, OWNERS[name])], axis=1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(10)
 def test_three_owners_answer_and_locked_owner_is_excluded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     policy_file = tmp_path / "policy.toml"

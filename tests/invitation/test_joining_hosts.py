@@ -110,6 +110,7 @@ def test_second_machine_joins_by_code_within_30_s_and_trains(first: Live, second
     assert joined_s < MAX_JOIN_S
 
 
+@pytest.mark.exhaustive
 def test_joining_by_peer_address_works_without_multicast(first: Live, second: Live) -> None:
     with lan(2) as (inviting_host, joining_host):
         for host in (inviting_host, joining_host):
@@ -140,6 +141,7 @@ def test_joining_works_with_only_link_local_ipv6(first: Live, second: Live) -> N
         assert invite.logged("bob", f"'{first.network}'", "has joined")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
 def test_site_behind_proxy_joins_by_line_and_invites_next_site(first: Live, second: Live, tmp_path: Path) -> None:
     def wait_for_line(machine: Live, invite: LiveProcess) -> str:

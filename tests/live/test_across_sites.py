@@ -126,6 +126,7 @@ def test_three_hospitals_train_as_in_guide(net: Internet, reader: Reader, in_con
     assert not [path for path in files if PROXY_PASSWORD.encode() in path.read_bytes()]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(20)
 def test_second_forwarding_member_takes_over_as_in_guide(net: Internet, reader: Reader) -> None:
     def wait_for_models(count: int, within_s: float) -> None:

@@ -56,6 +56,7 @@ def start(live: Live, name: str, part: int, package: Path | None, *extra_flags: 
     return live.start(name, "--data", "mnist10k", "--part", f"{part}/3", *flags, *extra_flags, package=package)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("first", ["earlier", "current"])
 def test_frozen_parameters_are_sent_to_earlier_release(live: Live, earlier: Path, first: str) -> None:
     packages = (earlier, None) if first == "earlier" else (None, earlier)
@@ -88,6 +89,7 @@ def test_initial_weights_are_used_unless_earlier_release_starts_run(live: Live, 
         assert all(torch.allclose(model[key], state[key], atol=1e-3) for key in state) == (first == "current")
 
 
+@pytest.mark.exhaustive
 def test_run_omitting_frozen_parameters_excludes_earlier_release(live: Live, earlier: Path) -> None:
     peers = [start(live, name, part, None, "--rounds", "0") for part, name in enumerate("ab", 1)]
     live.wait_until("both peers are training", lambda: all(peer.output_contains("round 3") for peer in peers))

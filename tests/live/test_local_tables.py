@@ -163,6 +163,7 @@ def test_python_api_accepts_table_reading_options(tmp_path: Path) -> None:
     assert {result.model[-1].in_features for result in network.run().values()} == {2}
 
 
+@pytest.mark.exhaustive
 def test_scale_sum_is_not_repeated_after_rows_change(live: Live, tmp_path: Path) -> None:
     """The difference between the two sums would reveal the changed rows."""
     files = [write_patients(tmp_path / f"{name}.csv", "age,bp", "low high", (30, 71), ord(name)) for name in "abc"]

@@ -195,6 +195,7 @@ def test_stopped_network_resumes_from_latest_round(live: Live, first_to_stop: st
         assert new.find_events("RoundFinished")[0]["test_loss"] < old.find_events("RoundFinished")[0]["test_loss"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("topology", ["one-peer-exponential", "random-matching"])
 def test_time_varying_topology_survives_kill_mid_round(live: Live, topology: str) -> None:
     """Covers fault 1 in tests/README.md for topologies whose neighbors change every round."""
@@ -220,6 +221,7 @@ def test_time_varying_topology_survives_kill_mid_round(live: Live, topology: str
     assert len({other.find_events("ViewTaken")[1]["round"] for other in others}) == 1
 
 
+@pytest.mark.exhaustive
 def test_model_traffic_scales_with_edges_and_control_traffic_is_small(live: Live) -> None:
     settings: dict[str, Any] = {"rounds": 10, "steps": 1, "step_s": 0.05, "ballast": 250_000, "min_deadline_s": 20.0}
     ring = start_peers(live, "abcd", network=f"{live.network}-ring", **settings)

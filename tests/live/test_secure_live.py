@@ -111,6 +111,7 @@ def test_recovery_drops_only_killed_peer_from_secure_sums(live: Live) -> None:
     assert max(final_losses) - min(final_losses) < 1e-6  # the five remaining peers all compute the same average
 
 
+@pytest.mark.exhaustive
 def test_secure_run_with_noise_reports_privacy_spent(live: Live) -> None:
     flags = ["--topology", "complete", "--min-peers", "4", "--rounds", "2", "--secure", "--steps", "3"]
     flags += ["--batch-size", "64", "--epsilon", "3", "--delta", "1e-4"]

@@ -80,6 +80,7 @@ def test_every_peer_of_killed_process_is_reported_dead():
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.waits(20)
 def test_peers_remain_members_while_suspended_but_not_once_killed():
     listening, messages = {}, []

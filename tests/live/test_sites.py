@@ -14,6 +14,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_two_sites_split_when_tunnel_is_cut_and_merge_when_restored(live: Live) -> None:
     settings = {"min_peers": 4, "rounds": 0, "steps": 1, "step_s": 0.1, "topology": "ring"}
     with lan(4) as hosts, tunnel(hosts[:2], hosts[2:]) as site_tunnel:

@@ -90,6 +90,7 @@ def test_outgoing_requests_use_only_selected_interface() -> None:
         assert ROUTER in arp_targets(local)  # confirms that the packet count check can fail
 
 
+@pytest.mark.exhaustive
 def test_discovery_responds_only_on_selected_interface() -> None:
     with two_networks() as (local, remote):
         mac_address = local.run("cat", "/sys/class/net/eth1/address").strip()
@@ -121,6 +122,7 @@ def store_known_peer(live: Live, subnet_address: str, *user_provided: str) -> No
     path.write_text(json.dumps([{**known, "given": user_provided} if user_provided else known]))
 
 
+@pytest.mark.exhaustive
 def test_stored_addresses_are_dialed_only_if_local_or_user_provided(
     tmp_path: Path,
 ) -> None:

@@ -130,6 +130,7 @@ def test_untrusted_strings_are_rendered_as_text_in_every_view(browser: "Browser"
             assert "ring (1 seed)" in page.locator(".charts").inner_text()
 
 
+@pytest.mark.exhaustive
 def test_controls_are_keyboard_accessible_and_labeled(browser: "Browser") -> None:
     with serve_page(SingleRunSite(demo_view())) as address, open_tab(browser, viewport=PHONE_VIEWPORT) as page:
         page.goto(address)
@@ -170,6 +171,7 @@ def tab_to(page: "Page", name: str) -> None:
     raise AssertionError(f"pressing Tab never focuses {name!r}")
 
 
+@pytest.mark.exhaustive
 def test_large_run_uses_little_browser_memory(browser: "Browser") -> None:
     with serve_page(SingleRunSite(synthetic_run(1000, 100))) as address, open_tab(browser) as page:
         page.goto(address)

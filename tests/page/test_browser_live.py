@@ -44,6 +44,7 @@ def peer_row(page: "Page", name: str) -> "Locator":
     return page.get_by_role("region", name="Table of peers").get_by_role("row", name=name)
 
 
+@pytest.mark.exhaustive
 def test_killed_peer_is_reported_on_its_page_and_offline_on_others(browser: "Browser", live: Live) -> None:
     from playwright.sync_api import expect
 

@@ -60,6 +60,7 @@ def download_export(page: "Page", subject: str, file_type: str) -> bytes:
     return Path(download.value.path()).read_bytes()
 
 
+@pytest.mark.exhaustive
 def test_chart_label_has_last_values_and_exports_match_chart(page: "Page", view: RunView) -> None:
     add_training_rows(view, ["alice", FORMULA], rounds=4)
     chart = page.get_by_role("img", name="Accuracy of the peers' models")
@@ -159,6 +160,7 @@ def test_time_breakdown_attributes_waiting_to_uneven_training_times(page: "Page"
     page.locator("#times").get_by_text(summary).wait_for()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("overlap", [False, True])
 def test_accuracy_description_explains_overlap(browser: "Browser", overlap: bool) -> None:
     view = RunView("demo", title="demo", state="finished", settings={"overlap": overlap})

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+import pytest
 
 from p2pfl.page.guard import to_viewer_url
 from p2pfl.page.runs.run_view import RunView
@@ -113,6 +114,7 @@ SUMMARY_CASES = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_summary_describes_progress_and_gains(browser: "Browser") -> None:
     updates = [msgspec.to_builtins(view.changes_since()[0], str_keys=True) for view, _ in SUMMARY_CASES]
     with open_run_page(browser, make_view()) as page:
@@ -132,6 +134,7 @@ def test_summary_describes_progress_and_gains(browser: "Browser") -> None:
         assert set(sentences) <= {sentence.replace("\xa0", " ") for sentence in summary}
 
 
+@pytest.mark.exhaustive
 def test_arrow_keys_select_and_describe_peers(browser: "Browser") -> None:
     from playwright.sync_api import expect
 
@@ -168,6 +171,7 @@ def test_playback_shows_selected_round_and_returns_to_latest(browser: "Browser")
         page.get_by_text("Round 4 of 4").first.wait_for()
 
 
+@pytest.mark.exhaustive
 def test_playback_shows_final_result_at_last_round(browser: "Browser") -> None:
     with open_run_page(browser, make_view(3, state="finished")) as page:
         rounds = page.get_by_role("slider", name="Round")

@@ -150,6 +150,7 @@ def members(
     return tuple(created)
 
 
+@pytest.mark.exhaustive
 def test_average_survives_relay_crash_and_repeated_commands(relay: Relay, members: tuple[Member, ...]) -> None:
     alice, bob, carol = members
     assert [member.advance(relay)["done"] for member in (alice, alice, bob)] == [False, False, False]

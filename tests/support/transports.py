@@ -122,7 +122,6 @@ def run(scenario: Coroutine[Any, Any, None], timeout_s: float = 20) -> None:
     gc.freeze()  # scanning older objects would take longer than most scenarios
     asyncio.run(run_and_check())
     gc.collect()  # unclosed resources emit warnings now, which pytest treats as errors
-    gc.unfreeze()
 
 
 def random_bytes(size: int) -> bytes:
