@@ -44,8 +44,8 @@ class LiveExtension:
     def on_event(self, event: RunEvent) -> None:
         """Observe an event of the run, such as `RoundFinished`, on the event loop."""
 
-    def on_learner_built(self, prepared: Prepared, learner: Learner) -> Prepared:
-        """Return the description of a newly built model. Called in the worker thread."""
+    def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
+        """Return the description of a newly built model, or raise `UsageError`. Called in the worker thread."""
         return prepared
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:

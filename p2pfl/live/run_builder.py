@@ -63,16 +63,17 @@ class RunBuilder:
         )
         if prepared.request_fingerprint and prepared.effective_settings:
             settings, self._is_auto = prepared.effective_settings, self._is_auto or is_auto(settings.get("model"))
+        recipe = build_network_recipe(settings)
+        for extension in run.extensions.values():  # first, so that nothing is stored if an extension refuses the model
+            prepared = extension.on_learner_built(prepared, learner, recipe)
         recorder.add_own_rows(learner)
         run.schema = prepared.local_schema.common.decode() if prepared.local_schema is not None else ""
         if isinstance(model, HasSchema) and effect.summed_columns and self._stored_network:
             column_scales.store_scales(self._stored_network, model.scales(effect.summed_columns))
-        run.recipe, run.settings = build_network_recipe(settings), dict(settings)
-        for extension in run.extensions.values():
-            prepared = extension.on_learner_built(prepared, learner)
+        run.recipe, run.settings = recipe, dict(settings)
         self._report_notes(learner, has_agreed_schema=bool(effect.schema))
         if peer.release.uses_gate:
-            if run.recipe.secure and run.recipe.seed:
+            if recipe.secure and recipe.seed:
                 run.warn(
                     "with secure aggregation, two runs with the same --seed reveal the model of a peer that takes "
                     "part in only one of them. Remove --seed."

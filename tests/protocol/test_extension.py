@@ -52,3 +52,17 @@ def test_extension_adds_closing_rounds_without_training() -> None:
     for rounds in run_with(lambda components: Closing(), rounds=3):
         assert [(event.round, event.neighbors) for event in rounds] == [(round, 2) for round in range(5)]
     assert sorted(set(planned)) == [(0, True), (1, True), (2, True), (3, False), (4, False)]
+
+
+def test_reviewing_extension_is_refused_with_pairwise_gossip() -> None:
+    class Reviewer(ProtocolExtension):
+        reviews_rounds = True
+
+        def on_model_built(self, prepared):
+            return replace(prepared, rules=replace(prepared.rules, exchange="pairs"))
+
+    net = network(2, rounds=3)
+    for node in net.nodes:
+        node.core.attach(lambda components: Reviewer())
+    net.run()
+    assert all("pairwise" in node.done.error and not node.find_events(RoundFinished) for node in net.nodes)

@@ -339,7 +339,8 @@ class _PeerStart:
             print_summary(console, summary, "\n".join(filter(None, (each.warning() for each in self._extensions))))
             if not resume_hint and (hint := suggest_auto(result.settings, list(self._printer.test_losses))):
                 print_line(console, hint)
-            kind, model = self._builder.read().preparation.get("kind"), str(self._options.settings.get("model", ""))
+            data = self._builder.loaded or self._builder.read()
+            kind, model = data.preparation.get("kind"), str(self._options.settings.get("model", ""))
             if predict_hint := predict_command(summary["model"] or "", kind, model, self._reading):
                 print_line(console, f"to make predictions:  {predict_hint}")
             for extension in self._extensions:

@@ -81,13 +81,11 @@ class AttackMode(LiveExtension):
         make_attack(config.options["attack_the_network"])  # raises if the attack is unknown
         return config
 
-    def on_learner_built(self, prepared: Prepared, learner: Learner) -> Prepared:
-        run = self.run
-        assert run.recipe is not None
+    def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
         assert prepared.averaging is not None
         with device_lock(learner):
-            attacker = _make_attacker(self._spec, run.recipe, learner, prepared.averaging, run.config.training.seat)
-        run.driver.forge_shares(attacker)
+            attacker = _make_attacker(self._spec, recipe, learner, prepared.averaging, self.run.config.training.seat)
+        self.run.driver.forge_shares(attacker)
         return prepared
 
 

@@ -35,9 +35,8 @@ class InitialWeightsFile(LiveExtension):
     def attach(self, core: PeerCore) -> None:
         core.attach(WeightSelection)
 
-    def on_learner_built(self, prepared: Prepared, learner: Learner) -> Prepared:
-        setup, recipe = self.run.config.training, self.run.recipe
-        assert recipe is not None
+    def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
+        setup = self.run.config.training
         if setup.init is None or setup.resumed is not None or not check_initial_model(setup, recipe)[0]:
             return prepared
         may_send = self.options["share_init"] or not (recipe.secure or recipe.privacy)

@@ -15,6 +15,7 @@ from p2pfl.live.result import Result
 from p2pfl.optimization.stopping import StoppingRule
 from p2pfl.protocol.peer.core import PeerCore
 from p2pfl.protocol.prepared import Prepared
+from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import BEST_ROUND_METRICS, BestRound
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.vectors.layout import Vector
@@ -33,7 +34,7 @@ class BestRoundKeeper(LiveExtension):
     def attach(self, core: PeerCore) -> None:
         self._protocol = core.attach(StoppingExtension)
 
-    def on_learner_built(self, prepared: Prepared, learner: Learner) -> Prepared:
+    def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
         checkpoint, files = self.run.config.checkpoint, self.run.config.output.files
         if isinstance(learner, TorchLearner) and learner.training_examples is not None:
             self._has_rare_class = bool(rare_classes(class_counts(learner.training_examples)))

@@ -240,6 +240,8 @@ class Lifecycle:
             self.rounds.on_peer_round(peer, reported_round)
         for extension in self._extensions:
             extension.on_run_entered(context)
+        if self.reviewers() and isinstance(self.rounds, PairwiseRounds):
+            return self.fail("an extension reviews common rounds, but pairwise gossip has none. Change --algorithm.")
         if model is not None:
             self.rounds.model, self.rounds.round = model, round
         if can_start:
@@ -453,7 +455,7 @@ class Lifecycle:
     def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
         """End a round with its averaged model. If extensions review it, `run_timers` does so once they have decided."""
         assert self.rounds is not None  # only rounds request averaging
-        if not (reviewers := self.reviewers()) or isinstance(self.rounds, PairwiseRounds):
+        if not (reviewers := self.reviewers()):
             return self.after_round(self.rounds.on_mixed(event, now), now)
         if self.state == "running" and event.round == self.rounds.round:
             self._review = RoundReview(event, reviewers)
