@@ -181,6 +181,20 @@ def test_accuracy_follows_loss_that_changes_its_ignored_classes() -> None:
         assert evaluator({}).accuracy == accuracy
 
 
+def test_loss_that_needs_gradients_keeps_its_ignored_class() -> None:
+    def penalized(out: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        loss = cross_entropy(out, y, ignore_index=3)
+        return loss + torch.autograd.grad(loss, out, create_graph=True)[0].square().sum()
+
+    class Custom(torch.nn.Linear):
+        pass
+
+    model = Custom(4, 4, bias=False)
+    torch.nn.init.eye_(model.weight)
+    evaluator = Evaluator(BatchLoss(model, penalized), Examples(CONFIDENT[[0, 1, 0, 0]], torch.arange(4)), 4)
+    assert [evaluator({}).accuracy for _ in range(2)] == [2 / 3, 2 / 3]
+
+
 def test_accuracy_appears_once_the_loss_scores_classes() -> None:
     weight = torch.tensor(0.0)
     step = BatchLoss(Echo(), lambda out, y: weight * cross_entropy(out, y) + out.square().mean())

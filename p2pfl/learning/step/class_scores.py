@@ -3,6 +3,7 @@
 import hashlib
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -118,12 +119,13 @@ def _recall_or_probe(
         candidates: The possible alignments, each with the index of its logits among the floating-point outputs.
     """
     findings, key = _FINDINGS.setdefault(step, {}), _batch_key(outputs, targets)
+    value = math.nan  # a loss that itself needs gradients has no such value, and is probed every time
+    with suppress(Exception), torch.no_grad():
+        value = float(step.compute(_noise_like(step, outputs, 0.05, 0.9), None, targets))
+    known_value, finding = findings.get(key, (math.nan, {}))
+    if value == known_value:
+        return [candidates[index][1].ignoring(ignored) for index, ignored in finding.items()]
     try:
-        with torch.no_grad():
-            value = float(step.compute(_noise_like(step, outputs, 0.05, 0.9), None, targets))
-        known_value, finding = findings.get(key, (math.nan, {}))
-        if value == known_value:
-            return [candidates[index][1].ignoring(ignored) for index, ignored in finding.items()]
         gradients = _gradients_near_chance(step, outputs, targets)
     except Exception:  # a custom loss can raise any exception
         return None
