@@ -124,15 +124,15 @@ def hangups() -> None:
 
 
 @pytest.fixture(scope="session")
-def homes(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def _parent_of_homes(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the parent of all home folders. It is separate, because `mktemp` lists its own folder on every call."""
     return tmp_path_factory.mktemp("homes")
 
 
 @pytest.fixture(autouse=True)
-def home(homes: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def home(_parent_of_homes: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Set `P2PFL_HOME` to a new path for this test and its subprocesses. The folder is created on first use."""
-    folder = Path(mkdtemp(dir=homes), "p2pfl")
+    folder = Path(mkdtemp(dir=_parent_of_homes), "p2pfl")
     monkeypatch.setenv("P2PFL_HOME", str(folder))
     return folder
 

@@ -10,6 +10,7 @@ import pytest
 from typer.main import get_command
 
 from p2pfl.cli.app import app
+from p2pfl.cli.output.help import HELP_ALL_FLAG
 
 ROOT = Path(__file__).resolve().parents[1]
 INDEXES = [ROOT / folder / "README.md" for folder in (".", "examples", "p2pfl")]
@@ -19,7 +20,8 @@ PIP_FLAGS = {"--index-url", "--find-links", "--upgrade", "--force-reinstall", "-
 
 def commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], set[str]]]:
     """Yield a command and all its subcommands, each with its flags."""
-    yield words, {flag for param in command.params for flag in (*param.opts, *param.secondary_opts)} | {"--help"}
+    flags = {flag for param in command.params for flag in (*param.opts, *param.secondary_opts)}
+    yield words, flags | {"--help", HELP_ALL_FLAG}
     for name, subcommand in getattr(command, "commands", {}).items():
         yield from commands(subcommand, (*words, name))
 
