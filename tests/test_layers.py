@@ -329,17 +329,15 @@ def test_command_is_imported_on_first_use_and_loads_no_heavy_library() -> None:
     assert (process.stdout, process.stderr) == ("[True, False]\n[]\n", "")
 
 
-def test_importing_a_peer_loads_no_analysis_library() -> None:
-    modules, heavy = "p2pfl.live.peer, p2pfl.learning.training.learner_builder", ("scipy", "pandas", "networkx")
-    program = f"import sys, {modules}; print([name for name in {heavy} if name in sys.modules])"
+def test_importing_a_peer_loads_no_analysis_library_private_training_or_secure_round() -> None:
+    secure = ("protocol.rounds.secure", "protocol.rounds.synchronous.secure_round", "privacy.aggregation.recovery")
+    optional = [f"p2pfl.{name}" for name in ("learning.dp", *secure)]
+    assert set(optional) <= modules().keys()
+    imported = "p2pfl.live.peer, p2pfl.learning.training.learner_builder, p2pfl.learning.training.torch_learner"
+    unwanted = ["scipy", "pandas", "networkx", *optional]
+    program = f"import sys, {imported}; print([name for name in {unwanted} if name in sys.modules])"
     process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert (process.stdout, process.stderr) == ("[]\n", "")
-
-
-def test_importing_a_learner_loads_no_private_training() -> None:
-    program = "import sys, p2pfl.learning.training.torch_learner; print('p2pfl.learning.dp' in sys.modules)"
-    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
-    assert (process.stdout, process.stderr) == ("False\n", "")
 
 
 def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
@@ -378,11 +376,3 @@ def test_protocol_messages_and_events_import_no_io_modules() -> None:
     )
     process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert (process.stdout, process.stderr) == ("False False\n", "")
-
-
-def test_importing_a_peer_loads_no_secure_aggregation_round() -> None:
-    secure = ("protocol.rounds.secure", "protocol.rounds.synchronous.secure_round", "privacy.aggregation.recovery")
-    assert {f"p2pfl.{name}" for name in secure} <= modules().keys()
-    program = f"import sys, p2pfl.live.peer; print([name for name in {secure} if 'p2pfl.' + name in sys.modules])"
-    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
-    assert (process.stdout, process.stderr) == ("[]\n", "")

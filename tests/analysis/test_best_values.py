@@ -31,6 +31,7 @@ def runs():
     return all_runs
 
 
+@pytest.mark.exhaustive
 def test_each_group_uses_its_best_learning_rate(runs):
     result = study(runs, best="lr")
     assert (result.compared, result.within, result.labels) == ("topology", (), ["topology", "lr"])
@@ -83,6 +84,7 @@ def test_failed_larger_value_suppresses_boundary_warning(runs):
     assert study(completed, failed, best="lr").best.at_edge == ()
 
 
+@pytest.mark.exhaustive
 def test_value_with_failed_runs_is_not_selected_as_best(runs):
     failed_run = next(run for run in runs if run.recipe.lr == 0.3 and run.recipe.topology == "ring")
     result = study([run for run in runs if run is not failed_run], [failed_run], best="lr")

@@ -81,6 +81,7 @@ def test_consensus_distance_requires_all_final_models(tmp_path: Path) -> None:
     assert find_runs(folders[:2])[0].summary["consensus_distance"] is None
 
 
+@pytest.mark.exhaustive
 def test_consensus_distance_excludes_peer_that_left_early(tmp_path: Path) -> None:
     folders = write_peer_folders(tmp_path)
     table = folders[2] / "metrics.csv"

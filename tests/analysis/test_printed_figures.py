@@ -128,7 +128,7 @@ def test_network_plot_drops_common_name_prefix() -> None:
     assert [text.get_text() for text in figure.axes[0].texts] == ["10", "11", "12", "13", "14", "15"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("width", WIDTHS_MM)
 def test_label_count_layout_handles_long_names_and_many_classes(width: float) -> None:
     peers, labels = ["clinic", LONG_NAME], ["no heart disease", "heart disease", "never examined"]

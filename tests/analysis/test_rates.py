@@ -89,6 +89,7 @@ def test_logistic_regression_rate_matches_weight_decay():
     assert measured.value == pytest.approx(predicted, abs=0.005)
 
 
+@pytest.mark.exhaustive
 def test_logistic_regression_without_weight_decay_has_no_prediction():
     run = p2pfl.simulate(
         data="heart", model="logistic", lr=0.3, rounds=30, **COMMON_SETTINGS | {"batch_size": 2000, "peers": 4}

@@ -29,6 +29,7 @@ def runs() -> list[object]:
     return [synthetic_run(t, rounds=12, seed=s) for t in TOPOLOGIES for s in (0, 1, 2)]
 
 
+@pytest.mark.exhaustive
 def test_runs_are_grouped_over_seeds_with_best_group_first(runs: list[object]) -> None:
     result = study(runs)
     assert (result.compared, result.within) == ("topology", ())
@@ -384,6 +385,7 @@ def test_single_run_report_is_well_formed(runs: list[object]) -> None:
     assert "noise floor for unit noise" in text
 
 
+@pytest.mark.system
 def test_untrusted_text_is_escaped_in_report() -> None:
     malicious = "<script>alert('&')</script>"
     captioned = CaptionedFigure("x", f'"{malicious}', against({malicious: curves(synthetic_run(rounds=2))}))

@@ -33,6 +33,7 @@ def test_excess_loss_axis_is_logarithmic_and_omits_zero(run):
     assert panel.lines[0].get_ydata().tolist() == [1, 1e-10, 1e-20, 1e-30]
 
 
+@pytest.mark.exhaustive
 def test_run_summary_reports_final_excess_loss(run):
     run.rounds.loc[4, "suboptimality"] = 3.1e-24
     rows = overview.readable(overview.of_run(run, curves(run))).set_index("")["measured"]

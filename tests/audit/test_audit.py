@@ -118,6 +118,7 @@ class TestAudit:
 class TestCommand:
     FAST = ("audit", "--data", "digits", "--model", "mlp:hidden=32", "--attacks", "first-layer", "--seed", "1")
 
+    @pytest.mark.exhaustive
     def test_unprotected_recipe_fails_and_writes_image(self, tmp_path: Path) -> None:
         recipe = tmp_path / "recipe.toml"
         recipe.write_text("peers = 5\n")

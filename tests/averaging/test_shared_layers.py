@@ -69,6 +69,7 @@ def test_masked_sums_cover_only_shared_layers(share: str) -> None:
     assert 0 < (result.vectors - plain.vectors).abs().max() < 1e-4
 
 
+@pytest.mark.exhaustive
 def test_shared_body_converges_while_heads_differ_and_traffic_drops() -> None:
     case = problem(peers=2, rounds=30, share="0.*", lr=0.05)
     result, recorder = run(case)
@@ -93,6 +94,7 @@ def test_result_is_bitwise_independent_of_worker_count() -> None:
     assert torch.equal(serial_result.vectors, parallel_result.vectors)
 
 
+@pytest.mark.exhaustive
 def test_joining_live_peer_receives_only_shared_layers() -> None:
     """The joining peer has no training data, so its private layers would change only if it received another peer's."""
     network, initial, finished = LocalNetwork(share="0.*", rounds=0, min_peers=2, lr=0.1), module(), Counter[str]()

@@ -52,6 +52,7 @@ def test_plan_for_seed_is_stable_across_releases() -> None:
     )
 
 
+@pytest.mark.exhaustive
 @settings(deadline=None, max_examples=60)
 @given(seed=st.integers(0, 1000), peers=st.integers(4, 16), seconds=st.floats(30.0, 2000.0))
 def test_plan_limits_concurrently_disrupted_peers(seed: int, peers: int, seconds: float) -> None:

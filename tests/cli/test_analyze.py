@@ -43,6 +43,7 @@ def sweep(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.system
 def test_single_run_is_summarized_and_plotted_in_its_folder(single_run: Path) -> None:
     text = analyze(single_run, "--target", ".1")
     assert line_mentions(text, "9 peers", "ring", "seed 0")
@@ -70,7 +71,7 @@ def test_killed_run_is_analyzed_up_to_last_round(single_run: Path, tmp_path: Pat
     assert (killed / "plots" / "accuracy.png").exists()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("width", [60, 80, 100])
 def test_numbers_are_not_broken_in_narrow_terminal(
     single_run: Path, sweep: Path, width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -142,6 +143,7 @@ def test_invalid_arguments_are_rejected(single_run: Path, arguments: list[str], 
         CliRunner().invoke(app, ["analyze", *argv], catch_exceptions=False)
 
 
+@pytest.mark.exhaustive
 def test_unwritable_output_folder_is_reported(single_run: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("", encoding="utf-8")
     with pytest.raises(P2pflError, match="cannot write"):

@@ -140,7 +140,7 @@ def test_unavailable_device_error_lists_available_devices(run: Run) -> None:
 # Errors detected during startup
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [
@@ -438,6 +438,7 @@ except SystemExit as end:
 # A successful start
 
 
+@pytest.mark.system
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("insecure", [False, True], ids=["encrypted", "insecure"])
 def test_single_peer_saves_summary_that_it_prints(run: Run, tmp_path: Path, insecure: bool) -> None:

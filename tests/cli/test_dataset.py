@@ -130,6 +130,7 @@ def test_add_show_and_list_return_same_json(run: Run, tmp_path: Path) -> None:
     assert json_output(run, "list") == {"datasets": [dataset]}
 
 
+@pytest.mark.exhaustive
 def test_dataset_is_updated_listed_and_removed(run: Run) -> None:
     assert mentions(text_output(run, "list"), "no published datasets")
     text_output(run, *ADD)

@@ -552,6 +552,7 @@ def make_spec(index: int, folder: Path, **overrides: Any) -> PeerSpec:
     return PeerSpec(**{**fields, **overrides})
 
 
+@pytest.mark.exhaustive
 def test_peers_without_mdns_connect_by_address(tmp_path: Path) -> None:
     messages: dict[int, list[Any]] = {}
     with PeerProcessPool() as processes:

@@ -111,6 +111,7 @@ def usage_error(run: Run, *arguments: object) -> str:
 # evaluate
 
 
+@pytest.mark.system
 def test_evaluate_matches_metrics_of_training_run(run: Run, digits: TrainedModel) -> None:
     result = json_report(run, "evaluate", digits.file, "--data", "mnist10k")
     assert result["accuracy"] == pytest.approx(digits.result.accuracy)
@@ -239,6 +240,7 @@ def test_multiclass_evaluation_has_no_binary_metrics(run: Run, tmp_path: Path) -
     assert json_report(run, "evaluate", file, "--data", data)["two_classes"] is None
 
 
+@pytest.mark.exhaustive
 def test_empty_cells_are_handled_as_in_training(run: Run, tmp_path: Path) -> None:
     table = tmp_path / "patients.csv"
     rows = [f"{n % 10},{('yes', 'no', '')[n % 3]},{'ill' if n % 10 > 4 else 'well'}" for n in range(100)]
@@ -257,6 +259,7 @@ def test_empty_cells_are_handled_as_in_training(run: Run, tmp_path: Path) -> Non
     assert mentions(usage_error(run, "evaluate", file, "--data", table), "required column", "'smokes'")
 
 
+@pytest.mark.exhaustive
 def test_model_trained_on_different_table_is_rejected(run: Run, houses: TrainedModel) -> None:
     assert mentions(usage_error(run, "evaluate", houses.file, "--data", "heart"), "different table", "heart")
 
@@ -540,6 +543,7 @@ def test_file_with_invalid_preprocessing_is_rejected(
     usage_error(run, "predict", write_model(tmp_path / "m", digits.result.model, metadata), digit[0])
 
 
+@pytest.mark.exhaustive
 def test_piped_output_is_plain_text_or_pure_json(digits: TrainedModel, digit: tuple[Path, Path, str]) -> None:
     environment = {**os.environ, "COLUMNS": "60", "NO_COLOR": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [forked.python(), "-W", "error", "-m", "p2pfl.cli.app", "predict", digits.file, str(digit[1])]

@@ -61,6 +61,7 @@ def test_unwritable_home_is_a_warning(tmp_path, home):
     assert "training record" in (tmp_path / "run/summary.json").read_text()
 
 
+@pytest.mark.exhaustive
 def test_resumed_simulation_keeps_its_models_and_its_split(tmp_path):
     file, folder = write(tmp_path / "old.csv", patients(50)), tmp_path / "run"
     simulate(folder, file, target="ill")
@@ -74,6 +75,7 @@ def test_resumed_simulation_keeps_its_models_and_its_split(tmp_path):
     assert sorted(path.name for path in folder.glob("models/round-*")) == [f"round-{n}" for n in (1, 3, 4, 5)]
 
 
+@pytest.mark.system
 def test_model_of_one_peer_knows_the_rows_of_the_others(tmp_path, evaluate):
     network = p2pfl.LocalNetwork()
     files = [write(tmp_path / f"{name}.csv", patients(60, seed)) for seed, name in enumerate("ab")]
@@ -85,6 +87,7 @@ def test_model_of_one_peer_knows_the_rows_of_the_others(tmp_path, evaluate):
             assert evaluate(tmp_path / model, file)[0] == len(p2pfl.load_data(file, target="ill").test)
 
 
+@pytest.mark.exhaustive
 def test_images_are_recognized_at_another_size_and_in_another_format(tmp_path, evaluate):
     for index, pixels in enumerate(np.random.default_rng(0).integers(0, 255, (20, 8, 8), dtype=np.uint8)):
         for suffix in ("png", "bmp"):

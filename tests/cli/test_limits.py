@@ -144,6 +144,7 @@ def test_dots_in_strings_and_comments_do_not_count_as_keys(template: str) -> Non
     assert list(parse_toml(template.replace("KEY", "a." * 200))) == ["a"]
 
 
+@pytest.mark.exhaustive
 def test_edge_list_size_is_limited_by_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "pair.edgelist"
     file.write_text("0 1\n#" + "-" * text_files.MAX_BYTES)

@@ -89,6 +89,7 @@ def test_builtin_dataset_project_is_partitioned_across_machines(run: Run) -> Non
     assert line_mentions(Path("study/recipe.toml").read_text(), 'data = "digits"', "built-in dataset")
 
 
+@pytest.mark.exhaustive
 def test_text_project_uses_one_peer_per_writer(run: Run) -> None:
     Path("notes").mkdir()
     for name, verb in (("ann", "picks"), ("ben", "eats")):

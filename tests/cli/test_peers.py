@@ -212,6 +212,7 @@ def test_announced_peer_with_wrong_address_is_listed_as_no_answer(run: Run, netw
     assert (row["id"], row["name"], row["state"], row["answered"]) == ("f" * 52, "", NO_ANSWER, False)
 
 
+@pytest.mark.system
 @pytest.mark.fault(12)
 def test_impostor_without_key_is_not_listed_by_name(run: Run, network: str) -> None:
     ring = create_network(network)

@@ -151,6 +151,7 @@ def test_is_project_path_distinguishes_paths_from_scenario_names(tmp_path: Path)
     ]
 
 
+@pytest.mark.exhaustive
 def test_start_trains_with_project_settings(run: Run) -> None:
     write_project(Path("study"), "rounds = 1\nsteps = 5")
     status, out, err = run("start", "study/", *SINGLE_PEER, "--network", "study", "--json")
@@ -201,6 +202,7 @@ def test_predict_command_matches_input_kind(kind: str, model_spec: str, expected
     assert predict_command("", kind, model_spec, {}) == predict_command("a.safetensors", None, model_spec, {}) == ""
 
 
+@pytest.mark.exhaustive
 def test_peers_train_with_same_code_in_different_folders(tmp_path: Path) -> None:
     async def run() -> list[float | None]:
         memory, lan = MemoryNetwork(), MemoryLan()

@@ -69,6 +69,7 @@ def test_broken_pipe_stops_run_gracefully() -> None:
     assert saved == ["the model"]
 
 
+@pytest.mark.system
 @pytest.mark.fault(53)
 def test_run_continues_while_output_reader_is_paused() -> None:
     reader, writer = os.pipe()

@@ -156,6 +156,7 @@ def test_predict_command_repeats_the_conversions_of_a_table() -> None:
 SINGLE_PEER = ("--min-peers", "1", "--steps", "1", "--device", "cpu", "--out", "run", "--part", "1/40")
 
 
+@pytest.mark.system
 def test_insecure_warning_is_printed_once_with_verbose_logging(run: Run) -> None:
     status, out, err = run("start", "--insecure", "--network", "n-once", *SINGLE_PEER, "--rounds", "1", "-v", "--json")
     assert status == 0, err

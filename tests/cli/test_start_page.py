@@ -8,12 +8,15 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from p2pfl.storage.open_pages import list_open_pages
 from tests.support import forked
 from tests.support.page_client import EventStreamClient
 from tests.support.slack import SLACK
 
 
+@pytest.mark.exhaustive
 def test_open_page_receives_final_state_without_blocking_exit(tmp_path: Path) -> None:
     arguments = ("--insecure", "--network", "n-page", "--min-peers", "1", "--steps", "1", "--device", "cpu")
     program = [forked.python(), "-m", "p2pfl.cli.app", "start", *arguments, "--part", "1/40", "--rounds", "0"]

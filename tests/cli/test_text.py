@@ -67,6 +67,7 @@ def run_json(run, *words):
     return json.loads(out)
 
 
+@pytest.mark.exhaustive
 def test_predict_returns_next_words(run, next_word_model):
     predictions = run_json(run, "predict", next_word_model, "I like", "You DRINK", "")["predictions"]
     assert [entry["label"] for entry in predictions[:2]] == ["tea", "coffee"]
@@ -87,6 +88,7 @@ def test_predict_continues_text_from_end_of_file(run, next_word_model, folder):
     assert prediction["label"] == "tea"
 
 
+@pytest.mark.exhaustive
 def test_predict_classifies_strings_and_table_rows(run, classifier, folder):
     predictions = run_json(run, "predict", classifier, "tea is BAD", f"{folder}/reviews.csv:text=text")["predictions"]
     assert [entry["label"] for entry in predictions[:3]] == ["bad", "good", "bad"]

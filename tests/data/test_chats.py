@@ -20,6 +20,7 @@ def chats_data():
     return p2pfl.load_data("chats")
 
 
+@pytest.mark.exhaustive
 def test_schema_keeps_rare_words_because_inputs_use_the_same_numbers(chats_data):
     assert chats_data.train.targets.bincount().min() == 0
     assert build_peer_schema(chats_data).classes == chats_data.labels

@@ -69,7 +69,7 @@ def test_peers_and_simulations_accept_every_data_form(form: str) -> None:
     assert run.summary["accuracy"]["mean"] == pytest.approx(1, abs=0.08)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["tensors", "text", "DataFrame and Series", "DataLoader"])
 def test_named_models_accept_custom_data(form: str) -> None:
     network = p2pfl.LocalNetwork(seed=1, lr=1.0)
@@ -281,6 +281,7 @@ def test_token_ids_are_passed_as_integers(model: type[nn.Module], tokens: Any) -
     assert run.summary["accuracy"]["mean"] > 0.9
 
 
+@pytest.mark.exhaustive
 def test_integer_features_are_converted_to_floats() -> None:
     for data in ((TOKENS, TOKEN_LABELS), TensorDataset(TOKENS, TOKEN_LABELS)):
         network = p2pfl.LocalNetwork()

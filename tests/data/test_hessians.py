@@ -79,7 +79,7 @@ def test_exact_objective_is_unknown_for_sample_subset():
     )
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_simulation_reaches_exact_optimum_of_file(engine: str, tmp_path: Path):
     data = save_quadratics(tmp_path, A=TWO_PEERS.hessians, b=np.array([[0.0, 0.0], [12.0, 8.0]]))

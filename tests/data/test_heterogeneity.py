@@ -49,6 +49,7 @@ def test_only_gini_is_computed_without_labels() -> None:
     assert (metrics.total_variation, metrics.effective_classes, metrics.gini) == (None, None, 0.25)
 
 
+@pytest.mark.exhaustive
 @given(st.lists(st.lists(st.integers(0, 5), min_size=1, max_size=8), min_size=1, max_size=6))
 def test_metrics_stay_within_bounds(peers: list[list[int]]) -> None:
     labels = np.array([label for peer in peers for label in peer])

@@ -60,7 +60,7 @@ def test_dict_inputs_are_passed_as_keyword_arguments() -> None:
     assert run.model()(pixels=X, scale=torch.ones(1)).shape == (40, 2)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", OUTPUT_FORMS)
 def test_model_is_trained_on_loss_it_returns(form: str) -> None:
     network = p2pfl.LocalNetwork(seed=1, lr=1.0)

@@ -31,6 +31,7 @@ EXPORTS = {
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("export", EXPORTS)
 def test_trained_rows_are_recognized_and_new_rows_are_not(tmp_path, export):
     record, old = recorded(tmp_path, patients(200))

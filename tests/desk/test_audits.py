@@ -67,6 +67,7 @@ def test_audit_runs_in_child_process_until_done(request_id, runner):
     assert "weights have been deleted" in runner.state(request_id)["why"]
 
 
+@pytest.mark.exhaustive
 def test_audit_can_be_stopped_and_unknown_request_is_rejected(request_id, runner):
     runner.start(request_id)
     runner.stop(request_id)

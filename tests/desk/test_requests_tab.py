@@ -101,6 +101,7 @@ def test_memorizing_model_is_rated_dangerous_without_noise() -> None:
     assert "a lower epsilon" in " ".join(summary_of(noisy).reasons)
 
 
+@pytest.mark.exhaustive
 def test_budgets_are_sorted_by_usage_and_show_before_and_after() -> None:
     queued = queue_request(NOISE_POLICY, epsilon=4.0)
     (budget,) = summary_of(queued).budgets

@@ -39,6 +39,7 @@ def fit_together(formula, on_event=lambda name, event, tasks: None, parts=PARTS)
     return asyncio.run(run())
 
 
+@pytest.mark.exhaustive
 def test_all_sums_are_rounds_of_one_run() -> None:
     events = []
     results = fit_together("age ~ sex", lambda name, event, _: events.append(type(event)) if name == "a" else None)
@@ -50,6 +51,7 @@ def test_all_sums_are_rounds_of_one_run() -> None:
     assert events.count(RoundFinished) <= expected.sums + 1
 
 
+@pytest.mark.exhaustive
 def test_refusal_by_one_peer_reaches_all() -> None:
     parts = PARTS | {"c": PARTS["c"].assign(age=-1.0)}
     for error in fit_together("top heart rate ~ log(age)", parts=parts):
@@ -57,7 +59,7 @@ def test_refusal_by_one_peer_reaches_all() -> None:
         assert mentions(error, "log(age)", "not positive")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("last_round", [2, 0, 4])
 def test_fit_fails_for_all_peers_if_one_leaves(last_round: int) -> None:
     """The other three must not finish the fit, because their sums would differ from earlier ones by one peer."""

@@ -49,6 +49,7 @@ def indicators(table, column, *values):
     return {f"{column} = {value}": (table[column] == value).where(table[column].notna()) for value in values}
 
 
+@pytest.mark.system
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["linear", "logistic", "poisson"])
 def test_four_hospitals_equal_pooled_fit(method):
@@ -146,7 +147,7 @@ def troubled_table():
     )
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "formula", "facts"),
     [

@@ -76,6 +76,7 @@ def test_coarse_grid_gives_the_test_stratified_by_owner():
     assert "stratified by owner" in result.plot().axes[0].get_title("right")
 
 
+@pytest.mark.exhaustive
 def test_groups_at_different_owners_need_a_fine_grid_for_the_test():
     table = survival_table()
     table["north"] = table["hospital"] < "c"
@@ -91,6 +92,7 @@ def test_stratified_test_is_never_that_of_a_single_owner():
     assert curves(table, "smoker", (0, 60, 5)).log_rank is None
 
 
+@pytest.mark.system
 def test_second_grid_releases_nothing_close_to_the_first():
     table = survival_table(400)
     first, second, again = (curves(table, "smoker", times) for times in [(0, 48, 8), (0, 51, 51), (0, 48, 8)])

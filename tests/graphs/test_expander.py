@@ -38,6 +38,7 @@ def test_edges_depend_on_the_seats_but_not_on_their_order() -> None:
     assert schedule("expander", 14).for_seats(seats).at(0) == build("expander", 14)
 
 
+@pytest.mark.exhaustive
 def test_any_leave_among_256_adds_only_a_few_edges() -> None:
     new_edges = new_edges_per_leave("expander:k=4", 256)
     assert max(new_edges) <= 5

@@ -134,6 +134,7 @@ def test_one_sided_loss_breaks_column_sums() -> None:
     assert matrix.sum(axis=0) == pytest.approx([4 / 3, 2 / 3, 1], abs=1e-15)
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=100, deadline=None)
 @given(undirected_topologies())
 def test_undirected_matrix_is_exactly_symmetric_and_stochastic(topology: Topology) -> None:

@@ -32,7 +32,7 @@ def test_static_noise_floors_use_formula(name: str, floor: float, how: str) -> N
     assert estimate.value == pytest.approx(floor, abs=5.1e-4)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "floor", "how"),
     [
@@ -70,7 +70,7 @@ def test_symmetric_random_schedule_floor_matches_closed_form() -> None:
     assert abs(estimate.value - factor / (1 - factor) * 24 / 25) < 4 * estimate.standard_error
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "nodes", "factor"),
     [
@@ -298,6 +298,7 @@ def test_schedule_too_slow_to_simulate_has_no_floor() -> None:
         assert (prediction.noise_floor, prediction.effective_neighbors(0.9)) == (None, None)
 
 
+@pytest.mark.exhaustive
 def test_random_rounds_are_sampled_once_for_links_and_contraction() -> None:
     sampled_rounds: list[int] = []
     original = schedule("random-matching", 26)

@@ -60,6 +60,7 @@ def test_chain_of_three_has_expected_weights() -> None:
     ]
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=100, deadline=None)
 @given(topologies_with_counts())
 def test_stationary_distribution_is_proportional_to_sample_counts(

@@ -302,7 +302,7 @@ def epidemic_local_contraction(nodes: int, s: int) -> float:
     return (1 - (1 - s / (nodes - 1)) ** nodes) / s - 1 / (nodes - 1)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("spec", "nodes", "printed", "formula"),
     [

@@ -172,6 +172,7 @@ def test_leja_order_starts_with_extreme_points() -> None:
     assert leja_order([0.0, 10.0, 6.0, 4.0, 1.0]) == [10.0, 0.0, 4.0, 6.0, 1.0]
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=80, deadline=None)
 @given(connected_topologies(), st.sampled_from(["metropolis", "max-degree", "lazy", "best-constant", "finite-time"]))
 def test_weights_are_symmetric_and_doubly_stochastic(topology: Topology, mixing: str) -> None:
@@ -185,6 +186,7 @@ def test_weights_are_symmetric_and_doubly_stochastic(topology: Topology, mixing:
     assert drift_warning(weighted) == ""
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=80, deadline=None)
 @given(connected_topologies())
 def test_uniform_drifts_and_warns_only_on_irregular_graphs(topology: Topology) -> None:

@@ -44,10 +44,12 @@ def run_audit(*arguments: str) -> Result:
 
 @pytest.mark.sampled(1)
 class TestUpdates:
+    @pytest.mark.exhaustive
     def test_sample_is_exposed_by_all_updates_but_not_by_one(self) -> None:
         assert audit_request(make_training_request(rounds=1)).verdict == "pass"
         assert all(canary.exposed for canary in audit_request(make_training_request()).canaries)
 
+    @pytest.mark.exhaustive
     def test_momentum_and_weight_decay_give_no_protection(self) -> None:
         plain, decaying = (
             audit_request(make_training_request(f"sgd:momentum=0.9{option}")) for option in ("", ",weight_decay=0.9")
@@ -55,6 +57,7 @@ class TestUpdates:
         assert [canary.alike for canary in plain.canaries] == [canary.alike for canary in decaying.canaries]
         assert min(canary.alike["first-layer"].psnr for canary in plain.canaries) > 20
 
+    @pytest.mark.exhaustive
     def test_single_adam_update_fails_audit(self, policy_file: Path) -> None:
         publish_dataset("images", make_dataset_source("mnist10k", part=(1, 50)), policy=str(policy_file))
         plain, adaptive = (
@@ -62,6 +65,7 @@ class TestUpdates:
         )
         assert (plain.verdict, adaptive.verdict) == ("pass", "fail")
 
+    @pytest.mark.system
     @pytest.mark.parametrize(
         "protection", [{"epsilon": 8.0}, {"secure": True, "topology": "complete"}], ids=["noise", "masks"]
     )

@@ -23,7 +23,7 @@ def choose(schema, *policies, optimizer=None, **settings):
     return choose_for_proposal(schema, cards, optimizer, settings)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("schema", [TABLE, IMAGES], ids=["table", "images"])
 @pytest.mark.parametrize("preset", ["train-clip", "research", "train-dp", "train-ask"])
 def test_choices_are_within_each_preset_for_smallest_dataset(schema, preset):

@@ -65,6 +65,7 @@ RECORDS = [
 ]
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=60, deadline=None)
 @given(
     st.lists(st.lists(st.sampled_from(RECORDS), max_size=12), min_size=2, max_size=4),

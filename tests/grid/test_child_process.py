@@ -1,5 +1,7 @@
 """Tests that jobs run in forked child processes, and that the fork server stops when it is idle."""
 
+import pytest
+
 from tests.support import programs
 
 TWO_JOBS_SCRIPT = """
@@ -24,6 +26,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.exhaustive
 def test_fork_server_restarts_for_next_job_after_idle_timeout() -> None:
     result = programs.python("-c", TWO_JOBS_SCRIPT, within_s=60)
     assert result.stderr == ""

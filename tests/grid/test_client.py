@@ -46,6 +46,7 @@ def north() -> Iterator[Network]:
         yield network
 
 
+@pytest.mark.system
 def test_remote_training_accepts_mocks_and_rejects_private_data(north: Network) -> None:
     with p2pfl.connect(interface=LOOPBACK, peers=north.node.addresses) as network:
         mocks = network.mocks("#health")
@@ -65,6 +66,7 @@ def test_remote_training_accepts_mocks_and_rejects_private_data(north: Network) 
             net.send("alice")  # type: ignore[arg-type]
 
 
+@pytest.mark.exhaustive
 def test_search_finds_dataset_and_its_owner_responds(north: Network) -> None:
     with p2pfl.connect(interface=LOOPBACK, peers=north.node.addresses) as network:
         datasets = network.search("#health")

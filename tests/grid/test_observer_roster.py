@@ -68,6 +68,7 @@ def test_answers_pings_and_refutes_suspicions() -> None:
     assert refutation == Send(1, MembershipUpdate(tuple(m for m in roster.members if m.incarnation == 2)))
 
 
+@pytest.mark.exhaustive
 def test_introduces_the_peers_of_successive_runs() -> None:
     async def scenario() -> None:
         watch, transport = EventWaiter(), HttpTransport(("127.0.0.1",), 0)

@@ -53,6 +53,7 @@ def with_weights(proposal: Proposal, tensors: dict[str, torch.Tensor]) -> tuple[
     return msgspec.structs.replace(proposal, weights=digest, weights_bytes=len(file)), file
 
 
+@pytest.mark.system
 def test_proposal_within_policy_is_approved_and_stored(submission: tuple[Proposal, bytes]) -> None:
     proposal, weights = submission
     noisy = msgspec.structs.replace(proposal, settings={**SETTINGS, "epsilon": 4.0})

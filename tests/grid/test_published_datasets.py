@@ -145,6 +145,7 @@ def test_rare_class_must_be_declared(tmp_path: Path) -> None:
     publish_dataset("scans", make_dataset_source(str(folder), classes=("healthy", "plague")))
 
 
+@pytest.mark.exhaustive
 def test_dataset_partitions_can_be_published() -> None:
     halves = [
         publish_dataset(f"half{part}", make_dataset_source("mnist10k", part=(part, 2), alpha=0.5)) for part in (1, 2)

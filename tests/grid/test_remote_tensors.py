@@ -115,6 +115,7 @@ def test_training_across_workers_matches_local_training(name: str) -> None:
     assert max_weight_difference(model, local) < 1e-6
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_group_step_matches_local_step_on_combined_batch(name: str) -> None:
     workers = p2pfl.workers("alice", "bob", "carol")

@@ -84,6 +84,7 @@ def test_runs_with_same_name_are_distinguished_by_id() -> None:
     assert find_run(first.id) == first
 
 
+@pytest.mark.exhaustive
 def test_offline_owner_receives_proposal_after_reconnecting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_records, "_CONNECT_TIMEOUT_S", 0.1)
     schema = Schema(task="classification", shape=(1, 28, 28), dtype="uint8", outputs=2, labels=("0", "1"))

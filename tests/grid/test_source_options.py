@@ -75,6 +75,7 @@ def test_training_rows_do_not_depend_on_other_rows_of_their_group(visits: Path) 
     assert split_cells(dataset, "patient_id") == [{*range(31)}, {*range(31, 40)}]
 
 
+@pytest.mark.exhaustive
 def test_schema_file_is_copied_and_applies_to_queries_and_mocks(visits: Path, tmp_path: Path) -> None:
     file, mock = tmp_path / "site.toml", tmp_path / "mock.csv"
     file.write_text(

@@ -94,6 +94,7 @@ def test_guesses_are_capped_for_each_code(machines: int, guesses: int, monkeypat
     assert list(room.group.names) == ["bob"]
 
 
+@pytest.mark.system
 def test_correct_codes_use_no_guess(monkeypatch: pytest.MonkeyPatch) -> None:
     room = Classroom(130, monkeypatch)
     for start in (0, 65):

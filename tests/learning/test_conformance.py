@@ -158,7 +158,7 @@ def marked(names: Iterable[str], exhaustive: set[str]) -> list[Any]:
     return [pytest.param(name, marks=[pytest.mark.exhaustive] * (name in exhaustive)) for name in names]
 
 
-@pytest.mark.sampled(14)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("runner", marked(RUNNERS, {"peer", "ray"}))
 @pytest.mark.parametrize("name", marked(CASES, {"detection", "prompt_tuning", "workers"}))
 def test_three_peers_match_averaged_plain_loops(name: str, runner: str, tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_one_peer_matches_plain_loop(name: str, runner: str, tmp_path: Path) -> 
     RUNNERS[runner](name, 1, tmp_path)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["matrix", "ray"])
 @pytest.mark.parametrize("name", ["mlp", "regression", "dense_adamw", "dense_momentum"])
 def test_sixteen_stacked_peers_match_averaged_plain_loops(name: str, engine: str, tmp_path: Path) -> None:

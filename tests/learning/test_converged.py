@@ -120,6 +120,7 @@ def test_resumed_peer_keeps_a_best_round_from_before_the_stop(tmp_path) -> None:
     assert torch.equal(resumed.vector, whole.vector)
 
 
+@pytest.mark.exhaustive
 def test_simulated_auto_run_repeats_from_its_recipe_file(tmp_path) -> None:
     data = {"train": regression(), "test": regression(seed=1)}
     first = p2pfl.simulate(**data, model="auto", peers=2, rounds=2, steps=2, out=tmp_path)

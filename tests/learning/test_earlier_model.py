@@ -24,6 +24,7 @@ def train(folder, frames, settings=None, rounds=1, **first_peer):
     return peer._config.training.model, peer.model_path, warnings
 
 
+@pytest.mark.exhaustive
 def test_network_adopts_the_schema_of_one_peers_file(tmp_path):
     model = train(tmp_path / "old", [patients(100)])[1]
     frames = [patients(100, 1).iloc[:, ::-1].query("ill == 'yes'"), patients(100, 2).iloc[:, ::-1]]
@@ -41,6 +42,7 @@ def test_all_differences_are_named(tmp_path):
         train(tmp_path / "new", [frame], init=model)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("share_init", [False, True])
 def test_secure_run_adopts_scales_only_with_permission(tmp_path, share_init):
     model = train(tmp_path / "old", [patients(100)])[1]
@@ -52,6 +54,7 @@ def test_secure_run_adopts_scales_only_with_permission(tmp_path, share_init):
     assert ("another order" in warnings) != share_init
 
 
+@pytest.mark.exhaustive
 def test_trained_rows_stay_in_training_through_resume_and_a_chain_of_inits(tmp_path):
     frame, trained, options = patients(100), set(), {}
     for step, folder in enumerate("aabc"):

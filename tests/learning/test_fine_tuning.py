@@ -73,6 +73,7 @@ def test_live_and_simulated_fine_tuning_are_bit_identical(share: str) -> None:
     assert torch.equal(result.vectors, run(problem(share=share, algorithm="gradient-tracking"))[0].vectors)
 
 
+@pytest.mark.exhaustive
 def test_simulation_saves_tuned_models_and_resumes_from_shared_ones(tmp_path: Path) -> None:
     settings = {"model": module(), "train": make_dataset(), "peers": 3, "batch_size": 8, "split": "shards:each=1"}
     run = p2pfl.simulate(**settings, rounds=3, tune=20, out=tmp_path)
@@ -141,6 +142,7 @@ def test_personalize_discards_diverging_candidates() -> None:
     assert result[0] == 2.0
 
 
+@pytest.mark.exhaustive
 def test_simulation_saves_personalized_models_beside_common_ones(tmp_path: Path) -> None:
     settings = {"model": "logistic", "train": site(200, 1, 0), "peers": 2, "split": "shards:each=1", "out": tmp_path}
     run = p2pfl.simulate(**settings, rounds=2, personalize=True, validation=0.2)
@@ -153,6 +155,7 @@ def test_simulation_saves_personalized_models_beside_common_ones(tmp_path: Path)
     assert not list(tmp_path.glob("models/tuned/*"))  # the earlier files were not left behind
 
 
+@pytest.mark.exhaustive
 def test_live_peer_saves_personalized_model_until_it_is_resumed(tmp_path: Path) -> None:
     def train(**settings: Any) -> p2pfl.Result:
         torch.manual_seed(0)

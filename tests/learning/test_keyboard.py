@@ -71,6 +71,7 @@ def model_file(tmp_path_factory):
     return path
 
 
+@pytest.mark.exhaustive
 def test_suggestions_use_word_counts_of_writer(model_file):
     assert keyboard.load_keyboard(model_file).counts is not None
     suggestions = suggest_words(model_file, "How are", top=4)

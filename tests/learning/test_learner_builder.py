@@ -3,12 +3,14 @@
 import gc
 import weakref
 
+import pytest
 import torch
 
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.recipe.from_settings import build_network_recipe
 
 
+@pytest.mark.exhaustive
 def test_builder_releases_other_partitions_and_builds_the_same_partition_again() -> None:
     builder, recipe = LearnerBuilder(part=(1, 5)), build_network_recipe({})
     all_inputs = weakref.ref(builder.read().train.inputs)

@@ -107,6 +107,7 @@ def test_batch_counters_are_restored_on_resume(engine: type[Engine], settings: d
     assert uninterrupted.memory[COUNTER_KEY].tolist() == resumed.memory[COUNTER_KEY].tolist() == [6 * 4] * 6
 
 
+@pytest.mark.exhaustive
 def test_event_engine_resumes_batch_counters_of_matrix_engine() -> None:
     case, recorder = (
         problem(cumulative_batch_norm_model, buffers="mix", rounds=6, dtype="float64", algorithm="gradient-tracking"),
@@ -117,6 +118,7 @@ def test_event_engine_resumes_batch_counters_of_matrix_engine() -> None:
     assert (resumed.vectors - uninterrupted.vectors).abs().max() < 1e-10
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", [EventEngine, MatrixEngine])
 def test_batch_counters_of_different_model_are_rejected(engine: type[Engine]) -> None:
     case, recorder = problem(cumulative_batch_norm_model, buffers="mix"), EventRecorder()
@@ -166,6 +168,7 @@ def test_live_resume_is_bit_identical_and_model_files_include_buffers(tmp_path: 
     assert spread > 1 if settings["buffers"] == "local" else spread == 0
 
 
+@pytest.mark.exhaustive
 def test_simulation_evaluates_with_local_statistics_and_resumes(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"peers": 3, "buffers": "local", "batch_size": 8, "topology": "complete", "seed": 1}
     data = make_dataset()
@@ -219,7 +222,7 @@ def test_changing_non_persistent_buffer_is_neither_shared_nor_rejected() -> None
         assert "seen" not in dict(learner.layout.tensors)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "method", [{"compressor": "quantize:bits=4"}, {"algorithm": "d2", "peers": 5}, {"algorithm": "exact-diffusion"}]
 )

@@ -113,7 +113,7 @@ def test_model_for_wrong_data_type_is_rejected(notes, data, model, facts):
         adapt_model_spec(load_data(notes / "notes.txt" if data == "notes" else data), model)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 @pytest.mark.parametrize("model", ["gru:hidden=8", "transformer:hidden=8,heads=2"])
 @pytest.mark.parametrize(("file", "target"), [("notes.txt:", ""), ("good.csv:text=text,length=4,", "good")])

@@ -162,7 +162,7 @@ def test_corrected_rounds_match_reference_loop(path: str, name: str) -> None:
     assert max_difference(rows, expected) < 1e-10
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["vectorized", "learners", "batched"])
 def test_frozen_parameters_stay_bit_identical(path: str) -> None:
     start, rows, expected = train_with_reference(path, partly_frozen_mlp, "all")

@@ -275,6 +275,7 @@ def test_local_network_raises_peer_error_unwrapped() -> None:
     assert not isinstance(caught.value, BaseExceptionGroup)
 
 
+@pytest.mark.exhaustive
 def test_peer_stopped_after_finishing_can_run_again() -> None:
     network = LocalNetwork(rounds=2)
     peer = network.add("only", nn.Linear(3, 1), data(1))
@@ -323,6 +324,7 @@ def test_error_during_startup_ends_run() -> None:
         asyncio.run(asyncio.wait_for(peer.run(1), 30))
 
 
+@pytest.mark.exhaustive
 def test_late_peer_conflicting_with_default_setting_gets_error() -> None:
     async def run() -> None:
         memory, lan = MemoryNetwork(), MemoryLan()

@@ -25,6 +25,7 @@ def linear() -> nn.Module:
     return build_model("logistic", (4,), 4, 0)
 
 
+@pytest.mark.exhaustive
 def test_baseline_of_custom_module_is_trained_on_request_and_leaves_the_model_unchanged():
     plain, compared = run(linear), run(linear, alone=True)
     assert plain.verdict is None
@@ -49,6 +50,7 @@ def test_baseline_of_private_run_has_no_noise():
     assert run(linear, alone=True, noise=1000.0, batch_size=8).verdict.scores["alone"]["accuracy"] == 0.5
 
 
+@pytest.mark.exhaustive
 def test_saved_run_is_compared_later(tmp_path):
     during = run(lambda: "logistic", alone=True, out=tmp_path).verdict
     peer = LocalNetwork(out=tmp_path, resume=True).add("a", "logistic", samples(0, 1), samples(0, 1, 2, 3))

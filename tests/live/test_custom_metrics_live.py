@@ -40,6 +40,7 @@ def test_custom_metrics_are_reported_and_do_not_affect_training() -> None:
     assert measured.metrics["length"] == pytest.approx(float(measured.vector.norm()), rel=1e-6)
 
 
+@pytest.mark.exhaustive
 def test_saved_models_match_their_rounds_and_best_uses_validation_set(tmp_path: Path) -> None:
     result = run_two_peers(tmp_path, validation=0.2, keep="2,best")
     scores = [event.metrics["validation_accuracy"] for event in result.history]
@@ -82,6 +83,7 @@ def test_peer_rejects_all_model_metric_and_best_without_validation() -> None:
         p2pfl.Peer("ann", "logistic", "digits", keep="best", out="run", insecure=True)
 
 
+@pytest.mark.exhaustive
 def test_metrics_csv_has_custom_and_validation_columns(tmp_path: Path) -> None:
     from p2pfl.telemetry.run_folder.writer import RunFolderSink
 

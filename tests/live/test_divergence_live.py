@@ -120,6 +120,7 @@ class FragileOnce(nn.Linear):
         return outputs * 1e4 if self.training and self.steps == 5 else outputs
 
 
+@pytest.mark.exhaustive
 def test_single_bad_step_costs_one_round_with_momentum() -> None:
     network = LocalNetwork(topology="complete", rounds=5, batch_size=10, steps=3)
     events: list[RunEvent] = []
@@ -142,6 +143,7 @@ def test_single_bad_step_costs_one_round_with_momentum() -> None:
     assert [event.round for event in events if isinstance(event, ShareRejected)] == [1, 1]
 
 
+@pytest.mark.exhaustive
 def test_peer_with_100_times_more_samples_is_not_rejected() -> None:
     events: list[RunEvent] = []
     network = LocalNetwork(rounds=6, lr=0.01, batch_size=32, topology="complete")

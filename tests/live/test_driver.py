@@ -131,6 +131,7 @@ def test_memory_and_http_transports_give_bit_identical_models(
     assert distinct_count >= rounds * len(names) // 2
 
 
+@pytest.mark.exhaustive
 def test_toy_peers_converge_to_mean_of_targets() -> None:
     async def scenario() -> None:
         group = PeerGroup(min_peers=4, rounds=5)
@@ -148,6 +149,7 @@ def test_toy_peers_converge_to_mean_of_targets() -> None:
 # Local errors
 
 
+@pytest.mark.exhaustive
 def test_training_error_ends_peer_with_graceful_leave() -> None:
     class UserError(Exception):
         pass

@@ -109,6 +109,7 @@ def test_tampered_offer_is_rejected_and_other_peers_continue(field: str) -> None
         assert [event.missing for event in finished] == [0] + [1] * (ROUNDS - 1)
 
 
+@pytest.mark.system
 @pytest.mark.fault(36)
 def test_repeated_offer_counts_once_and_replay_is_rejected() -> None:
     offers: list[ModelOffer] = []
@@ -129,6 +130,7 @@ def test_repeated_offer_counts_once_and_replay_is_rejected() -> None:
     assert models == run_with(honest)[0]
 
 
+@pytest.mark.system
 @pytest.mark.fault(36)
 def test_old_offer_instead_of_new_one_is_rejected() -> None:
     first: dict[str, ModelOffer] = {}
@@ -149,6 +151,7 @@ def test_old_offer_instead_of_new_one_is_rejected() -> None:
         assert [event.missing for event in waiter.all(RoundFinished)] == [0] + [1] * (ROUNDS - 1)
 
 
+@pytest.mark.system
 @pytest.mark.fault(36)
 def test_offer_for_another_receiver_is_rejected() -> None:
     last: dict[str, ModelOffer] = {}
@@ -170,6 +173,7 @@ def test_offer_for_another_receiver_is_rejected() -> None:
     assert models == run_with(honest)[0]
 
 
+@pytest.mark.system
 @pytest.mark.fault(36)
 def test_body_is_served_only_to_intended_receiver() -> None:
     """Peer c can download its bodies, but gets nothing when it requests them under another peer's id."""

@@ -89,6 +89,7 @@ def test_omitting_frozen_parameters_matches_sharing_all(frozen: set[str], peers:
     )
 
 
+@pytest.mark.exhaustive
 def test_differing_frozen_parameters_are_replaced_with_warning() -> None:
     warnings: list[str] = []
     modules = [module(), module(seed=1), module()]
@@ -98,6 +99,7 @@ def test_differing_frozen_parameters_are_replaced_with_warning() -> None:
     assert [text for text in warnings if "frozen parameters" in text] == [FROZEN_MISMATCH_WARNING]
 
 
+@pytest.mark.exhaustive
 def test_newcomer_receives_frozen_parameters_once() -> None:
     network, sizes = LocalNetwork(rounds=0, min_peers=2, batch_size=8), []
     training, done = asyncio.Event(), asyncio.Event()

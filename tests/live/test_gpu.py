@@ -64,6 +64,7 @@ def assert_matches_cpu(*cases: dict[str, Any]) -> None:
         assert_same_results(on_device, on_cpu, case)
 
 
+@pytest.mark.exhaustive
 @on_gpu
 def test_local_network_matches_cpu() -> None:
     assert_matches_cpu({"peers": 3, "tune": 1, "validation": 0.25, "optimizer": partial(torch.optim.Adam, lr=0.1)})
@@ -158,6 +159,7 @@ def test_float64_targets_are_narrowed_for_device() -> None:
     assert learner.evaluate().loss < before
 
 
+@pytest.mark.exhaustive
 @on_gpu
 def test_mixed_precision_is_chosen_by_each_peer() -> None:
     emulated_gpu.install(like_mps=False)  # GradScaler avoids float64 only on a device named "mps"
@@ -178,6 +180,7 @@ def test_mixed_precision_is_chosen_by_each_peer() -> None:
         torch.testing.assert_close(result.model.weight, results["peer"].model.weight)
 
 
+@pytest.mark.exhaustive
 def test_mixed_precision_reaches_named_model() -> None:
     full, mixed = (train("cpu", "logistic", 1, 1, mixed_precision=name)["peer-0"] for name in ("", "bfloat16"))
     assert not torch.equal(mixed.vector, full.vector)

@@ -50,7 +50,7 @@ def test_weights_and_frozen_parameters_reach_lower_seat_through_gate(weights: Pa
     assert "initial" in describe_log_entry(entry)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("owners", "share_init", "settings", "is_used"),
     [

@@ -38,10 +38,12 @@ def run_peers(peers: int, rounds: int) -> tuple[list[RunEvent], list[tuple[int, 
     return reports, [(result.mixed, result.isolated) for result in results]
 
 
+@pytest.mark.exhaustive
 def test_mixing_peers_get_no_isolation_warning() -> None:
     assert run_peers(2, 12) == ([], [(12, False), (12, False)])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "blocked"),
     [
@@ -73,6 +75,7 @@ def test_only_peer_whose_models_cannot_be_downloaded_is_undelivered(
     assert undelivered == list(blocked)
 
 
+@pytest.mark.exhaustive
 def test_peer_in_empty_network_is_warned_once() -> None:
     events, results = run_peers(1, 60)
     assert results == [(0, True)]

@@ -198,6 +198,7 @@ def test_transport_close_error_preserves_model_and_result(tmp_path: Path) -> Non
     assert mentions(events[-1].text, "network", "close", "AttributeError", "'NoneType'")
 
 
+@pytest.mark.system
 @pytest.mark.fault(57)
 def test_start_exits_with_error_if_model_save_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]

@@ -228,6 +228,7 @@ def test_gradient_tracking_with_peer_level_privacy_requires_fixed_steps(tmp_path
     assert run(tmp_path / "steps", steps=2) == 1
 
 
+@pytest.mark.system
 def test_waiting_peer_hides_measured_schema_from_peer_requesting_noise(tmp_path: Path, sent: list[Message]) -> None:
     events: list[RunEvent] = []
     network = LocalNetwork(rounds=1, min_peers=2)
@@ -240,6 +241,7 @@ def test_waiting_peer_hides_measured_schema_from_peer_requesting_noise(tmp_path:
     assert not any(isinstance(event, Warned) and "--epsilon" in event.text for event in events)
 
 
+@pytest.mark.system
 def test_schema_agreed_without_noise_is_discarded_with_warning(tmp_path: Path, sent: list[Message]) -> None:
     events: list[RunEvent] = []
     network = LocalNetwork(rounds=1, min_peers=3)

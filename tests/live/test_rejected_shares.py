@@ -166,6 +166,7 @@ def test_non_finite_or_huge_share_is_treated_as_missing(value: float, reason: st
     assert models == models_with_missing_shares(3, 1, 3)
 
 
+@pytest.mark.system
 @pytest.mark.fault(41)
 @pytest.mark.parametrize("falsify", [set_one_weight(5.0), Vector.zero_, Vector.neg_])
 def test_falsified_share_with_plausible_norm_is_averaged(falsify: Callable[[Vector], None]) -> None:
@@ -176,6 +177,7 @@ def test_falsified_share_with_plausible_norm_is_averaged(falsify: Callable[[Vect
     assert models != models_with_missing_shares(3, 1, 3)
 
 
+@pytest.mark.system
 @pytest.mark.fault(35)
 def test_share_with_flipped_bit_is_treated_as_missing() -> None:
     def alter(round: int, data: bytes) -> bytes:
@@ -226,7 +228,7 @@ MALFORMED_HEADERS: dict[str, tuple[Alter, int]] = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("alter", "size"), MALFORMED_HEADERS.values(), ids=MALFORMED_HEADERS)
 def test_share_with_malformed_header_is_treated_as_missing(alter: Alter, size: int) -> None:
     """Covers fault 43 in tests/README.md."""
@@ -240,6 +242,7 @@ def test_share_with_wrong_length_is_treated_as_missing(alter: Alter) -> None:
     assert_treated_as_missing(alter, "wrong size", 3, rounds=2)
 
 
+@pytest.mark.system
 @pytest.mark.fault(42)
 def test_peer_with_different_layout_becomes_observer_with_warning() -> None:
     """The other peers get the same results as they do without the observer."""

@@ -90,6 +90,7 @@ def test_overlap_run_stopped_in_last_exchange_resumes_exactly(tmp_path: Path) ->
         assert torch.equal(resumed[name].vector, uninterrupted[name].vector)
 
 
+@pytest.mark.exhaustive
 def test_overlap_run_stopped_early_returns_last_average(tmp_path: Path) -> None:
     """The model from the start of the round would include each peer's local update, which is not averaged yet."""
     started_peers = []
@@ -151,6 +152,7 @@ def test_corrupt_checkpoint_falls_back_to_previous_with_warning(tmp_path: Path, 
         assert torch.equal(resumed[name].vector, uninterrupted[name].vector)
 
 
+@pytest.mark.exhaustive
 def test_resume_fails_if_both_checkpoints_are_corrupt(tmp_path: Path) -> None:
     train_three_peers(tmp_path, 2)
     for generation in ("", ".previous"):
@@ -159,6 +161,7 @@ def test_resume_fails_if_both_checkpoints_are_corrupt(tmp_path: Path) -> None:
         train_three_peers(tmp_path, 4, resume=True)
 
 
+@pytest.mark.exhaustive
 def test_resume_in_empty_folder_starts_new_run(tmp_path: Path) -> None:
     results = train_three_peers(tmp_path, 2, resume=True)
     assert [event.round for event in results["a"].history] == [0, 1]
@@ -198,7 +201,7 @@ def test_resume_starts_new_run_only_if_nothing_is_overwritten(
         assert peer_files.latest_checkpoint("home") is None
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("rounds", [1, 4])
 def test_resume_rejects_round_count_that_is_already_complete(rounds: int, tmp_path: Path) -> None:
     train_three_peers(tmp_path, 4)
@@ -209,6 +212,7 @@ def test_resume_rejects_round_count_that_is_already_complete(rounds: int, tmp_pa
     assert all(mentions(error, "4 rounds", "--rounds") for error in usage_errors)
 
 
+@pytest.mark.exhaustive
 def test_resume_rejects_different_optimizer(tmp_path: Path) -> None:
     train_three_peers(tmp_path, 2, optimizer=momentum)
     with pytest.raises(ExceptionGroup) as caught:
@@ -216,6 +220,7 @@ def test_resume_rejects_different_optimizer(tmp_path: Path) -> None:
     assert mentions(caught.value.exceptions[0], "optimizer", "saved state is SGD", "Adam")
 
 
+@pytest.mark.system
 @pytest.mark.fault(32)
 def test_unwritable_checkpoints_warn_and_do_not_affect_training(tmp_path: Path) -> None:
     uninterrupted = train_three_peers(None, 4)
@@ -238,6 +243,7 @@ def test_unwritable_checkpoints_warn_and_do_not_affect_training(tmp_path: Path) 
     assert (tmp_path / "a" / "checkpoints").read_text() == "in the way"
 
 
+@pytest.mark.exhaustive
 def test_unserializable_optimizer_state_warns_once_and_saves_model(tmp_path: Path) -> None:
     def unserializable_optimizer(parameters: Sequence[nn.Parameter]) -> torch.optim.Optimizer:
         optimizer = momentum(parameters)

@@ -177,7 +177,7 @@ def test_per_peer_upload_limit_leaves_slots_for_other_peers(wire: ConnectionFact
     run(scenario())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("after", [b"", b"Retry-After: 0\r\n", b"Retry-After: soon\r\n", b"Retry-After: 999999\r\n"])
 def test_fetch_from_always_busy_sender_fails_at_deadline(after: bytes) -> None:
     async def scenario() -> None:

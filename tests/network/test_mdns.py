@@ -48,6 +48,7 @@ def record(peer: str, text: dict[str, str] | bytes, port: int = 7700, host: str 
     )
 
 
+@pytest.mark.system
 def test_two_peers_discover_each_other_and_detect_departure() -> None:
     async def scenario() -> None:
         network, first, second = unique_name("net"), unique_name("a"), unique_name("b")
@@ -90,6 +91,7 @@ def test_changed_announcement_is_reported_again() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.exhaustive
 def test_other_networks_are_reported_only_without_network_filter() -> None:
     async def scenario() -> None:
         network, peer, late = unique_name("net"), unique_name("b"), unique_name("c")
@@ -191,6 +193,7 @@ def test_changed_name_and_tag_withdraw_previous_announcement() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.exhaustive
 def test_changed_network_filter_applies_to_cached_announcements() -> None:
     async def scenario() -> None:
         old, new, peer, other = unique_name("old"), unique_name("new"), unique_name("a"), unique_name("b")

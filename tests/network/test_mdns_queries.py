@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+import pytest
+
 from tests.support.announcements import LOOPBACK, DiscoveryRecorder, announcement, unique_name
 from tests.support.discovery_process import DISCOVERY_TIMEOUT_S
 
@@ -28,6 +30,7 @@ def mdns_listener() -> Iterator[socket.socket]:
         yield sock
 
 
+@pytest.mark.exhaustive
 def test_peer_started_just_after_announcements_still_finds_announcer() -> None:
     """The second peer misses the announcements, and its first query is ignored.
 

@@ -37,6 +37,7 @@ def test_silent_client_is_disconnected_within_five_seconds(wire: ConnectionFacto
     run(scenario())
 
 
+@pytest.mark.system
 @pytest.mark.fault(22)
 def test_client_with_endless_header_is_disconnected(wire: ConnectionFactory) -> None:
     """Sending more header lines does not extend the timeout."""
@@ -152,6 +153,7 @@ def test_request_with_body_is_rejected_without_reading_it(method: bytes, request
 # Compression
 
 
+@pytest.mark.system
 @pytest.mark.fault(25)
 @pytest.mark.parametrize("encoding", [b"deflate", b"gzip", b"br", b"identity"])
 def test_compression_bomb_in_request_is_not_decompressed(bomb: bytes, encoding: bytes) -> None:

@@ -69,6 +69,7 @@ def test_certificates_are_valid_2020_to_2099_for_release_0_1_0(certificate: x509
     assert certificate.not_valid_after_utc.year == 2099
 
 
+@pytest.mark.system
 @pytest.mark.fault(55)
 @pytest.mark.parametrize("years", [(1980, 1990), (2090, 2099)], ids=["expired", "not valid yet"])
 def test_peers_connect_despite_wrong_clocks(years: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -418,6 +419,7 @@ def test_invalid_handshake_bytes_are_rejected_with_reason() -> None:
 # Key rotation
 
 
+@pytest.mark.system
 @pytest.mark.fault(39)
 def test_peers_connect_across_key_rotation_until_old_key_is_removed() -> None:
     async def scenario() -> None:

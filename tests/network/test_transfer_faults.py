@@ -54,6 +54,7 @@ def test_fetch_from_stalled_server_times_out(wire: ConnectionFactory, partial_re
     run(scenario())
 
 
+@pytest.mark.system
 @pytest.mark.fault(22)
 def test_fetch_from_trickling_server_times_out(wire: ConnectionFactory) -> None:
     """The server is never silent for long, but it sends more slowly than the minimum rate."""

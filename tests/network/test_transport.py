@@ -157,7 +157,7 @@ def test_malformed_address_is_unreachable(make_transport: TransportFactory, addr
     run(scenario())
 
 
-@pytest.mark.sampled(18)
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("size", [0, 1, MIB - 1, MIB, MIB + 1, 5 * MIB])
 def test_fetch_fills_buffer(make_transport: TransportFactory, size: int) -> None:
     async def scenario() -> None:

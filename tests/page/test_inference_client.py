@@ -207,6 +207,7 @@ def test_image_is_inverted_automatically_unless_disabled(digits_model):
     assert run_query(digits_model, image=encode_png(image), invert=False)["inverted"] is False
 
 
+@pytest.mark.exhaustive
 def test_invalid_or_oversized_input_is_reported(digits_model):
     huge = encode_png(Image.new("1", (10_000, 10_000)))
     for image, problem in (

@@ -66,6 +66,7 @@ def test_embedding_is_deterministic_and_escapes_script_tags() -> None:
     assert embedded_data(views)["run"]["peers"]["1"]["name"] == f"{SCRIPT_INJECTION}1"
 
 
+@pytest.mark.exhaustive
 def test_embedded_sweep_contains_runs_of_study() -> None:
     comparison = study(
         [synthetic_run(topology, rounds=3, seed=seed) for topology in ("ring", "star") for seed in (0, 1)]

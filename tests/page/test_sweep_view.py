@@ -18,6 +18,7 @@ def sweep_folder(tmp_path_factory):
     return out
 
 
+@pytest.mark.exhaustive
 def test_runs_are_labeled_by_varied_settings_and_show_errors(sweep_folder) -> None:
     snapshot = SweepView(sweep_folder).snapshot()
     assert is_sweep(sweep_folder)

@@ -240,7 +240,7 @@ def test_run_title_omits_directory_of_topology_file(tmp_path: Path) -> None:
     assert (filtered["title"], filtered["topology"]) == ("2 simulated peers on net.json", "net.json")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "settings", "is_shown"),
     [

@@ -76,6 +76,7 @@ def test_leakage_matches_projection_onto_observations(name: str, peers: int, sum
         assert recovered == pytest.approx(brute_force_leakage(name, peers, rounds, sums), abs=1e-6)
 
 
+@pytest.mark.exhaustive
 @given(st.integers(0, 50), st.integers(1, 6))
 @settings(max_examples=20, deadline=None)
 def test_leakage_grows_with_rounds_and_shrinks_with_sums(seed: int, rounds: int) -> None:
@@ -120,6 +121,7 @@ def test_zero_rounds_are_rejected() -> None:
 
 @pytest.mark.sampled(2)
 class TestCommand:
+    @pytest.mark.exhaustive
     def test_leakage_outputs_table_plot_and_json(self, tmp_path: Path) -> None:
         plot = tmp_path / "leakage.png"
         arguments = ["topology", "leakage", "ring", "--peers", "16", "--rounds", "8"]

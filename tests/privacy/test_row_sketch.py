@@ -83,7 +83,7 @@ def test_overlap_is_certain_only_if_chance_is_unlikely(
     assert estimate_overlap(local, other) == overlap
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("possible", [10, 100, 1000])
 def test_unrelated_tables_never_overlap_with_certainty(possible: int) -> None:
     random = np.random.default_rng(possible)
@@ -129,6 +129,7 @@ def test_merging_versions_keeps_max_count_per_row() -> None:
     assert sorted(merge_versions(sketch, table(a=[1, 2, 2, 2])).counts.tolist()) == [2, 3]
 
 
+@pytest.mark.exhaustive
 def test_sampled_sketch_does_not_underestimate_half_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_sketch, "MAX_ROWS", 20_000)
     monkeypatch.setattr(row_sketch, "MAX_CELLS", 30_000)

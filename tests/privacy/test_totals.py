@@ -45,6 +45,7 @@ def to_tensors(secret_shares: list[np.ndarray]) -> list[torch.Tensor]:
     return [torch.from_numpy(words.astype(np.uint32).view(np.int32)) for words in secret_shares]
 
 
+@pytest.mark.exhaustive
 @given(st.integers(3, 12), st.integers(1, 30), st.randoms(use_true_random=False))
 @settings(max_examples=50, deadline=None)
 def test_mean_of_digits_gives_exact_sum(peers: int, size: int, random: object) -> None:
@@ -104,6 +105,7 @@ def pooled_totals(query: ColumnStatisticsQuery, tables: list[dict[str, list[floa
     return query.decode(sum(numbers), len(tables))
 
 
+@pytest.mark.system
 @given(st.lists(st.lists(VALUES, min_size=1, max_size=6), min_size=3, max_size=5))
 @settings(deadline=None)
 def test_totals_equal_statistics_of_pooled_rows(peer_rows: list[list[float]]) -> None:

@@ -27,6 +27,7 @@ def is_report(message) -> bool:
     return isinstance(message, Extension) and message.kind == VALIDATION_LOSS
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [{"topology": "complete"}, {"peers": 6}, {"overlap": True}, {"topology": "complete", "secure": True}],
@@ -40,6 +41,7 @@ def test_peers_stop_in_the_same_round_and_keep_the_same_best_round(settings) -> 
     assert all(node.stopping.rule.best_model is node.saves[5] for node in net.nodes)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("rounds", "best"), [(1, 0), (5, 4), (6, 4)])
 def test_last_round_is_compared_too(rounds, best) -> None:
     net = converging(peers=6, rounds=rounds)
@@ -48,6 +50,7 @@ def test_last_round_is_compared_too(rounds, best) -> None:
     assert not any(node.stopping.rule.has_converged for node in net.nodes)
 
 
+@pytest.mark.system
 def test_secure_reports_reveal_no_single_loss() -> None:
     net, reports = converging(topology="complete", secure=True), []
 
@@ -74,6 +77,7 @@ def test_secure_peers_report_no_loss_while_too_few_others_would_hide_it() -> Non
     assert [net[index].stopping.rule.best_round for index in (0, 2)] == [2, 2]  # their own lowest loss
 
 
+@pytest.mark.system
 def test_secure_sum_is_unreadable_if_a_member_has_no_loss() -> None:
     net = converging(topology="complete", secure=True)
     net[3].validation_loss = lambda round: None if round == 1 else 1.0 + (round - 6) ** 2
@@ -81,6 +85,7 @@ def test_secure_sum_is_unreadable_if_a_member_has_no_loss() -> None:
     assert endings(net.nodes) == {(9, 4)}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["leave", "crash"])
 def test_losing_a_peer_is_not_mistaken_for_an_improvement(fault) -> None:
     net = converging(topology="complete")
@@ -90,6 +95,7 @@ def test_losing_a_peer_is_not_mistaken_for_an_improvement(fault) -> None:
     assert endings(net.nodes[1:]) == {(9, 4)}  # the sum without that peer is lower in round 6
 
 
+@pytest.mark.system
 def test_late_joiner_stops_soon_after_the_others() -> None:
     net = converging(topology="complete")
     net.run_to_round(4)
@@ -100,6 +106,7 @@ def test_late_joiner_stops_soon_after_the_others() -> None:
     assert late.done.round <= 11
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("round", [7, 8])
 def test_peer_that_arrives_too_late_is_told_so_and_delays_nobody(round) -> None:
     net = converging(topology="complete")
@@ -110,6 +117,7 @@ def test_peer_that_arrives_too_late_is_told_so_and_delays_nobody(round) -> None:
     assert net.now - arrival < 10
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("lie", "robust", "expected"),
     [
@@ -129,6 +137,7 @@ def test_false_losses_cannot_push_the_run_beyond_its_limits(lie, robust, expecte
     assert endings(net.nodes[:3]) == {expected}
 
 
+@pytest.mark.exhaustive
 def test_peer_that_never_reports_costs_one_deadline() -> None:
     durations = []
     for is_silent in (False, True):

@@ -32,6 +32,7 @@ from tests.support.virtual_peer import VirtualPeer, fingerprint
 # Joining and leaving
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("silent", [False, True])
 def test_ring_shrinks_after_peer_is_killed_mid_round(silent: bool) -> None:
     net = network(5, rounds=30)
@@ -84,6 +85,7 @@ def test_joiner_waits_for_its_start_round_when_rounds_are_slow() -> None:
     assert all(not node.count_rejections() for node in net.nodes)
 
 
+@pytest.mark.exhaustive
 def test_joiner_asks_another_peer_if_helper_dies() -> None:
     net = network(3, rounds=30)
     net.run_to_round(3)
@@ -318,7 +320,7 @@ def test_many_records_with_many_addresses_cause_no_oversized_message() -> None:
     assert late.rounds()[-1] == 7
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "message",
     [

@@ -95,6 +95,7 @@ def test_duplicate_identity_stops_newcomer() -> None:
     assert all(node.rounds() == list(range(20)) for node in net.nodes[:2])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("seed", range(6))
 def test_only_one_of_simultaneous_copies_keeps_identity(seed: int, count: int) -> None:

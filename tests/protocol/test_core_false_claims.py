@@ -19,6 +19,7 @@ from tests.support.virtual import network
 from tests.support.virtual_peer import VirtualPeer
 
 
+@pytest.mark.system
 @pytest.mark.fault(37)
 @pytest.mark.parametrize("receivers", [(0, 2, 3), (0, 2), (3,)])
 def test_false_death_claim_is_refuted_without_affecting_training(receivers: tuple[int, ...]) -> None:
@@ -38,6 +39,7 @@ def test_false_death_claim_is_refuted_without_affecting_training(receivers: tupl
     )
 
 
+@pytest.mark.system
 @pytest.mark.fault(37)
 def test_repeated_false_claims_are_refuted_at_most_every_2_s() -> None:
     net = network(4, rounds=0)
@@ -86,6 +88,7 @@ def test_forged_record_of_other_peer_is_rejected(forged_fields: dict[str, object
     assert member_record(net[3]).incarnation == member_record(reference[3]).incarnation
 
 
+@pytest.mark.system
 @pytest.mark.fault(37)
 @pytest.mark.parametrize("ahead", [1, 1 << 16, MAX_ROUND - (1 << 17)])
 def test_suspicion_with_future_incarnation_is_ignored(ahead: int) -> None:
@@ -103,6 +106,7 @@ def test_suspicion_with_future_incarnation_is_ignored(ahead: int) -> None:
     assert [node.member_state(net[3]) for node in net.nodes] == ["member"] * 4
 
 
+@pytest.mark.exhaustive
 def test_peer_rejoins_after_refutations_reach_incarnation_of_next_start() -> None:
     net = network(4, rounds=0)
     net.run_to_round(4)

@@ -63,6 +63,7 @@ def test_reset_and_refused_dial_mark_peer_dead_immediately() -> None:
     assert net.now - start_time < 1.0
 
 
+@pytest.mark.system
 @pytest.mark.fault(3)
 def test_peer_rejoins_after_30_s_outage() -> None:
     net = network(5, rounds=0)
@@ -101,6 +102,7 @@ def test_mutually_unreachable_peers_stay_members_and_keep_training(peers: int) -
     assert min(node.core.round for node in net.nodes) > 40
 
 
+@pytest.mark.system
 @pytest.mark.fault(4)
 def test_one_way_connection_is_dropped_and_peers_stay_members() -> None:
     net = network(5, rounds=0, topology="complete", max_wait_s=30.0)
@@ -154,6 +156,7 @@ def test_healed_partition_converges_without_repeating_rounds(
     assert spread < 4.0
 
 
+@pytest.mark.system
 @pytest.mark.fault(15)
 @pytest.mark.parametrize("jump_s", [DAY_S, -DAY_S])
 def test_clock_jump_of_one_day_marks_no_peer_dead(jump_s: float) -> None:
@@ -169,6 +172,7 @@ def test_clock_jump_of_one_day_marks_no_peer_dead(jump_s: float) -> None:
     assert len(table_digests(net)) == 1
 
 
+@pytest.mark.system
 @pytest.mark.fault(16)
 @pytest.mark.parametrize("peers", [2, 4, 8])
 def test_suspended_peer_rejoins_and_marks_no_peer_dead(peers: int) -> None:
@@ -229,6 +233,7 @@ def test_suspended_neighbors_catch_up_and_others_skip_no_rounds(
     assert all(node.rounds() == list(range(len(node.rounds()))) for node in awake)
 
 
+@pytest.mark.system
 @pytest.mark.fault(16, 49)
 @pytest.mark.parametrize(("peers", "frozen"), [(5, (1, 2, 3)), (5, (0, 1, 2, 3)), (2, (1,))])
 def test_suspended_majority_catches_up_within_five_rounds(peers: int, frozen: tuple[int, ...]) -> None:
@@ -313,6 +318,7 @@ def test_resumed_peer_does_not_mark_restarted_peer_dead(seed: int, restart_after
     assert len(table_digests(net)) == 1
 
 
+@pytest.mark.system
 @pytest.mark.fault(16)
 def test_suspicion_timers_restart_after_suspension() -> None:
     net = network(4, rounds=0)
@@ -367,6 +373,7 @@ def test_forged_address_causes_at_most_one_dial_per_peer_and_record(subject: str
     assert third.core.members == (third.core._components.table.me,)
 
 
+@pytest.mark.system
 @pytest.mark.fault(38)
 def test_forged_address_of_dead_member_gets_few_dials_and_no_data() -> None:
     net = network(4, rounds=0)

@@ -208,6 +208,7 @@ def test_wait_timeout_without_enough_peers_is_error() -> None:
     assert mentions(net[1].done.error, "only 1", "40 s")  # the other peer has already timed out
 
 
+@pytest.mark.exhaustive
 def test_wait_timeout_does_not_apply_to_setup_after_joining() -> None:
     net = network(2, rounds=40)
     late = net.add(2, at=3.0, asked={}, wait_s=5.0, prepare_s=10.0)

@@ -20,6 +20,7 @@ def make_key_change(net: VirtualNetwork, by: VirtualPeer, banned: tuple[VirtualP
     return create_key_change(by.identity, RING.rotated(NetworkKey("test", b"n" * 32), [node.peer for node in banned]))
 
 
+@pytest.mark.system
 @pytest.mark.fault(39)
 def test_new_key_reaches_current_and_later_members_once() -> None:
     net = network(5, rounds=0)
@@ -34,6 +35,7 @@ def test_new_key_reaches_current_and_later_members_once() -> None:
     assert not any(node.find_events(PeerGone) for node in net.nodes)
 
 
+@pytest.mark.system
 @pytest.mark.fault(39)
 def test_banned_peer_is_disconnected_gets_no_key_and_cannot_rejoin() -> None:
     net = network(5, rounds=0)
@@ -183,6 +185,7 @@ def test_ban_overrides_earlier_key_change_by_banned_peer() -> None:
     assert [node.rekeys[-1].change for node in net.nodes] == [ban, ban, ban, malicious]
 
 
+@pytest.mark.system
 def test_concurrent_bans_converge_on_key_unknown_to_banned_peers() -> None:
     net = network(6, rounds=0)
     net.run_to_round(2)
@@ -197,6 +200,7 @@ def test_concurrent_bans_converge_on_key_unknown_to_banned_peers() -> None:
     assert final_changes[0].key not in leaked_keys | {ring.key.secret for ring in rings}
 
 
+@pytest.mark.exhaustive
 def test_key_change_flood_is_rate_limited() -> None:
     net = network(3, rounds=0)
     net.run_to_round(2)

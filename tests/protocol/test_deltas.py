@@ -79,6 +79,7 @@ def test_lost_delta_costs_one_full_model_and_replicas_stay_equal() -> None:
     assert {name for name in outcome.memory if "replica" in name} == {"replica"}
 
 
+@pytest.mark.exhaustive
 def test_compression_shortens_run_on_low_bandwidth_links() -> None:
     seconds = {}
     for algorithm, compressor in (("gossip", "none"), ("choco", "top-k:fraction=.1")):

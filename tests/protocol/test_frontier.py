@@ -47,7 +47,7 @@ def test_rounds_that_are_faster_than_gossip_keep_one_view():
 
 
 @pytest.mark.parametrize("claimed", [10**9, 0])
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 def test_liar_moves_a_change_by_few_rounds(claimed):
     net = running_network()
     sign = net[1].core._components.notices.sign

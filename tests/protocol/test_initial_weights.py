@@ -30,6 +30,7 @@ def run(*weights: list[float] | None, may_send: bool = True, **settings: str | b
     return net
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("owner", range(4))
 @pytest.mark.parametrize("settings", [{}, {"secure": True, "topology": "complete"}])
 def test_run_starts_from_only_weights_at_any_seat(owner: int, settings: dict[str, str | bool]) -> None:

@@ -42,6 +42,7 @@ def starting_sizes(net: VirtualNetwork) -> list[int]:
     return [len(event.members) for node in net.nodes for event in node.find_events(Started)]
 
 
+@pytest.mark.system
 @pytest.mark.fault(52)
 @pytest.mark.parametrize("order", ["daabb", "aabbd", "badab"])
 def test_run_starts_with_all_members_for_any_introducer_seat(order: str) -> None:
@@ -96,6 +97,7 @@ def test_edge_is_used_again_after_connection_is_restored() -> None:
     assert neighbor_counts[-1] == (2, 0)
 
 
+@pytest.mark.system
 @pytest.mark.fault(52)
 def test_members_are_rearranged_to_keep_topology_connected() -> None:
     net = subnet_network("abdabab")
@@ -134,6 +136,7 @@ def test_simultaneous_start_across_subnets_misses_no_shares(dial_s: float) -> No
     assert max(node.find_events(RoundFinished)[-1].wait_s for node in net.nodes) < 0.5
 
 
+@pytest.mark.exhaustive
 def test_introduced_member_stays_while_one_introducer_remains() -> None:
     net = VirtualNetwork(min_peers=5, rounds=2, topology="complete")
     for index, subnet in enumerate("abdd"):

@@ -245,6 +245,7 @@ def test_result_is_independent_of_arrival_order(changes: list[KeyChange]) -> Non
     assert len(final_states) == 1
 
 
+@pytest.mark.exhaustive
 @given(st.lists(key_changes, max_size=6))
 def test_applying_only_accepted_changes_gives_same_ring(changes: list[KeyChange]) -> None:
     rotation, ring = make_rotation(), OLD

@@ -143,6 +143,7 @@ class TestNetwork:
         net.run()
         assert net[0].rounds() == list(range(6))
 
+    @pytest.mark.system
     @pytest.mark.parametrize("secure", [False, True])
     def test_unapproved_peer_gets_no_model_and_does_not_wait(self, secure: bool) -> None:
         net = network_with_ledgers(5, secure=secure)

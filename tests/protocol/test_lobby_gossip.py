@@ -20,6 +20,7 @@ def agreed_schema(node):
     return decode_agreed_schema(node.core._components.lobby.running.meaning)
 
 
+@pytest.mark.exhaustive
 def test_settings_and_classes_of_unlinked_member_reach_everyone():
     net = VirtualNetwork()
     for index in range(15):

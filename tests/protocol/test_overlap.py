@@ -40,6 +40,7 @@ def test_shares_arrive_during_training_and_final_exchange_is_not_counted() -> No
         assert node.done.round == 5
 
 
+@pytest.mark.exhaustive
 def test_round_takes_only_as_long_as_training() -> None:
     finish_times = {}
     for overlap in (False, True):
@@ -67,6 +68,7 @@ def test_late_joiner_takes_part_and_dead_peer_does_not_block() -> None:
     assert late.rounds() == list(range(late.rounds()[0], 25))
 
 
+@pytest.mark.exhaustive
 def test_slow_peer_trains_fewer_steps_and_does_not_delay_others() -> None:
     net = network(5, rounds=12, overlap=True, topology="complete", min_deadline_s=0.5)
     net[0].train_s = lambda round: 10.0
@@ -77,6 +79,7 @@ def test_slow_peer_trains_fewer_steps_and_does_not_delay_others() -> None:
     assert finish_times[-2] - finish_times[3] < 20.0
 
 
+@pytest.mark.exhaustive
 def test_slowest_peer_in_last_round_still_receives_final_models() -> None:
     """The others have finished by then, and the peer lags so far that it would skip any other round."""
     net = network(5, rounds=6, overlap=True, min_deadline_s=0.5)

@@ -18,12 +18,13 @@ from tests.support.large_networks import (
 from tests.support.virtual import VirtualNetwork
 
 
+@pytest.mark.exhaustive
 def test_twelve_members_keep_a_full_mesh():
     assert link_counts(running_network(12)) == [11] * 12
 
 
 @pytest.mark.parametrize("discovers", ["first", "all"])
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 def test_peer_links_to_ring_neighbors_and_at_most_six_others(discovers):
     net = large_network(20, discovers, rounds=0)
     advance(net, 9)
@@ -61,7 +62,7 @@ def test_mesh_that_grows_closes_links_without_losing_a_model():
     ],
     ids=str,
 )
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 def test_links_open_in_time_for_every_round(settings):
     net = large_network(14, rounds=8, **settings)
     net.run()
@@ -78,6 +79,7 @@ def test_models_do_not_depend_on_how_peers_met():
     assert all(torch.equal(a.saves[5], b.saves[5]) for a, b in zip(*(net.nodes for net in runs), strict=True))
 
 
+@pytest.mark.exhaustive
 def test_link_stays_open_while_one_end_needs_it():
     net = running_network()
     other = stranger_to(net, net[3])

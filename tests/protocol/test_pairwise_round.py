@@ -128,6 +128,7 @@ def test_exchanges_with_equal_steps_preserve_sum_of_models() -> None:
     assert float(learned.abs().max()) > 5
 
 
+@pytest.mark.exhaustive
 def test_exchange_during_training_preserves_local_progress() -> None:
     net = pairwise_network(3, slow=2, rounds=25)
     net.run()

@@ -50,6 +50,7 @@ def test_conflict_message_names_both_values_and_fix() -> None:
     assert conflict.requested_by == "the network"
 
 
+@pytest.mark.exhaustive
 @given(st.lists(requested_settings, max_size=5))
 def test_peer_without_conflict_gets_all_requested_settings(all_requested: list[dict[str, Setting]]) -> None:
     requests = [(f"n{index}", requested) for index, requested in enumerate(all_requested)]

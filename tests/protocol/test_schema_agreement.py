@@ -214,6 +214,7 @@ def test_surviving_peers_agree_on_scale_under_churn() -> None:
         assert len({scale_of(node) for node in survivors}) == 1, seed
 
 
+@pytest.mark.exhaustive
 def test_merging_runs_with_different_schemas_warn() -> None:
     net = VirtualNetwork(rounds=50)
     for index, classes in enumerate([("cat", "dog"), ("cat", "dog"), ("dog", "fox"), ("dog", "fox")]):
@@ -225,6 +226,7 @@ def test_merging_runs_with_different_schemas_warn() -> None:
     assert [sum(mentions(text, "two runs", "connected") for text in warnings(node)) for node in net.nodes] == [1] * 4
 
 
+@pytest.mark.exhaustive
 def test_merging_runs_with_different_scales_do_not_average() -> None:
     net = VirtualNetwork(rounds=30)
     for index, ages in enumerate([AGES[0], AGES[1], AGES[2], AGES[2]]):

@@ -9,7 +9,7 @@ from p2pfl.protocol.starting.start_barrier import START_BARRIER_TIMEOUT_S
 from tests.support.virtual import network
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(12))
 def test_first_round_waits_until_all_peers_are_connected(seed: int) -> None:
     net = network(8, lambda rng: rng.expovariate(50), seed, rounds=3, topology="complete")

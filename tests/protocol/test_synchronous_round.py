@@ -132,6 +132,7 @@ def test_missing_neighbor_weight_goes_to_self() -> None:
     assert net[0].find_events(RoundFinished)[0].missing == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("typical_s", "slow_s", "expected_wait_s"), [(1.0, 50.0, 2.1), (10.0, 500.0, 20.1), (0.1, 50.0, 1.9)]
 )
@@ -147,6 +148,7 @@ def test_deadline_follows_median_neighbor_training_time(
     assert net[0].count_rejections()[0, net[2].peer, "missing"] == 1
 
 
+@pytest.mark.exhaustive
 def test_uniformly_slow_neighbors_are_awaited_until_max_wait() -> None:
     net = three_peer_ring(rounds=1, max_wait_s=60.0)
     net[1].train_s = net[2].train_s = lambda round: 500.0
@@ -170,6 +172,7 @@ def test_peer_that_misses_twice_is_not_awaited_until_it_is_on_time() -> None:
     assert [round for round, peer, reason in net[0].count_rejections() if reason == "missing"] == [0, 1, 2, 3, 5]
 
 
+@pytest.mark.exhaustive
 def test_slow_peer_skips_rounds_reduces_steps_and_is_averaged() -> None:
     net = three_peer_ring(rounds=30)
     net[2].train_s = lambda round: 8.0
@@ -194,7 +197,7 @@ def test_slightly_slower_peer_catches_up_after_one_slow_round() -> None:
     assert not any(event.reduced for event in net[2].find_events(RoundFinished) if event.round >= 10)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("spec", "fast"), [("ring", 3), ("star", 0), ("chain", 1), ("one-peer-exponential", 3)])
 def test_one_fast_peer_does_not_reduce_steps_of_others(spec: str, fast: int) -> None:
     net = network(6, rounds=12, topology=spec)
@@ -208,6 +211,7 @@ def test_one_fast_peer_does_not_reduce_steps_of_others(spec: str, fast: int) -> 
     ]
 
 
+@pytest.mark.exhaustive
 def test_typical_training_time_is_forgotten_when_peer_leaves() -> None:
     net = network(3, rounds=60)
     net[1].train_s = net[2].train_s = lambda round: 10.0

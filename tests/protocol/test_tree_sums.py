@@ -84,7 +84,7 @@ def diameter(tree: Topology) -> int:
     return int(nx.diameter(nx.Graph(tree.pairs.tolist())))
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("topology", ["chain", "star", "tree"])
 @pytest.mark.parametrize("seed", range(8))
 def test_mean_includes_all_peers_one_diameter_after_any_faults(topology: str, seed: int) -> None:
@@ -151,6 +151,7 @@ def test_no_model_is_counted_twice_under_faults(network_model: str) -> None:
         assert counts[-1] == [6.0] * 6
 
 
+@pytest.mark.exhaustive
 def test_resume_from_stacked_state_matches_uninterrupted_run() -> None:
     case = problem(algorithm="relay", topology="tree", rounds=8)
     uninterrupted, recorder = run(case)

@@ -32,7 +32,7 @@ def test_suspicion_time_grows_with_logarithm_of_size():
 
 
 @pytest.mark.parametrize("silent", [True, False])
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 def test_death_is_known_to_all_with_one_end_round(silent):
     net = running_network()
     net.kill(net[4], silent=silent)

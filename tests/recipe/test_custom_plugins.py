@@ -42,6 +42,7 @@ def test_custom_dpsgd_matches_builtin_bitwise(dpsgd_spec, engine):
     assert torch.equal(custom.vectors, built_in.vectors)
 
 
+@pytest.mark.exhaustive
 def test_sweep_with_custom_dpsgd_matches_builtin_metrics(dpsgd_spec, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "executable", forked.python())  # used to start the two workers
     frame = p2pfl.sweep(SMALL, {"algorithm": ["gossip", dpsgd_spec]}, out=tmp_path / "sweep", workers=2)
@@ -95,7 +96,7 @@ def test_run_can_be_analyzed_without_its_plugin_code(tmp_path):
     assert study([p2pfl.load_run(tmp_path / name) for name in ("one", "other")]).compared == "algorithm"
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", [*PLUGIN_SETTINGS, "model", "data", "metrics"])
 def test_loading_run_does_not_import_code_named_in_its_recipe(key, tmp_path):
     (tmp_path / "theirs.py").write_text("from pathlib import Path\n\nPath(__file__).with_name('imported').touch()\n")
@@ -206,7 +207,7 @@ def load_algorithm(file, function):
     return p2pfl.simulate({**SMALL, "rounds": 1}, algorithm=f"{file}:{function}").recipe.method.algorithm
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_custom_topology_is_function_of_peer_count(plugins_file, engine):
     custom = p2pfl.simulate(SMALL, topology=f"{plugins_file}:circle", engine=engine)

@@ -42,6 +42,7 @@ SETTINGS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.exhaustive
 @given(SETTINGS)
 def test_recipe_round_trips_through_toml(settings: dict[str, Any]) -> None:
     recipe = build_network_recipe(settings)

@@ -32,6 +32,7 @@ def test_importable_function_gets_import_path_and_object_gets_own_prefix():
     assert register_object(lazy(0.5)) == "own:lazy"
 
 
+@pytest.mark.exhaustive
 def test_algorithm_object_runs_like_its_factory_function():
     runs = [
         p2pfl.simulate(SMALL, algorithm=algorithm).vectors for algorithm in ("gossip", lazy, lazy(), lambda: lazy(0.5))

@@ -222,6 +222,7 @@ def mutated_graphs(draw: st.DrawFn) -> bytes:
     return msgspec.json.encode(document)
 
 
+@pytest.mark.exhaustive
 @settings(max_examples=200, deadline=None, suppress_health_check=list(HealthCheck))
 @given(mutated_graphs())
 def test_accepted_graphs_run_with_inferred_shapes(text: bytes) -> None:

@@ -61,6 +61,7 @@ def test_safe_module_matches_original_outputs_and_gradients(kind: str) -> None:
         torch.testing.assert_close(rebuilt[name].grad, parameter.grad, atol=1e-5, rtol=1e-4)
 
 
+@pytest.mark.exhaustive
 @for_each_model
 def test_exported_graph_is_small_and_does_not_mix_samples(kind: str) -> None:
     _, graph, _ = exported(kind)

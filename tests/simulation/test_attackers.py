@@ -22,7 +22,7 @@ def attack_free_models(robust: str) -> torch.Tensor:
     return run(problem(robust=robust, dtype="float64", workers=1, **SETTINGS))[0].vectors
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("robust", ["mean", "trimmed-mean:attackers=2", "nnm+krum:attackers=2"])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_attacks_match_across_engines_and_after_resume(attack: str, robust: str) -> None:

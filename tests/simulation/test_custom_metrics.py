@@ -114,6 +114,7 @@ def test_validation_fraction_that_leaves_no_training_data_is_rejected() -> None:
         p2pfl.simulate(**{**SMALL, "samples": 2}, validation=0.9)
 
 
+@pytest.mark.exhaustive
 def test_resume_with_new_metric_warns_about_missing_csv_column(tmp_path: Path) -> None:
     p2pfl.simulate(**SMALL, out=tmp_path / "run")
     run = p2pfl.simulate(rounds=3, out=tmp_path / "run", resume=True, metrics=distance)

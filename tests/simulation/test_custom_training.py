@@ -61,6 +61,7 @@ def test_random_dataset_is_read_in_each_epoch(
     assert len(set(Recording.seen[-48:])) == 48  # 12 samples in each of 4 epochs
 
 
+@pytest.mark.system
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("noise", NOISES)
 def test_random_dataset_gives_same_bits_as_live_peers(noise: str, tmp_path: Path) -> None:
@@ -109,7 +110,7 @@ def test_note_names_batch_size_that_applies(loader_size: int) -> None:
     assert all(line_mentions(note, "batch size of 4", "batch_size=7") for note in notes)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["batch_norm", "tied_weights", "max_norm_assigned", "frozen_bfloat16"])
 def test_final_model_can_be_saved_by_safetensors(name: str, tmp_path: Path) -> None:
     case, network = CASES[name], p2pfl.LocalNetwork()
@@ -153,7 +154,7 @@ RESUMED = ["sometimes_used_adam", "augmented_numpy", "step_counter", "replaced_s
 RESUMED += ["cache_buffer", "frozen_bfloat16", "lazy_layers", "step_schedule", "time_and_event", "complex_buffer"]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 @pytest.mark.parametrize("name", RESUMED)
 def test_resumed_simulation_matches_uninterrupted_run(name: str, engine: str, tmp_path: Path) -> None:
@@ -164,7 +165,7 @@ def test_resumed_simulation_matches_uninterrupted_run(name: str, engine: str, tm
     torch.testing.assert_close(resumed.model(1).state_dict(), whole.model(1).state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [*RESUMED, "lbfgs", "plateau", "float16"])
 def test_resumed_peer_matches_uninterrupted_run(name: str, tmp_path: Path) -> None:
     def run(**more: Any) -> dict[str, torch.Tensor]:

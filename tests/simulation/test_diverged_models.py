@@ -58,7 +58,7 @@ def run(engine: EventEngine | MatrixEngine, **settings: Any) -> tuple[FinalState
         return engine.run(problem(dtype="float64", workers=1, **settings), recorder, InitialState(0)), recorder
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("_inject_divergence")
 @pytest.mark.parametrize(
     ("settings", "left_out"),
@@ -82,13 +82,14 @@ def test_engines_exclude_diverged_model_warn_once_and_agree(settings: dict[str, 
     check_agreement(settings, left_out, found_in=2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("_inject_divergence")
 def test_custom_optimizer_state_is_reset_after_divergence() -> None:
     plugins.register("torch.optim:SGD", torch.optim.SGD)
     check_agreement({"optimizer": "torch.optim:SGD:momentum=.9"}, 2, found_in=2)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("_inject_divergence")
 @pytest.mark.parametrize(
     ("settings", "found_in"),

@@ -48,6 +48,7 @@ def test_models_match_http_peers_exactly(algorithm: str, topology: str) -> None:
     assert torch.equal(run(case)[0].vectors, run_over_http(case, algorithm=algorithm))
 
 
+@pytest.mark.exhaustive
 def test_chebyshev_adapts_to_topology_after_peer_leaves() -> None:
     case = problem(algorithm="chebyshev", topology="torus", rounds=24, steps=1, step_s="0.05", churn="leave@0.2=2")
     final, recorder = run(case)  # a torus of 6 becomes a ring of 5
@@ -81,7 +82,7 @@ def test_rejoining_peer_does_not_shift_optimum(algorithm: str, back_at: float) -
     assert result.summary["loss"]["mean"] - result.summary["optimum"] < 1e-5
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("algorithm", CASES)
 def test_resume_matches_uninterrupted_run(algorithm: str) -> None:
     case = problem(algorithm=algorithm, rounds=7, **CASES[algorithm])

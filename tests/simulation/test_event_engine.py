@@ -42,6 +42,7 @@ def test_models_match_live_peers_exactly_regardless_of_timing(topology: str, bui
         assert any(after.min() < before.max() for before, after in pairwise(times))  # some were a full round ahead
 
 
+@pytest.mark.system
 def test_models_match_http_peers_exactly() -> None:
     case = problem(peers=3, rounds=3)
     assert torch.equal(run(case)[0].vectors, run_over_http(case))
@@ -70,6 +71,7 @@ def test_secure_aggregation_matches_live_peers_exactly(topology: str) -> None:
     assert np.nanmean(batched_recorder.reports[0].neighbor_distance) > 0
 
 
+@pytest.mark.system
 def test_lost_masked_share_only_discards_secure_sum() -> None:
     case = problem(topology="complete", rounds=12, secure=True, loss_rate=0.03, min_deadline_s=0.05)
     final, recorder = run(case)
@@ -98,6 +100,7 @@ def test_secure_aggregation_rejects_unsupported_settings() -> None:
     assert not engine.objection(problem(topology="complete", secure=True))
 
 
+@pytest.mark.exhaustive
 def test_batched_training_differs_only_by_rounding() -> None:
     settings: dict[str, Any] = {"dtype": "float64", "rounds": 6, "steps": 3}
 
@@ -111,6 +114,7 @@ def test_batched_training_differs_only_by_rounding() -> None:
     assert not recorder.warnings
 
 
+@pytest.mark.exhaustive
 def test_batched_and_sequential_training_report_same_metrics() -> None:
     (_, sequential_recorder), (_, batched_recorder) = (run(problem(batched=batched)) for batched in (False, True))
     for a, b in zip(sequential_recorder.reports, batched_recorder.reports, strict=True):
@@ -120,6 +124,7 @@ def test_batched_and_sequential_training_report_same_metrics() -> None:
         assert a.mean_loss == pytest.approx(b.mean_loss, rel=1e-4)
 
 
+@pytest.mark.exhaustive
 def test_unbatchable_model_trains_sequentially_with_warning() -> None:
     class DataDependent(nn.Module):
         def __init__(self) -> None:
@@ -199,6 +204,7 @@ def test_unsupported_settings_are_rejected_with_reason() -> None:
 # Resuming and stopping
 
 
+@pytest.mark.exhaustive
 def test_resume_matches_uninterrupted_run() -> None:
     uninterrupted, recorder = run(problem())
     resumed, resumed_recorder = run(problem(), InitialState(2, recorder.vectors[2]))
@@ -206,6 +212,7 @@ def test_resume_matches_uninterrupted_run() -> None:
     assert torch.equal(resumed.vectors, uninterrupted.vectors)
 
 
+@pytest.mark.exhaustive
 def test_stopped_run_finishes_current_round() -> None:
     _, uninterrupted = run(problem())
     recorder = EventRecorder(stop_after=1)
@@ -241,6 +248,7 @@ def test_run_events_are_emitted_in_virtual_time_order() -> None:
 # Faults
 
 
+@pytest.mark.exhaustive
 def test_lost_shares_are_counted_and_independent_of_latency() -> None:
     case = problem(rounds=8, loss_rate=0.3)
     final, recorder = run(case)
@@ -293,6 +301,7 @@ def test_crashed_peer_is_removed_and_run_continues() -> None:
     assert np.median(gaps) < 0.1
 
 
+@pytest.mark.exhaustive
 def test_graceful_leave_does_not_delay_other_peers() -> None:
     _, recorder = run(problem(rounds=30, steps=1, step_s="0.05", churn="leave@0.2=2"))
     assert recorder.reports[-1].present.tolist() == [True, True, False, True, True, True]
@@ -341,6 +350,7 @@ def test_joining_peer_retries_with_another_member_after_crash() -> None:
     assert recorder.reports[-1].present.tolist() == [False, True, True, True, True, True]
 
 
+@pytest.mark.exhaustive
 def test_straggler_trains_fewer_steps_and_causes_bounded_delay() -> None:
     case = problem(
         rounds=12, steps=10, step_s="lognormal:median=0.1,sigma=1.2", min_deadline_s=0.1, patience=2.0, seed=5
@@ -367,6 +377,7 @@ def test_run_ends_with_warning_when_all_peers_crash() -> None:
     assert "ended" not in run(problem(rounds=1))[0].facts
 
 
+@pytest.mark.system
 def test_same_recipe_gives_identical_run() -> None:
     settings: dict[str, Any] = {
         "rounds": 20,
@@ -383,6 +394,7 @@ def test_same_recipe_gives_identical_run() -> None:
         assert np.array_equal(a.simulated_time_s, b.simulated_time_s, equal_nan=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("algorithm", "num_warnings"), [("gossip", 0), ("gradient-tracking", 1)])
 def test_missing_share_warns_only_for_algorithms_with_correction_terms(algorithm: str, num_warnings: int) -> None:
     warnings = {

@@ -31,6 +31,7 @@ def train_locally(case: Any, models: torch.Tensor, round: int) -> torch.Tensor:
     return torch.stack(rows)
 
 
+@pytest.mark.exhaustive
 def test_overlap_adds_local_update_to_average_of_starting_models() -> None:
     case = problem(dropout_module, topology="ring", rounds=5, overlap=True, dtype="float64")
     weights = torch.from_numpy(mixing_csr(case.schedule.at(0)).toarray())
@@ -91,6 +92,7 @@ def test_models_match_live_peers_exactly(settings: dict[str, Any]) -> None:
     assert not torch.equal(final.vectors, run(problem(dropout_module, rounds=5, **settings))[0].vectors)
 
 
+@pytest.mark.system
 def test_secure_snapshot_is_average_without_any_local_update(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshots: list[tuple[int, torch.Tensor]] = []
     on_snapshot = ChurnDriver._on_snapshot

@@ -10,6 +10,7 @@ from tests.support.messages import naming
 EXACT = {"topology": "complete", "weighting": "examples", "exact_average": True}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_peers_of_unequal_size_get_the_model_of_fedavg(engine: str) -> None:
     common = {"data": "heart", "peers": 4, "model": "logistic", "rounds": 1, "steps": 3}

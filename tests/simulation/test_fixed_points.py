@@ -38,6 +38,7 @@ def test_momentum_scales_gossip_bias_like_larger_learning_rate():
     assert torch.allclose(plain.vectors, with_momentum.vectors, rtol=0, atol=1e-6)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("steps", [1, 3])
 def test_gradient_tracking_with_momentum_equals_momentum_tracking(steps):
     settings = {**QUADRATIC, "steps": steps, "rounds": 10, "lr": 0.02}

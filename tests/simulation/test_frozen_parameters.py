@@ -44,6 +44,7 @@ def run_simulation(engine: str, **recipe: object) -> SimulatedRun:
     return p2pfl.simulate(model=module(), train=train, engine=engine, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 @pytest.mark.parametrize("recipe", [{}, {"algorithm": "gradient-tracking"}, {"robust": "median"}])
 def test_sharing_trainable_parameters_matches_sharing_all(engine: str, recipe: dict[str, str]) -> None:
@@ -133,6 +134,7 @@ def _layer_sizes(layer: nn.Module) -> tuple[int, ...]:
     return (layer.in_features, layer.out_features) if isinstance(layer, nn.Linear) else ()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shared_frozen", [False, True], ids=["frozen-not-shared", "frozen-shared"])
 def test_resume_restores_frozen_weights_despite_new_initialization(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared_frozen: bool
@@ -167,6 +169,7 @@ def test_release_0_1_0_run_resumes_when_model_modifies_frozen_weights(
     assert torch.equal(resumed.vectors, p2pfl.simulate(**options, rounds=4).vectors)
 
 
+@pytest.mark.exhaustive
 def test_resume_supports_checkpoint_that_shared_all_parameters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = {"algorithm": "gradient-tracking", "out": str(tmp_path)}
     with monkeypatch.context() as patch:

@@ -57,6 +57,7 @@ def assert_matches_cpu(*cases: dict[str, Any]) -> None:
         assert_same_results(on_device, on_cpu, case)
 
 
+@pytest.mark.exhaustive
 @on_gpu
 def test_robust_rules_and_attacks_match_cpu() -> None:
     assert_matches_cpu({"robust": "ubar", "attack": "dissensus"}, {"robust": "median", "attack": "alie"})

@@ -81,6 +81,7 @@ def test_events_agree_with_round_reports() -> None:
     assert sent == received > 0
 
 
+@pytest.mark.exhaustive
 def test_run_tolerates_crash_leave_and_rejoin() -> None:
     final, recorder = run(pairwise_problem(churn="crash@0.3=2;leave@0.4=5;join@0.6=2"))
     assert len(recorder.reports) == 20

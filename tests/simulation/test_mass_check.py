@@ -41,7 +41,7 @@ def test_sum_check_detects_changed_sum() -> None:
         check_sums_preserved(before, before + torch.tensor([0.0, 0.05]))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "network", [{"loss_rate": 0.3}, {"loss_rate": 0.1, "latency": "exponential:mean=0.05", "step_s": "0.01"}]
 )

@@ -187,7 +187,7 @@ def test_results_are_independent_of_worker_count(name: str) -> None:
             np.testing.assert_array_equal(getattr(a, metric), getattr(b, metric))
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", RUNS)
 def test_resume_matches_uninterrupted_run(name: str) -> None:
     case = named_problem(name, rounds=7, dtype="float32")
@@ -208,7 +208,7 @@ def test_chunk_size_does_not_change_results(name: str, monkeypatch: pytest.Monke
     assert torch.equal(run(case)[0].vectors, unchunked.vectors)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "method",
     [{"algorithm": "momentum-tracking"}, {"algorithm": "choco", "compressor": "halves"}],
@@ -250,7 +250,7 @@ METHODS: tuple[dict[str, Any], ...] = (
 )
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: " ".join(map(str, method.values())))
 def test_event_engine_agrees_and_its_checkpoint_resumes(method: dict[str, Any]) -> None:
     case = problem(**{"rounds": 12, **method})
@@ -331,6 +331,7 @@ def test_mixing_only_rounds_report_no_steps_or_loss() -> None:
     assert [bool(np.isnan(report.train_loss).all()) for report in recorder.reports] == [False, True, True, False, True]
 
 
+@pytest.mark.exhaustive
 def test_push_sum_conserves_mass() -> None:
     case = named_problem("push-sum", rounds=40, lr=1e-9)
     final, recorder = run(case)
@@ -367,6 +368,7 @@ def test_algorithm_incompatible_with_topology_is_rejected_early(
         problem(algorithm, topology, peers=8, compressor=compressor)
 
 
+@pytest.mark.exhaustive
 def test_baselines_disable_compression_and_proximal_term() -> None:
     run = p2pfl.simulate(
         compressor="coarse", prox=0.5, peers=4, rounds=3, workers=1, data=f"quadratic:dim={DIM}", references=["fedavg"]

@@ -80,7 +80,7 @@ def test_one_round_matches_reference_in_float32(path: str) -> None:
     assert max_difference(final.vectors, run_reference(case)[0]) < 1e-6
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("model", "data", "settings"),
     [
@@ -126,7 +126,7 @@ def custom_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(output, target, label_smoothing=0.1)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "loss", "facts"),
     [
@@ -181,7 +181,7 @@ class Assigning(Counting):
         return self.last(x.flatten(1))  # type: ignore[no-any-return]  # module calls are untyped
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "facts"),
     [
@@ -217,7 +217,7 @@ def test_model_with_hooks_does_not_use_dense_path() -> None:
     assert max_difference(final.vectors, run_reference(case)[0]) < 1e-11
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_results_are_independent_of_worker_count(path: str, dtype: str) -> None:
@@ -265,6 +265,7 @@ def test_default_rng_lock_is_free_between_rounds(path: str, workers: int) -> Non
     assert acquired == [True, True]
 
 
+@pytest.mark.exhaustive
 def test_noncontiguous_inputs_give_identical_results() -> None:
     data = classification_data()
     transposed = replace(data, train=Examples(data.train.inputs.transpose(2, 3), data.train.targets))
@@ -278,6 +279,7 @@ def test_noncontiguous_inputs_give_identical_results() -> None:
         assert torch.equal(actual, expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", PATHS)
 def test_resume_matches_uninterrupted_run(path: str) -> None:
     case = problem(rounds=6, dtype="float32")
@@ -337,6 +339,7 @@ def test_averaged_model_is_evaluated() -> None:
     assert recorder.reports[-1].mean_accuracy == float((output.argmax(1) == targets).double().mean())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("workers", [1, 2])
 def test_local_only_shares_nothing_and_fedavg_gives_exact_average(workers: int) -> None:
     local_only, local_recorder = run(problem(rounds=1, algorithm="alone", workers=workers))
@@ -445,6 +448,7 @@ run(problem(workers=2), at_report=print_pids)
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 def test_workers_exit_when_parent_is_killed() -> None:
     program = PRINT_WORKERS_SCRIPT.format(path=sys.path)

@@ -33,7 +33,7 @@ def mixing_at(case: Problem, round: int) -> Array:
 # Update rules
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("algorithm", "topology"), [("gossip", "ring"), ("gossip", "one-peer-exponential"), ("moshpit", "moshpit:dims=2")]
 )
@@ -51,6 +51,7 @@ def test_overlap_adds_local_update_to_average_of_starting_models(algorithm: str,
     assert np.abs(history[-1] - mixing_at(case, 20) @ x).max() < 1e-12
 
 
+@pytest.mark.exhaustive
 def test_quasi_global_momentum_tracks_change_over_full_rounds() -> None:
     case = quadratic("quasi-global-momentum:beta=.8,mu=.7", rounds=20, steps=2, overlap=True)
     final, recorder = run(case)
@@ -154,6 +155,7 @@ def test_event_engine_agrees_and_its_checkpoint_resumes(method: dict[str, Any]) 
     assert float((resumed.vectors - matrix_final.vectors).abs().max()) < 1e-10
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("buffers", ["mix", "local"])
 def test_running_statistics_match_event_engine(buffers: str) -> None:
     def batch_norm_model() -> nn.Module:
@@ -167,7 +169,7 @@ def test_running_statistics_match_event_engine(buffers: str) -> None:
 # Resuming and worker count
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.exhaustive
 @for_each_method
 def test_resume_matches_uninterrupted_run(method: dict[str, Any]) -> None:
     case = problem(method, rounds=6, dtype="float32")
@@ -180,7 +182,7 @@ def test_resume_matches_uninterrupted_run(method: dict[str, Any]) -> None:
     assert stopped.memory.keys() == recorder.memory[3].keys()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", METHODS[::4], ids=lambda method: " ".join(map(str, method.values())))
 def test_results_are_independent_of_worker_count(method: dict[str, Any]) -> None:
     one, two = (run(problem(method, rounds=4, workers=workers))[0] for workers in (1, 2))

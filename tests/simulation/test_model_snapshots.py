@@ -63,6 +63,7 @@ def test_validation_samples_are_excluded_from_training() -> None:
     assert not any(run.problem.data.train.inputs[position].numpy().tobytes() in inputs for position in trained)
 
 
+@pytest.mark.exhaustive
 def test_resume_preserves_best_round(tmp_path: Path) -> None:
     settings = {**SMALL, "validation": 0.2, "alpha": 0.1, "seed": 3}
     uninterrupted = p2pfl.simulate(**settings, rounds=4)

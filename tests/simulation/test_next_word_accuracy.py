@@ -5,6 +5,7 @@ import pytest
 import p2pfl
 
 
+@pytest.mark.exhaustive
 def test_all_engines_report_same_top_3_accuracy() -> None:
     settings = {"data": "chats:writers=4", "peers": 4, "rounds": 1, "lr": 1.0, "test_samples": 100, "seed": 0}
     variants = {"event": False}, {"event": True}, {"matrix": True}

@@ -91,6 +91,7 @@ class LinearModel(NonlinearModel):
         return self.layer(inputs.flatten(1))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("settings", "known"),
     [
@@ -128,6 +129,7 @@ def test_weight_decay_shifts_quadratic_optimum():
     assert last["mean_model_loss"] == pytest.approx(run.summary["optimum"] + squared_norm / 8)
 
 
+@pytest.mark.exhaustive
 def test_expensive_gradient_is_measured_periodically_and_in_last_round():
     run = p2pfl.simulate(**(DIGITS | {"model": "mlp", "steps": 8}), rounds=20, samples=256)
     assert list(run.rounds.index[run.rounds["gradient_norm"].notna()] + 1) == [8, 16, 20]

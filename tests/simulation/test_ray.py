@@ -152,7 +152,7 @@ def test_sharded_run_matches_matrix_engine_exactly(normed: bool, settings: dict[
     assert final.facts["workers"] == min(shards, case.peers)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -171,7 +171,7 @@ def test_sharded_algorithms_match_matrix_engine_exactly(settings: dict[str, obje
     assert_matches_matrix_engine(InProcessRayEngine(3), problem(workers=0, **settings))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "settings",
     [
@@ -195,6 +195,7 @@ def test_dense_mixing_and_blockwise_rules_differ_only_by_rounding(
         )
 
 
+@pytest.mark.exhaustive
 def test_consensus_distance_excludes_local_buffers() -> None:
     def with_buffers() -> nn.Module:
         with torch.random.fork_rng():

@@ -83,6 +83,7 @@ def test_resumed_trial_matches_uninterrupted_trial():
     assert resumed.bytes_per_round == uninterrupted.bytes_per_round
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("choice", "busiest"),
     [
@@ -103,6 +104,7 @@ def test_cost_model_matches_simulated_bytes_and_time(choice, busiest):
     assert 4 * costs.bytes_per_round(choice) == pytest.approx(run.summary["bytes_sent"], rel=0.002)
 
 
+@pytest.mark.exhaustive
 def test_cost_model_with_overlap_takes_longer_of_training_and_exchange():
     settings = {**SMALL, "peers": 8, "steps": 30, "topology": "ring", "engine": "event", "overlap": True}
     run = p2pfl.simulate(settings, latency="0.02", bandwidth="0.01", progress=False)
@@ -200,6 +202,7 @@ def test_non_iid_algorithm_is_tried_when_sparse_topology_is_worse():
     assert result.choice.topology == "complete"
 
 
+@pytest.mark.exhaustive
 def test_explicit_settings_are_preserved():
     result = p2pfl.recommend(
         SMALL, algorithm="exact-diffusion", lr=0.2, compressor="none", topologies=["ring"], limit_s=20
@@ -213,6 +216,7 @@ def test_explicit_settings_are_preserved():
     }
 
 
+@pytest.mark.exhaustive
 def test_algorithm_with_built_in_topology_keeps_it():
     result = p2pfl.recommend(SMALL, algorithm="moshpit", lr=0.3, compressor="none", limit_s=5)
     assert result.settings["topology"] == "moshpit:dims=2"
@@ -226,6 +230,7 @@ def test_recommend_supports_custom_algorithm(tmp_path):
     assert result.score > 0.5
 
 
+@pytest.mark.exhaustive
 def test_requested_engine_is_preserved():
     result = p2pfl.recommend(SMALL, engine="event", algorithm="gossip", compressor="none", lr=0.3, topologies=["ring"])
     assert result.score > 0.5

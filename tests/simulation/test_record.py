@@ -341,6 +341,7 @@ def test_damaged_tables_are_reported(tmp_path: Path) -> None:
         checkpoints.read_totals(tmp_path, 2, resolved.names)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "intact_lines", "missing_round"),
     [("rounds.csv", 2, 1), ("rounds.csv", 1, 0), ("metrics.csv", 6, 1), ("metrics.csv", 3, 0)],
@@ -359,6 +360,7 @@ def test_rows_missing_before_checkpoint_are_reported(
     assert checkpoints.read_totals(tmp_path, 2, resolved.names)[1]["steps"] == 14
 
 
+@pytest.mark.system
 def test_run_resumes_after_power_loss_at_any_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record, "_MIN_CHECKPOINT_INTERVAL_S", 0.0)
     monkeypatch.setattr(record, "_CHECKPOINT_INTERVAL_FACTOR", 0.0)

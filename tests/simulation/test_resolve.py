@@ -67,6 +67,7 @@ def test_float64_model_has_same_initial_weights_as_float32() -> None:
         assert torch.equal(a.double(), b)
 
 
+@pytest.mark.exhaustive
 def test_samples_setting_supports_thousands_of_peers() -> None:
     resolved = problem(peers=2000, samples=600)
     assert {len(part) for part in resolved.parts} == {600}
@@ -215,6 +216,7 @@ def test_label_counts_sum_to_dataset_size() -> None:
     assert (labels, counts.tolist()) == (("examples",), [[100]] * 4)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("settings", "kind", "facts"),
     [

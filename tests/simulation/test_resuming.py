@@ -108,6 +108,7 @@ def test_resume_reproduces_models_and_simulated_times_exactly(name: str) -> None
         assert resumed.failures == uninterrupted.failures
 
 
+@pytest.mark.exhaustive
 def test_resumed_run_can_be_resumed_again() -> None:
     uninterrupted, recorder = run(pairwise_problem(**SLOW))
     _, resumed_recorder = run(pairwise_problem(**SLOW), InitialState(3, recorder.vectors[3], recorder.memory[3]))
@@ -115,6 +116,7 @@ def test_resumed_run_can_be_resumed_again() -> None:
     assert torch.equal(resumed.vectors, uninterrupted.vectors)
 
 
+@pytest.mark.exhaustive
 def test_extending_finished_run_restarts_peers_together_and_warns() -> None:
     ended, _ = run(pairwise_problem(rounds=4))
     resumed, resumed_recorder = run(pairwise_problem(rounds=8), InitialState(4, ended.vectors, ended.memory))
@@ -132,6 +134,7 @@ def test_unresumable_run_with_churn_reports_reason() -> None:
         run(pairwise_problem(rounds=8, **CHURN), InitialState(2, recorder.vectors[2], recorder.memory[2]))
 
 
+@pytest.mark.exhaustive
 def test_diverging_replay_is_reported_as_version_mismatch() -> None:
     _, recorder = run(pairwise_problem())
     with pytest.raises(
@@ -141,6 +144,7 @@ def test_diverging_replay_is_reported_as_version_mismatch() -> None:
         run(pairwise_problem(step_s="0.2"), InitialState(5, recorder.vectors[5], recorder.memory[5]))
 
 
+@pytest.mark.exhaustive
 def test_replay_tolerates_rounding_differences_in_simulated_time() -> None:
     uninterrupted, recorder = run(pairwise_problem(**DELAYED))
     position = read_replay_position(recorder.memory[5], ROUNDS)
@@ -153,6 +157,7 @@ def test_replay_tolerates_rounding_differences_in_simulated_time() -> None:
     assert torch.equal(resumed.vectors, uninterrupted.vectors)
 
 
+@pytest.mark.exhaustive
 def test_stop_during_replay_returns_checkpoint_state_unchanged() -> None:
     uninterrupted, recorder = run(pairwise_problem())
     final_state = EventEngine().run(
@@ -163,6 +168,7 @@ def test_stop_during_replay_returns_checkpoint_state_unchanged() -> None:
     assert torch.equal(resumed.vectors, uninterrupted.vectors)
 
 
+@pytest.mark.exhaustive
 def test_checkpoint_omits_replay_state_when_too_much_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resuming, "_MAX_SAVED_BYTES", 0)
     _, recorder = run(pairwise_problem(**SLOW))
@@ -194,6 +200,7 @@ def test_run_with_churn_keeps_last_complete_checkpoint(tmp_path: Path, monkeypat
     assert resumed.metrics["round"].tolist() == uninterrupted.metrics["round"].tolist()
 
 
+@pytest.mark.exhaustive
 def test_stop_before_first_new_round_leaves_summary_unchanged(tmp_path: Path) -> None:
     stop_answers = iter((*[False] * 4, True))
     p2pfl.simulate(**CHURN_RECIPE, out=tmp_path, stopped=lambda: next(stop_answers))
@@ -204,6 +211,7 @@ def test_stop_before_first_new_round_leaves_summary_unchanged(tmp_path: Path) ->
     assert resumed.summary["accuracy"] is not None
 
 
+@pytest.mark.exhaustive
 def test_resuming_run_without_remaining_peers_preserves_summary(tmp_path: Path) -> None:
     all_crash = ";".join(f"crash@0.3={peer}" for peer in range(5))
     ended = p2pfl.simulate(data="digits", peers=5, rounds=12, steps=2, churn=all_crash, out=tmp_path)

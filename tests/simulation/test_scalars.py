@@ -82,7 +82,7 @@ def test_ring_gossip_does_not_converge_in_fifty_rounds() -> None:
 
 # Averaging in r random groups of equal size contracts the variance of n values by (r − 1)/(n − 1). A perfect matching
 # is the case of groups of two.
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("peers", "size", "factor"),
     [(16, 4, 0.2), (25, 5, 0.16667), (64, 8, 0.11111), (16, 2, 0.46667), (64, 2, 0.49206)],
@@ -203,6 +203,7 @@ def test_values_are_unchanged_when_all_peers_fail(scheme: str) -> None:
     assert np.array_equal(result.values[0], values)
 
 
+@pytest.mark.exhaustive
 @settings(deadline=None, max_examples=60)
 @given(
     scheme=st.sampled_from(SCHEMES),
@@ -240,6 +241,7 @@ def test_run_scalars_with_recipe_matches_average() -> None:
     assert np.array_equal(result.variance, direct.variance)
 
 
+@pytest.mark.exhaustive
 def test_progress_counts_up_to_total() -> None:
     updates: list[tuple[int, int]] = []
     average("groups", peers=600_000, rounds=3, restarts=2, progress=lambda done, total: updates.append((done, total)))

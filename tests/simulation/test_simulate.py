@@ -96,6 +96,7 @@ def test_nothing_is_written_without_output_folder(tmp_path: Path, monkeypatch: p
     assert len(run.metrics) == 12
 
 
+@pytest.mark.exhaustive
 def test_large_run_saves_peer_models_only_on_request(tmp_path: Path) -> None:
     def saved_models(name: str, **overrides: Any) -> set[str]:
         simulate(out=tmp_path / name, rounds=1, samples=2, **overrides)
@@ -106,6 +107,7 @@ def test_large_run_saves_peer_models_only_on_request(tmp_path: Path) -> None:
     assert saved_models("none", save_models=False) == {"mean"}
 
 
+@pytest.mark.exhaustive
 def test_recipe_object_file_dict_and_keywords_are_equivalent(tmp_path: Path) -> None:
     file = tmp_path / "recipe.toml"
     file.write_text(to_toml(Recipe(**SMALL)))
@@ -133,6 +135,7 @@ def test_fedavg_replaces_default_topology_but_rejects_explicit_one() -> None:
         merge_recipe(Recipe(topology="torus"), {"algorithm": "fedavg"})
 
 
+@pytest.mark.exhaustive
 def test_baseline_recipes_reset_irrelevant_settings(tmp_path: Path) -> None:
     settings = {"topology": "star", "mixing": "lazy", "weighting": "examples", "attack": ""}
     p2pfl.simulate(**{**SMALL, **settings}, out=tmp_path, references=["alone", "pooled", "fedavg"])
@@ -145,6 +148,7 @@ def test_baseline_recipes_reset_irrelevant_settings(tmp_path: Path) -> None:
     assert recipes["fedavg"].topology == "complete"
 
 
+@pytest.mark.exhaustive
 def test_baselines_are_run_and_saved_with_main_run(tmp_path: Path) -> None:
     run = p2pfl.simulate(**SMALL, alpha=0.1, out=tmp_path, references=["alone", "pooled", "fedavg"])
     assert set(run.references) == {"alone", "pooled", "fedavg"}
@@ -232,6 +236,7 @@ def test_finished_run_resumes_only_with_more_rounds(tmp_path: Path) -> None:
     assert torch.equal(extended.vectors, simulate(rounds=5).vectors)
 
 
+@pytest.mark.exhaustive
 def test_extending_run_warns_when_learning_rate_rises(tmp_path: Path) -> None:
     simulate(out=tmp_path, lr=0.1, lr_schedule="cosine")
     extended = p2pfl.simulate(out=tmp_path, resume=True, rounds=6, engine=LoopEngine())
@@ -250,6 +255,7 @@ def test_baselines_are_rerun_when_run_is_extended(tmp_path: Path) -> None:
     assert list((tmp_path / "alone").iterdir()) == []  # the 5-round baseline models are outdated
 
 
+@pytest.mark.exhaustive
 def test_stopped_baselines_are_run_on_resume(tmp_path: Path) -> None:
     updates: list[SimulationProgress] = []
     stopped_run = simulate(
@@ -266,6 +272,7 @@ def test_stopped_baselines_are_run_on_resume(tmp_path: Path) -> None:
         p2pfl.simulate(out=tmp_path, resume=True, references=["alone"])
 
 
+@pytest.mark.exhaustive
 def test_resume_rejects_changed_data_or_mixing_weights(tmp_path: Path) -> None:
     lines = [f"{i % 7},{i % 5},{i % 2}" for i in range(60)]
     file = tmp_path / "data.csv"
@@ -293,6 +300,7 @@ def test_resume_rejects_changed_data_or_mixing_weights(tmp_path: Path) -> None:
         simulate(out=tmp_path / "own", topology=reweighted, resume=True, rounds=5)
 
 
+@pytest.mark.exhaustive
 def test_folder_of_active_run_is_locked(tmp_path: Path) -> None:
     errors: list[str] = []
 
@@ -355,6 +363,7 @@ def test_run_ends_early_when_no_peers_remain() -> None:
     assert simulate().summary["ended_early"] is None
 
 
+@pytest.mark.exhaustive
 def test_resumed_run_logs_events_once_and_in_order(tmp_path: Path) -> None:
     recipe: dict[str, Any] = {**SMALL, "rounds": 6, "engine": "event", "out": tmp_path}
     stop_answers = iter((False, False, True))
@@ -366,6 +375,7 @@ def test_resumed_run_logs_events_once_and_in_order(tmp_path: Path) -> None:
     assert times == sorted(set(times))
 
 
+@pytest.mark.exhaustive
 def test_warnings_are_not_duplicated_on_resume(tmp_path: Path) -> None:
     recipe: dict[str, Any] = {**SMALL, "noise": 1.0, "out": tmp_path}
     stopped_run = p2pfl.simulate(**recipe, stopped=lambda: True)
@@ -385,6 +395,7 @@ def test_first_interrupt_stops_after_current_round_with_message(tmp_path: Path) 
     assert len(p2pfl.load_run(tmp_path).metrics) == 8
 
 
+@pytest.mark.exhaustive
 def test_second_interrupt_aborts_and_leaves_only_complete_rounds(tmp_path: Path) -> None:
     def interrupt_twice(round: int) -> None:
         if round == 2:

@@ -144,6 +144,7 @@ def test_interrupted_sweep_keeps_finished_runs_and_resumes(tmp_path: Path) -> No
     assert len(p2pfl.sweep(BASE, GRID, out=tmp_path, workers=1)) == 4
 
 
+@pytest.mark.exhaustive
 def test_stopped_job_resumes_from_checkpoint(tmp_path: Path) -> None:
     job = create_job(Recipe(**{**BASE, "rounds": 4}), tmp_path)
     stop_answers = iter((False, True))
@@ -196,6 +197,7 @@ def test_sweep_can_be_loaded_from_file(tmp_path: Path) -> None:
     assert single["accuracy_mean"].tolist() == frame["accuracy_mean"].tolist()[:1]
 
 
+@pytest.mark.exhaustive
 def test_epochs_axis_overrides_base_steps(tmp_path: Path) -> None:
     frame = p2pfl.sweep({**BASE, "steps": 1}, {"epochs": [1, 5]}, out=tmp_path, workers=1)
     assert frame["steps"].tolist() == [4 * 2, 5 * 4 * 2]
@@ -218,6 +220,7 @@ def test_axes_accept_scalars_duplicates_and_numpy_arrays() -> None:
     assert len(plan) == 2
 
 
+@pytest.mark.exhaustive
 def test_edited_topology_or_data_file_creates_new_run(tmp_path: Path) -> None:
     file = tmp_path / "net.graphml"
     nx.write_graphml(nx.path_graph(4), file)
@@ -234,6 +237,7 @@ def test_edited_topology_or_data_file_creates_new_run(tmp_path: Path) -> None:
     assert all(old_job.folder != new_job.folder for old_job, new_job in zip(first, second, strict=True))
 
 
+@pytest.mark.exhaustive
 def test_truncated_summary_causes_rerun_and_finished_job_has_no_checkpoint(tmp_path: Path) -> None:
     job = create_job(Recipe(**BASE), tmp_path)
     original = run_job(job)

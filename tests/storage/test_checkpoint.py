@@ -194,6 +194,7 @@ def test_new_run_discards_checkpoints_of_earlier_run(tmp_path: Path) -> None:
     assert latest_round_and_value(tmp_path) == (1, 1.0)
 
 
+@pytest.mark.system
 @given(st.integers(min_value=0), st.integers(0, 7))
 def test_any_bit_flip_is_detected(tmp_path_factory: pytest.TempPathFactory, place: int, bit: int) -> None:
     disk = CheckpointFolder(tmp_path_factory.mktemp("bit"))

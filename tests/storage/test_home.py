@@ -328,6 +328,7 @@ def test_peer_id_differs_between_networks() -> None:
         assert in_home.identity.peer != in_lab.identity.peer
 
 
+@pytest.mark.system
 @pytest.mark.fault(11)
 def test_identity_in_use_by_another_process_is_rejected_with_path(tmp_path: Path) -> None:
     path = tmp_path / "id.json"

@@ -318,6 +318,7 @@ def test_file_naming_huge_model_is_rejected_before_allocation(tmp_path: Path, fa
     assert rejection_time_s(lambda: load_model(path)) < 0.05 * SLACK
 
 
+@pytest.mark.exhaustive
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(place=st.integers(min_value=0), value=st.integers(0, 255), cut=st.integers(0, 40))
 def test_mutated_file_loads_or_raises_model_error(tmp_path: Path, place: int, value: int, cut: int) -> None:
@@ -337,6 +338,7 @@ def test_named_pipe_is_rejected_without_blocking(tmp_path: Path) -> None:
     assert mentions(load_error(tmp_path / "pipe"), "not a model file", "special file")
 
 
+@pytest.mark.exhaustive
 def test_model_with_too_many_tensors_is_rejected() -> None:
     with pytest.raises(ModelError, match=naming("10000 tensors", "header")):
         module_layout(nn.ParameterList([nn.Parameter(torch.zeros(1)) for _ in range(10_000)]))

@@ -81,6 +81,7 @@ def test_progress_false_displays_nothing(cell: list[dict], capfd: pytest.Capture
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.exhaustive
 def test_progress_outside_notebook_is_printed_only_on_request(capfd: pytest.CaptureFixture[str]) -> None:
     network().run(rounds=1)
     assert capfd.readouterr() == ("", "")

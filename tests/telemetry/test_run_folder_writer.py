@@ -431,6 +431,7 @@ def test_unwritable_folder_raises_os_error_but_events_are_counted(tmp_path: Path
     assert files.bytes_sent == 300
 
 
+@pytest.mark.exhaustive
 def test_network_continues_when_disk_is_full(tmp_path: Path) -> None:
     warnings: list[str] = []
     rounds = 5

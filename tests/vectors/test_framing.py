@@ -41,6 +41,7 @@ def test_header_round_trips() -> None:
 TENSORS = st.tuples(st.text(max_size=4), st.sampled_from(list(framing.DTYPE_BYTES)), st.lists(st.integers(0, 3)))
 
 
+@pytest.mark.exhaustive
 @given(
     st.lists(TENSORS, max_size=5),
     st.dictionaries(st.text(max_size=3), st.text(max_size=3)),
