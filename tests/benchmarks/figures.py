@@ -70,24 +70,22 @@ def round_time():
 
 def grid():
     output_of(*P2PFL, "network", "create", "study")
-    partition = ("--alpha", "0.3", "--part")
-    training = ("--model", "logistic", "--epsilon", "4")
+    proposal = ("propose", "--data", "#digits", "--model", "logistic", "--epsilon", "4", "--wait", *LOOPBACK)
+    figures = {"1": ("first owner alone", r"alone reaches (\d+%)"), "2": ("two owners", r"owners reach (\d+%)")}
     with ExitStack() as stack:
-        for owner in "12":
+        for owner, (figure, pattern) in figures.items():
             output_of(*P2PFL, "network", "join", "main/networks/study/key", home=owner)
-            dataset = ("digits", "mnist10k", *partition, f"{owner}/2", "--policy", "research")
+            dataset = ("digits", "mnist10k", "--alpha", "0.3", "--part", f"{owner}/2", "--policy", "research")
             output_of(*P2PFL, "dataset", "add", *dataset, home=owner)
             environment = {**os.environ, "P2PFL_HOME": str(Path(owner).absolute())}
             command = (*P2PFL, "serve", "--name", owner, *LOOPBACK)
             server = stack.enter_context(subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL))
             stack.callback(server.terminate)
-        for _ in range(20):  # until both owners are online
-            if len(json_of("search", "#digits", *LOOPBACK)["datasets"]) == 2:
-                break
-        run = json_of("propose", "--data", "#digits", *training, "--wait", *LOOPBACK)
-    yield "grid accuracy", published("README.md", r"owners reach (\d+%)"), f"{run['metrics']['accuracy']:.0%}"
-    alone = json_of("start", *partition, "1/2", *training, "--min-peers", "1", "--no-page", "--alone", "no", *LOOPBACK)
-    yield "first owner alone", published("README.md", r"alone reaches (\d+%)"), f"{alone['accuracy']['mean']:.0%}"
+            for _ in range(20):  # until the new owner is online
+                if len(json_of("search", "#digits", *LOOPBACK)["datasets"]) == int(owner):
+                    break
+            accuracy = json_of(*proposal, "--owners", owner)["metrics"]["accuracy"]
+            yield f"grid accuracy, {figure}", published("README.md", pattern), f"{accuracy:.0%}"
 
 
 def overlap():
@@ -105,7 +103,7 @@ def protections():
 
     yield "TLS and signatures", overhead("trust"), f"{json_of('bench', 'trust')['ratio'] - 1:.0%}"
     yield "DP-SGD", overhead("privacy"), f"{json_of('bench', 'privacy')['ratio']:.1f} times"
-    yield "secure aggregation", overhead("secure"), f"{json_of('bench', 'secure')['mask_ms']:.1f} ms"
+    yield "secure aggregation", overhead("secure"), f"{json_of('bench', 'secure')['mask_ms_of_4']:.1f} ms"
 
 
 FIGURES = {function.__name__: function for function in (demo, round_time, grid, overlap, protections, tables)}
@@ -115,13 +113,13 @@ def main():
     if unknown := set(sys.argv[1:]) - FIGURES.keys():
         sys.exit(f"{__doc__}\nUnknown: {', '.join(sorted(unknown))}. The names are: {', '.join(FIGURES)}.")
     has_failed = False
-    print(f"{'Figure':<36}{'Published':<34}Measured")
+    print(f"{'Figure':<36}{'Published':<50}Measured")
     for name in sys.argv[1:] or FIGURES:
         with tempfile.TemporaryDirectory() as folder:
             os.chdir(folder)
             try:
                 for figure, claimed, measured in FIGURES[name]():
-                    print(f"{figure:<36}{claimed:<34}{measured}", flush=True)
+                    print(f"{figure:<36}{claimed:<50}{measured}", flush=True)
             except (RuntimeError, ImportError) as error:
                 has_failed = True
                 print(f"{name}: not measured: {error}", flush=True)
