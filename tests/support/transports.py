@@ -99,9 +99,9 @@ def credentials(number: int, ring: KeyRing | None = None) -> TlsCredentials:
     return TlsCredentials(Identity(bytes([number]) * 32), ring or KeyRing(NETWORK))
 
 
-def open_sockets() -> list[str]:
+def open_sockets() -> set[str]:
     links = [str(entry.readlink()) for entry in Path("/proc/self/fd").iterdir() if entry.is_symlink()]
-    return [link for link in links if link.startswith("socket:")]
+    return {link for link in links if link.startswith("socket:")}
 
 
 def run(scenario: Coroutine[Any, Any, None], timeout_s: float = 20) -> None:
@@ -116,7 +116,8 @@ def run(scenario: Coroutine[Any, Any, None], timeout_s: float = 20) -> None:
         await asyncio.sleep(0)  # asyncio closes a socket one loop iteration after its transport
         leaked_tasks = asyncio.all_tasks() - {asyncio.current_task()}
         assert not leaked_tasks
-        assert open_sockets() == sockets_before
+        leaked_sockets = open_sockets() - sockets_before  # a thread of an earlier test may close its own meanwhile
+        assert not leaked_sockets, leaked_sockets
         assert not problems
 
     gc.freeze()  # scanning older objects would take longer than most scenarios
