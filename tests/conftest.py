@@ -97,7 +97,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Exclude the imported modules and the collected tests from garbage collection."""
+    """Initialize autograd, and exclude the imported modules and the collected tests from garbage collection."""
+    if torch := sys.modules.get("torch"):
+        # If a test exported a model first, autograd would start threads, and later tests could not fork workers.
+        torch.ones((), requires_grad=True).backward()
     gc.freeze()
 
 

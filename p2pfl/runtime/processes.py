@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from weakref import WeakSet
 
@@ -170,6 +171,22 @@ def describe_exit(code: int | None) -> str:
 def can_fork() -> bool:
     """Return whether the "fork" start method is available, which requires Linux and a non-daemon process."""
     return sys.platform == "linux" and not multiprocessing.current_process().daemon
+
+
+def can_train_in_fork() -> bool:
+    """Return whether a forked process can use autograd, which fails once autograd has started its device threads.
+
+    Autograd starts these threads for a GPU. A CUDA build of PyTorch also starts them without one, after `torch.export`.
+    """
+    import torch
+
+    if not can_fork() or torch.cuda.is_available():
+        return False
+    for file in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):  # the thread has just ended
+            if file.read_bytes().startswith(b"pt_autograd"):
+                return False
+    return True
 
 
 class AsyncPipe:

@@ -23,7 +23,7 @@ from p2pfl.errors import UsageError
 from p2pfl.graphs.schedule import cache_per_topology
 from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.learner import DEFAULT_RNG_LOCK
-from p2pfl.runtime.processes import can_fork
+from p2pfl.runtime.processes import can_fork, can_train_in_fork
 from p2pfl.runtime.worker_pool import Task, TaskResult, WorkerPool, available_cores, shared_zeros, single_threaded
 from p2pfl.simulation.matrix.algorithm_rows import AlgorithmRows
 from p2pfl.simulation.matrix.rounds import (
@@ -330,8 +330,8 @@ def _choose_worker_count(problem: Problem, path: str, layout: ModelLayout, steps
     """Return the number of worker processes to use, which is 1 if forking is unsafe or not worth the overhead."""
     requested = problem.recipe.workers
     max_workers = min(requested or available_cores(), problem.peers)
-    # A forked process cannot use autograd once autograd has started its GPU threads.
-    if max_workers == 1 or not can_fork() or (path not in ("dense", "stacked") and torch.cuda.is_available()):
+    uses_autograd = path not in ("dense", "stacked")
+    if max_workers == 1 or not (can_train_in_fork() if uses_autograd else can_fork()):
         return 1
     if requested:
         return max_workers

@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfl.runtime.processes import (
     ChildProcess,
-    can_fork,
+    can_train_in_fork,
     listen_to_parent,
     start_child,
     start_interpreter,
@@ -39,7 +39,7 @@ def run_in_processes(
     jobs stop after their current round. Closing the generator stops them immediately.
     """
     needs_objects = any(map(uses_in_memory_objects, jobs))
-    if max_workers == 1 or len(jobs) <= 1 or (needs_objects and not _can_train_in_fork()):
+    if max_workers == 1 or len(jobs) <= 1 or (needs_objects and not can_train_in_fork()):
         for job in jobs:
             if stopped():
                 return
@@ -79,13 +79,6 @@ def run_in_processes(
                     yield msgspec.json.decode(reply, type=Row)
     finally:
         stop_children([*running, *idle], 0.0 if running else None)
-
-
-def _can_train_in_fork() -> bool:
-    """Return whether a forked process can train, which is not the case if PyTorch has GPU threads."""
-    import torch
-
-    return can_fork() and not torch.cuda.is_available()
 
 
 def _worker_main(pipe: Connection) -> None:
