@@ -113,13 +113,13 @@ def main():
     if unknown := set(sys.argv[1:]) - FIGURES.keys():
         sys.exit(f"{__doc__}\nUnknown: {', '.join(sorted(unknown))}. The names are: {', '.join(FIGURES)}.")
     has_failed = False
-    print(f"{'Figure':<36}{'Published':<50}Measured")
+    print(f"{'Figure':<36}{'Published':<66}Measured")
     for name in sys.argv[1:] or FIGURES:
         with tempfile.TemporaryDirectory() as folder:
             os.chdir(folder)
             try:
                 for figure, claimed, measured in FIGURES[name]():
-                    print(f"{figure:<36}{claimed:<50}{measured}", flush=True)
+                    print(f"{figure:<36}{claimed:<66}{measured}", flush=True)
             except (RuntimeError, ImportError) as error:
                 has_failed = True
                 print(f"{name}: not measured: {error}", flush=True)

@@ -116,7 +116,7 @@ def run(scenario: Coroutine[Any, Any, None], timeout_s: float = 20) -> None:
         await asyncio.sleep(0)  # asyncio closes a socket one loop iteration after its transport
         leaked_tasks = asyncio.all_tasks() - {asyncio.current_task()}
         assert not leaked_tasks
-        leaked_sockets = open_sockets() - sockets_before  # a thread of an earlier test may close its own meanwhile
+        leaked_sockets = open_sockets() - sockets_before  # sockets that were already open are not leaks
         assert not leaked_sockets, leaked_sockets
         assert not problems
 
