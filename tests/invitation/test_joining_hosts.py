@@ -87,6 +87,7 @@ def terminal(machine: Live, host: Host, *arguments: str) -> Iterator[Terminal]:
         session.close()
 
 
+@pytest.mark.alone  # it measures a time that includes starting an interpreter
 def test_second_machine_joins_by_code_within_30_s_and_trains(first: Live, second: Live) -> None:
     with lan(2) as (inviting_host, joining_host):
         alice = first.start("alice", "--part", "1/2", *TRAINING_FLAGS, host=inviting_host)
