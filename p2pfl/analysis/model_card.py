@@ -56,6 +56,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     origin = "all simulated sites" if "engine" in summary else "this site"
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
     source = f"from round {best['round']} (the best by validation), " if best and best.get("final") else ""
+    source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
     sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
@@ -69,9 +70,10 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
         "Sites": [
             f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",
             f"Names: {format_names(members, _MAX_NAMES) or _UNKNOWN} (saved by: {facts.peer or _UNKNOWN})",
+            facts.common_model and f"Agreed result: {facts.common_model}",
         ],
         "Settings": [
-            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, {source}saved after round {facts.round or _UNKNOWN}",
+            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, {source}saved after round {facts.rounds_done or _UNKNOWN}",
             f"Training: {', '.join(shown) or _UNKNOWN}",
         ],
         "Privacy": [

@@ -52,7 +52,7 @@ def resolve_model_source(model: Path, metadata: ModelMetadata) -> ReleaseSource:
     names = _datasets_named(metadata.data)
     for name in names if metadata.network else ():  # a simulation has no network, and is never in the ledger
         for release in reversed(ledger.releases_for(name)):
-            if release.round + 1 == metadata.round:
+            if release.round + 1 == metadata.rounds_done:
                 return ReleaseSource(name, release.run, guessed=True)
     names_with_budget = [name for name in names if ledger.limit(name) is not None]
     return ReleaseSource(

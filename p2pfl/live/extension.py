@@ -20,6 +20,7 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.saved_rounds import BestRound
 from p2pfl.storage.models.checkpoint import CheckpointContents
+from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.types import Setting
 from p2pfl.vectors.layout import Vector
 
@@ -52,9 +53,9 @@ class LiveExtension:
         """Return a round's checkpoint with the extension's state."""
         return saved
 
-    def final_model(self) -> Vector | None:
-        """Return the model to save, or None for that of the last round."""
-        return None
+    def describe_model(self, metadata: ModelMetadata) -> ModelMetadata:
+        """Return the metadata of the final model with the extension's fields."""
+        return metadata
 
     def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
         """Use the learner for the last time. It must end with `vector`. Called outside the event loop."""

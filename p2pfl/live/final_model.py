@@ -21,6 +21,7 @@ from p2pfl.live.extension import RunState
 from p2pfl.live.result import Result
 from p2pfl.live.state.peer_files import ModelSaveResult
 from p2pfl.protocol.membership.table import display_names
+from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.models.replaced_models import keep_replaced_model
 from p2pfl.vectors.layout import Vector
 
@@ -71,14 +72,20 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
 
 def _final_model(run: RunState, outcome: RunOutcome) -> tuple[Vector | None, Evaluation | None]:
     """Return the final model, and its evaluation if it is not the model that the last round evaluated."""
+    if run.core is None or (final := run.core.final_model) is None:
+        # Before training starts, the learner may be newer than the last model that the protocol knows.
+        return _fine_tune(run, outcome, run.driver.loaded_vector) or (run.driver.loaded_vector, None)
+    other = None if final.vector is run.core.model else final.vector
+    return _fine_tune(run, outcome, final.vector) or _evaluate(run, other) or (final.vector, None)
+
+
+def _metadata(run: RunState, rounds: int) -> ModelMetadata:
+    """Return the metadata of the final model of a run that has completed a number of rounds."""
+    final = None if run.core is None else run.core.final_model
+    metadata = run.config.model_metadata(rounds, run.recipe, run.gate).of_round(rounds if final is None else final.round)
     for extension in run.extensions.values():
-        if (chosen := extension.final_model()) is not None:
-            return _fine_tune(run, outcome, chosen) or _evaluate(run, chosen) or (chosen, None)
-    # Before training starts, the learner may be newer than the last model that the protocol knows.
-    model = run.core.model if run.core is not None and run.core.has_entered_run else run.driver.loaded_vector
-    # A peer that is stopped early in a run with overlap would otherwise end with local updates that were never
-    # averaged. On non-IID data, such a model is much worse.
-    return _fine_tune(run, outcome, model) or _evaluate(run, run.core.average if run.core else None) or (model, None)
+        metadata = extension.describe_model(metadata)
+    return metadata
 
 
 def _save(run: RunState, vector: Vector | None, round: int) -> ModelSaveResult:
@@ -86,14 +93,14 @@ def _save(run: RunState, vector: Vector | None, round: int) -> ModelSaveResult:
     peer, files, learner = run.config, run.config.output.files, run.driver.learner
     saved_model = ModelSaveResult(None)
     made_no_progress = peer.checkpoint is not None and round == peer.checkpoint.round and not run.history
-    if made_no_progress and files is not None and files.has_model(round):
+    metadata = _metadata(run, round)
+    if made_no_progress and not metadata.common_model and files is not None and files.has_model(round):
         saved_model = ModelSaveResult(files.model_path)  # it may be newer than the checkpoint, or an average
     if learner is not None and vector is not None:
         learner.load(vector)
         if files is not None and saved_model.file is None:
             if peer.checkpoint is not None:
                 keep_replaced_model(files.model_path, run.warn)
-            metadata = peer.model_metadata(round, run.recipe, run.gate)
             saved_model = files.save_final_model(vector, learner.layout, metadata)
             record_model_source(run, saved_model.file)
     return saved_model

@@ -264,7 +264,8 @@ class LivePeerRun:
         member = replace(
             access.member_config(me, self._instance),
             network=f"{access.network}/{peer.run_name}".removesuffix("/"),
-            requested_settings=self.state.proposed_settings,
+            # Earlier releases would reject `common_model`, which therefore travels in `ModelReady`.
+            requested_settings={k: v for k, v in self.state.proposed_settings.items() if k != "common_model"},
             max_body=_MAX_BODY_BYTES,
             started_ms=max(0, time.time_ns() // 1_000_000),
             keeps_identity=not access.can_renew_identity,

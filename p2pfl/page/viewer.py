@@ -18,7 +18,7 @@ _SWEEP_FIELDS = frozenset({"title", "compared", "measure", "done", "total", "lef
 _SWEEP_RUN_FIELDS = frozenset({"id", "label", "settings", "state", "round", "rounds", "curve", "accuracy", "loss"})
 _RUN_FIELDS = frozenset(
     {"id", "kind", "title", "headline", "state", "round", "rounds", "topology", "measure", "settings", "me", "words"}
-    | {"elapsed_s", "left_s", "written", "results", "members", "privacy", "resumed", "best_round"}
+    | {"elapsed_s", "left_s", "written", "results", "members", "privacy", "resumed", "best_round", "common_model"}
 )
 _PEER_FIELDS = frozenset({"name", "state", "round", "x", "y", "trouble", "classes", "me"})
 _METRIC_COLUMNS = frozenset(

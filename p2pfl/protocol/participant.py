@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 from p2pfl.averaging.timetable import RoundPlan
 from p2pfl.events import RunEvent
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from p2pfl.privacy.release_chain import HashChainSuffix
     from p2pfl.vectors.layout import Vector
 
+_Result = TypeVar("_Result")
 LinkId: TypeAlias = int  # ID of a control connection, assigned by the driver
 SettingsMismatch: TypeAlias = Literal[
     "others differ", "run differs", "cannot begin"
@@ -212,6 +213,14 @@ class SnapshotAllowed:
 
 
 @dataclass(frozen=True)
+class Computed:
+    """An event with the result of a `Compute` effect."""
+
+    request: Compute[Any]
+    result: object
+
+
+@dataclass(frozen=True)
 class LocalKeyChange:
     """An event reporting that the local user has changed the network key or banned a peer."""
 
@@ -264,6 +273,7 @@ Event: TypeAlias = (
     | Summed
     | Mixed
     | SnapshotAllowed
+    | Computed
     | ScalesMasked
     | LocalKeyChange
     | PeersAdmitted
@@ -461,6 +471,14 @@ class Mix:
 
 
 @dataclass(frozen=True)
+class Compute(Generic[_Result]):
+    """An effect that runs an extension's slow function in another thread. The driver replies with `Computed`."""
+
+    work: Callable[[], _Result]  # must not use the learner or the state of the protocol
+    on_result: Callable[[_Result], None]  # called by the participant
+
+
+@dataclass(frozen=True)
 class SaveCheckpoint:
     """An effect that writes a checkpoint of the model with which `round` starts."""
 
@@ -506,6 +524,7 @@ Effect: TypeAlias = (
     | CancelFetch
     | SumMaskedShares
     | Mix
+    | Compute[Any]
     | SaveCheckpoint
     | Emit
     | Terminated

@@ -59,6 +59,7 @@ class ProtocolRules:
         mixing: Name of the recipe's mixing weights, which are applied to fallback topologies.
         hides_size: Whether offers omit the step count and training time, which reveal the number of samples.
         stop_after: Number of rounds without a better validation loss after which the run ends, or 0 to run all rounds.
+        common_model: Whether the recipe asks that all members end with the same weights.
         is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
     """
@@ -85,6 +86,7 @@ class ProtocolRules:
     mixing: str = "auto"
     hides_size: bool = False
     stop_after: int = 0
+    common_model: bool = False
     is_robust: bool = False
     warns_about_links: bool = False
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)
@@ -110,6 +112,10 @@ class ProtocolRules:
         A run with overlap has one more exchange than it has training rounds.
         """
         return self.rounds + 1 if self.timetable.final_exchange else self.rounds
+
+    def completed(self, exchange: int) -> int:
+        """Return the number of rounds that are complete after a zero-based model exchange."""
+        return min(exchange + 1, self.rounds or exchange + 1)
 
     @property
     def min_senders(self) -> int:

@@ -27,6 +27,7 @@ _GROUPS = (
     ("rounds",),
     ("rollback",),
     ("personalize",),
+    ("common_model",),
 )
 AUTOMATIC_SETTINGS = tuple(dict.fromkeys(name for group in _GROUPS for name in group))
 MAX_COMPLETE_PEERS = 12  # with more peers, sending every model to every peer costs more than it gains
@@ -84,7 +85,7 @@ def _choices(settings: Mapping[str, Any], data: DataProfile, peers: int) -> dict
     if data.kind == "chats":  # this dataset is encoded for one model
         choices["model"] = "log-bilinear"
     needs_tree = parse_name(settings.get("algorithm", "gossip")) == "relay"
-    choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True}
+    choices |= {"topology": "tree" if needs_tree else choose_topology(peers), "rollback": True, "common_model": True}
     choices = {"optimizer": SETTINGS["optimizer"].default, **choices}
     choices["personalize"] = not settings.get("tune")
     if "epochs" in settings or "steps" in settings:

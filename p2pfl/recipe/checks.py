@@ -38,6 +38,8 @@ def check_compatibility(settings: NetworkSettings, method: Method) -> None:
         raise setting_error(
             "recover", "dropout recovery requires secure aggregation. Enable the secure setting, or remove recover."
         )
+    if settings.common_model:
+        _check_common_model(settings, method)
     if settings.weighting == "examples":
         _check_sample_weighting(settings, is_private)
     can_be_exact = (settings.weighting, settings.topology, settings.mixing) == ("examples", "complete", "auto")
@@ -58,6 +60,19 @@ def check_compatibility(settings: NetworkSettings, method: Method) -> None:
     _check_optimizer(settings, method)
     parse_class_weights(settings.class_weight, is_private=is_private)
     _check_ignored_settings(settings, method)
+
+
+def _check_common_model(settings: NetworkSettings, method: Method) -> None:
+    """Raise `RecipeError` if the peers cannot end with the same weights."""
+    if settings.tune:
+        raise setting_error(
+            "common_model", "tune changes each peer's final model. Use personalize instead, or remove common_model."
+        )
+    if settings.algorithm == "alone" or method.algorithm.exchange == "pairs":
+        raise setting_error(
+            "common_model",
+            f"algorithm {settings.algorithm} has no common rounds. Set algorithm = gossip, or remove common_model.",
+        )
 
 
 def _check_differential_privacy(settings: NetworkSettings) -> None:

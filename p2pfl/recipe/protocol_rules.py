@@ -34,6 +34,7 @@ def build_protocol_rules(recipe: NetworkRecipe) -> ProtocolRules:
         unweighted=recipe.unweighted_schedule,
         mixing=recipe.mixing,
         stop_after=recipe.stop_after,
+        common_model=recipe.common_model,
         is_robust=recipe.method.rule is not None,
         warns_about_links=True,
     )

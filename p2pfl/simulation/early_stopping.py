@@ -1,4 +1,4 @@
-"""Runs a simulation engine with the settings `stop_after` and `rollback`, which the engines themselves ignore."""
+"""Runs a simulation engine with the settings `stop_after`, `rollback` and `common_model`, which engines ignore."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 import torch
 
+from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import TrainingError
@@ -46,7 +47,7 @@ def run_supervised(
         TrainingError: The loss is not finite, and a lower learning rate is not allowed or does not help.
     """
     recipe = problem.recipe
-    if not recipe.stops_early and not recipe.rollback:
+    if not (recipe.stops_early or recipe.rollback or recipe.common_model):
         return engine.run(problem, record, begin)
     supervisor = _Supervisor(problem, record, begin, layout)
     begin = supervisor.last_good
@@ -117,6 +118,9 @@ class _Supervisor:
         self._record.keep(round, vectors, lambda: {**memory(), **self._state()})
 
     def report(self, report: RoundReport) -> None:
+        if not (self._problem.recipe.stops_early or self._problem.recipe.rollback):
+            self._record.report(report)
+            return
         if report.models is None:
             self.warn("this simulation engine does not provide intermediate models, so stop_after has no effect")
             self._record.report(report)
@@ -155,27 +159,45 @@ class _Supervisor:
         self._record.report(replace(report, metrics={**report.metrics, **scores}), known)
 
     def with_best_models(self, ending: FinalState) -> FinalState:
-        """Return the final state with the best models, whose test results replace those of the last round."""
-        record, last = self._record, self._record.last
-        if last is None or record.stopped or any(rule.best_model is None for _, rule in self._rules):
+        """Return the final state with the best or common models, whose test results replace the last round's."""
+        record, last, recipe = self._record, self._record.last, self._problem.recipe
+        has_best = all(rule.best_model is not None for _, rule in self._rules)
+        if last is None or record.stopped or not (has_best or recipe.common_model):
             return replace(ending, memory={**ending.memory, **self._state()})  # a stopped run may be resumed
-        best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
+        best, present = ending.vectors, np.flatnonzero(last.present).tolist()
+        if has_best:
+            best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
+        if recipe.common_model and present:
+            best = self._with_common_model(best, present)
         rows = record.rounds
         if record.first_round and record.folder is not None:
             rows = [*read_rounds_before(record.folder, record.first_round), *rows]
         best_round = max(rule.best_round for _, rule in self._rules)
         row = next((dict(row) for row in rows if row["round"] == best_round), {})
         if (test := self._problem.test) is not None:
-            present = np.flatnonzero(last.present).tolist()
             accuracies, losses = self._per_peer({peer: self._evaluate(best[peer], test) for peer in present})
             mean = self._evaluate(best[present].mean(0), test)
             record.last_evaluated = replace(
                 last, test_accuracy=accuracies, test_loss=losses, mean_accuracy=mean.accuracy, mean_loss=mean.loss
             )
             row |= {name: round_metrics(record.last_evaluated)[name] for name in ("test_accuracy", "test_loss")}
-        record.best = BestRound.of(row, is_final=True)
-        record.has_converged = self._has_converged and ending.round < self._problem.recipe.rounds
+        if has_best:
+            record.best = BestRound.of(row, is_final=True)
+            record.has_converged = self._has_converged and ending.round < recipe.rounds
         return replace(ending, vectors=best)
+
+    def _with_common_model(self, models: torch.Tensor, present: list[int]) -> torch.Tensor:
+        """Give the present peers the shared weights that live peers agree on if nothing fails at the end.
+
+        That is the average of the closing rounds or, with secure aggregation, one member's model.
+        """
+        recipe, models = self._problem.recipe, models.clone()
+        shared = select_shared_tensors(self._layout, recipe.share, recipe.buffers)
+        values = shared.extract(models[present])
+        common = values[0] if recipe.secure or bool((values == values[0]).all()) else values.mean(0)
+        for peer in present:
+            shared.copy_into(common, models[peer])
+        return models
 
     def _per_peer(self, results: dict[int, Evaluation]) -> tuple[PeerFloats, PeerFloats]:
         """Return the accuracy and the loss of every peer, with NaN where there is none."""

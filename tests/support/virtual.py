@@ -14,6 +14,8 @@ from functools import lru_cache, partial
 import torch
 
 from p2pfl.averaging.mixing.kernel import finite_and_norm, mix, mix_with_sum
+from p2pfl.extensions.agreement.protocol import Agreement, AgreementConfig
+from p2pfl.extensions.agreement.weights import SharedWeights
 from p2pfl.extensions.classroom.protocol import RunControl, RunRole
 from p2pfl.extensions.initial_weights.protocol import WeightSelection
 from p2pfl.extensions.stopping.protocol import StoppingExtension
@@ -25,6 +27,8 @@ from p2pfl.protocol.messages import AdmissionRecord, MemberRecord, ModelOffer, S
 from p2pfl.protocol.participant import (
     AllowSnapshot,
     Close,
+    Compute,
+    Computed,
     Dial,
     Drop,
     Effect,
@@ -102,9 +106,11 @@ class VirtualNetwork:
         self.download_filters: list[DownloadFilter] = []
         self.max_round_gap = 0  # largest difference in rounds observed between running peers
         self.swim = SwimConfig()
+        self.quorum_wait_s = 600.0
         self._by_peer: dict[PeerId, list[VirtualPeer]] = {}
         self._network = network
         self._settings = settings
+        self._saved_votes: dict[PeerId, dict] = {}  # each peer's disk
         self._starts: Counter[PeerId] = Counter()
         self._latency = latency
         self._rng = random.Random(seed)
@@ -148,6 +154,8 @@ class VirtualNetwork:
         name = name or f"n{index}"
         address = f"10.0.0.{index}:{len(self.nodes)}"
         requested = dict(self._settings if asked is None else asked)
+        common_model = requested.pop("common_model", None)
+        votes = self._saved_votes.setdefault(peer, {})
         position = len(self.nodes)
         exchange = KeyExchange(hashlib.sha256(f"exchange {len(self.nodes)}".encode()).digest())
         member = MemberConfig(
@@ -177,6 +185,12 @@ class VirtualNetwork:
             withholds_from=lambda peer: peer in self.nodes[position].withheld,
         )
         core = PeerCore(config)
+
+        def save_vote(saved) -> bool:
+            votes[saved.state.run] = saved
+            return True
+
+        agreement = AgreementConfig(SharedWeights(payload_hash), common_model, self.quorum_wait_s, votes, save_vote)
         initial_vector = torch.tensor(init or [0.0, 0.0, 0.0])
         target_vector = torch.tensor(target or [float(index + 1), float(index % 2), 1.0])
         node = VirtualPeer(
@@ -190,6 +204,7 @@ class VirtualNetwork:
             requested,
             data=f"data{len(self.nodes)}",
             exchange=exchange,
+            agreement=core.attach(partial(Agreement, agreement)),
             control=core.attach(partial(RunControl, RunRole(**(control or {})))),
             stopping=core.attach(StoppingExtension),
         )
@@ -343,6 +358,8 @@ class VirtualNetwork:
                 self.feed_later(node, dataclasses.replace(mixed, validation_loss=node.validation_loss(round)), 0.1)
             case AllowSnapshot(token, newcomer):
                 self.feed_later(node, SnapshotAllowed(token, newcomer, payload_hash(node.bodies[token].vector)), 0.001)
+            case Compute():
+                self.at(self.now + 0.001, lambda: node.alive and self.feed_later(node, Computed(effect, effect.work()), 0.001))
             case Rekey():
                 node.rekeys.append(effect)
             case Serve(token):

@@ -14,6 +14,7 @@ from p2pfl.averaging.timetable import Timetable
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema, decode_agreed_schema, encode_schema, without_scales
 from p2pfl.events import RoundFinished, RunEvent, ShareRejected
+from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.classroom.protocol import RunControl
 from p2pfl.extensions.stopping.protocol import StoppingExtension
 from p2pfl.privacy.aggregation.additive import DIGIT_BITS, make_secret_share
@@ -103,6 +104,7 @@ class VirtualPeer:
     target: Vector
     init: Vector
     asked: dict[str, Setting]
+    agreement: Agreement
     control: RunControl
     stopping: StoppingExtension
     layout: str = "three"

@@ -35,7 +35,7 @@ from p2pfl.cli.peer.start_extension import CommandExtension
 from p2pfl.cli.peer.start_options import StartOptions
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.cli.peer.start_page import PeerPage, serve_peer_page
-from p2pfl.cli.peer.start_run import ForegroundRun, exit_status, print_summary
+from p2pfl.cli.peer.start_run import EXIT_NEVER_AVERAGED, ForegroundRun, exit_status, print_summary
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.events import Sink
 from p2pfl.printable import pluralize, printable
@@ -69,7 +69,8 @@ p2pfl start --network lab --part 5/5 --ATTACK-THE-NETWORK sign-flip"""
 def _start(**arguments: Any) -> None:
     """Start a peer that trains on local data and averages models with its neighbors.
 
-    Exits with status 3 if it needed other peers but received or delivered no model.
+    Exits with status 3 if it needed other peers but received or delivered no model, or if it ends without the
+    run's common model.
     """
     _PeerStart(StartOptions(**arguments)).run()
 
@@ -161,7 +162,8 @@ class _PeerStart:
             raise typer.Exit(EXIT_TERMINATED if run.stop_requested else 0)
         if not (options.json or run.stop_requested):
             page.wait_until_closed(console)
-        raise typer.Exit(exit_status(result))
+        is_incomplete = any(extension.is_incomplete(run.summary) for extension in self._extensions)
+        raise typer.Exit(EXIT_NEVER_AVERAGED if is_incomplete else exit_status(result))
 
     def _join_network(self) -> str:
         """Load the network's key or receive it with a join code, and return the network's name."""
@@ -345,6 +347,8 @@ class _PeerStart:
                 print_line(console, f"to make predictions:  {predict_hint}")
             for extension in self._extensions:
                 extension.print_result(summary, result)
+        elif result.file is not None and result.tuned is not None:
+            console.print(Text("The run ended before this peer could take part in another round."))
         elif result.round:
             text = f"Stopped without finishing a new round. The checkpoint is still at round {result.round}."
             console.print(Text(text))
@@ -352,6 +356,8 @@ class _PeerStart:
             console.print(Text("Stopped before the first round."))
         if resume_hint:
             print_line(console, f"to resume:  {resume_hint}")
+        for extension in self._extensions:
+            extension.print_last(summary, result)
 
 
 def _check_network_options(options: StartOptions) -> str:

@@ -55,3 +55,10 @@ class CommandExtension:
 
     def print_result(self, summary: PeerSummary, result: "Result") -> None:
         """Print below the summary of a run that has finished a round."""
+
+    def print_last(self, summary: PeerSummary, result: "Result") -> None:
+        """Print the last lines about any run."""
+
+    def is_incomplete(self, summary: PeerSummary) -> bool:
+        """Return whether the run lacks something that the user asked for, so that the command exits with status 3."""
+        return False

@@ -121,7 +121,7 @@ class RunControl(ProtocolExtension):
         notices = {peer: notice for peer, body in bodies.items() if (notice := _decode(body))} | {self._me: own}
         is_unheard = own.order and any(notice.heard != "ended" for notice in notices.values())
         if now >= self._ended_at + (_MAX_SPREAD_S if is_unheard else _SPREAD_S):
-            return self._lifecycle.end_early()
+            return self._lifecycle.end_early(now)
         texts = self._follow_opener(notices, now) if own.heard != "ended" else []
         own.has_run = lobby.running is not None and (own.is_settled or not self._role.deals_part)
         if self._role.deals_part and not own.has_run:

@@ -55,20 +55,18 @@ class BestRoundKeeper(LiveExtension):
             return saved
         if rule.best_model is not None and (rule.has_converged or metadata.round == self.run.recipe.rounds):
             settings = {**metadata.settings, "rounds": metadata.round}  # a converged run is complete
-            return replace(saved, metadata=structs.replace(metadata, settings=settings), vector=rule.best_model)
+            facts = saved.model_metadata and saved.model_metadata.of_round(min(rule.best_round + 1, metadata.round))
+            return replace(saved, metadata=structs.replace(metadata, settings=settings), vector=rule.best_model, model_metadata=facts)
         return replace(saved, selection=pack_selection(average, rule)) if average else saved
-
-    def final_model(self) -> Vector | None:
-        return self._rule.best_model if self._rule is not None else None
 
     def on_result(self, result: Result) -> Result:
         rule, evaluation, best = self._rule, result.tuned, result.best
         if rule is None:
             return result
-        if rule.best_model is not None and evaluation is not None:
-            round = min(rule.best_round + 1, result.round)  # with overlap, an extra exchange ends the last round
+        final = None if self.run.core is None else self.run.core.final_model
+        if final is not None and evaluation is not None:
             scores = {**evaluation.metrics, "test_accuracy": evaluation.accuracy, "test_loss": evaluation.loss}
-            best = BestRound(round, {name: scores.get(name) for name in BEST_ROUND_METRICS}, is_final=True)
+            best = BestRound(final.round, {name: scores.get(name) for name in BEST_ROUND_METRICS}, is_final=True)
         return replace(result, best=best, converged=rule.has_converged)
 
 

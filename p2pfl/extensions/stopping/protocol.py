@@ -10,6 +10,7 @@ from p2pfl.protocol.loss_reports import LOSS_TOPICS, VALIDATION_LOSS, LossReport
 from p2pfl.protocol.participant import Effect, Mixed
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
@@ -55,6 +56,12 @@ class StoppingExtension(ProtocolExtension):
         reports, event = self._monitor.advance(now)
         self.deadline = self._monitor.deadline
         return reports, "wait" if event is None else "end" if self._monitor.rule.has_converged else "continue"
+
+    def final_model(self) -> RoundModel | None:
+        rule, prepared = self.rule, self._components.lobby.prepared
+        if rule is None or rule.best_model is None or prepared is None:
+            return None
+        return RoundModel(rule.best_model, prepared.rules.completed(rule.best_round), is_smoothed=True)
 
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
         if kind == VALIDATION_LOSS:

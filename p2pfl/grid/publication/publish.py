@@ -240,7 +240,7 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
         scores = SafeModule(graph, weights).eval()(example)  # the data would reveal how many classes occur in it
         facts = msgspec.structs.replace(facts, outputs=max(2, scores[0].numel()) if scores.ndim < 3 else facts.outputs)
     data = facts.data if facts.data.partition(":")[0] in NAMES else ""  # never publish the path of private data
-    trained = _TrainedModel(graph, weights, facts, data=data, rounds=facts.round, source=source)
+    trained = _TrainedModel(graph, weights, facts, data=data, rounds=facts.rounds_done, source=source)
     if not has_run:
         return trained
     recipe, summary = run.recipe.network, run.summary
@@ -251,7 +251,7 @@ def _load_from_file(path: Path, spec: str | None, trained_on: str | None) -> _Tr
     return replace(
         trained,
         owners=int(summary.get("peers", 1)),
-        rounds=int(summary.get("rounds", facts.round)),
+        rounds=int(summary.get("rounds", facts.rounds_done)),
         recipe={key: value for key, value in settings.items() if value != defaults[key]},
         metrics={name: value for name, value in metrics.items() if value is not None and not is_private},
     )

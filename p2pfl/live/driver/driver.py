@@ -11,10 +11,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 
+from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.errors import BudgetError, SchemaMismatch
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Learner
@@ -32,6 +33,8 @@ from p2pfl.protocol.participant import (
     AllowSnapshot,
     CancelFetch,
     Close,
+    Compute,
+    Computed,
     Dial,
     Drop,
     Effect,
@@ -306,6 +309,8 @@ class PeerDriver:
                 self._tasks.start(self._sum_masked_shares(effect))
             case Mix():
                 self._tasks.start(self._mix(effect))
+            case Compute():
+                self._tasks.start(self._compute(effect))
             case Serve():
                 self._transfer.serve(effect)
             case Drop(token):
@@ -355,6 +360,11 @@ class PeerDriver:
     def moving_average(self) -> MovingAverage | None:
         """The moving average of the peer's model, or None unless the run has `stop_after`."""
         return self._worker.moving_average
+
+    @property
+    def averaging(self) -> PeerAverager:
+        """The object that averages the peer's model, once that is built."""
+        return self._worker.averaging
 
     def forge_shares(self, forger: ShareForger) -> None:
         """Send the forger's models instead of the trained ones. Call this while the learner is built."""
@@ -419,6 +429,9 @@ class PeerDriver:
 
     async def _mix(self, effect: Mix) -> None:
         self.handle(await self._worker.mix(effect))
+
+    async def _compute(self, effect: Compute[Any]) -> None:
+        self.handle(Computed(effect, await asyncio.to_thread(effect.work)))
 
     def warn_from_thread(self, text: str, reason: str = "") -> None:
         """Emit a warning from a thread other than the event loop's thread."""

@@ -8,6 +8,7 @@ from typing import Protocol, TypeAlias, TypedDict, runtime_checkable
 
 import msgspec
 import torch
+from msgspec import structs
 from torch import nn
 
 from p2pfl.averaging.peer_averaging import PeerAverager
@@ -320,7 +321,7 @@ class LearnerSetup:
             frozen = replace(frozen, buffers=frozen_buffers_digest(buffers), revision=revision)
         return Prepared(
             settings=settings,
-            fingerprint=recipe.fingerprint,
+            fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # as earlier releases compute it
             rules=replace(build_protocol_rules(recipe), totals=learner.layout.digits, hides_size=hides_size),
             layout=shared.layout.digest,
             tensors=shared.layout.describe(),

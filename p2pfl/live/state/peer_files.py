@@ -117,7 +117,7 @@ class PeerFiles:
             make_private_folder(fallback_path.parent)
             self._save(fallback_path, vector, layout, facts)
         except (OSError, UsageError):
-            return ModelSaveResult(None, f"{problem}. {self._recovery_hint(facts.round)}")
+            return ModelSaveResult(None, f"{problem}. {self._recovery_hint(facts.rounds_done)}")
         return ModelSaveResult(
             fallback_path,
             f"{problem}. The model was saved as {fallback_path} instead. Move it once there is enough disk space.",
@@ -133,9 +133,14 @@ class PeerFiles:
     def has_model(self, round: int) -> bool:
         """Return whether a readable model file exists for `round` or a later round."""
         try:
-            return read_model_metadata(self.model_path).round >= round
+            return read_model_metadata(self.model_path).rounds_done >= round
         except (ModelError, OSError):
             return False
+
+    def lacks_common_model(self, checkpoint: CheckpointMetadata) -> bool:
+        """Return whether the checkpoint's run ends with a common model that this peer has not saved."""
+        has_common_model = self.has_model(checkpoint.round) and read_model_metadata(self.model_path).common_model
+        return bool(checkpoint.settings.get("common_model")) and not has_common_model
 
     def _recovery_hint(self, round: int) -> str:
         """Return a message that explains how to recover a model that could not be saved anywhere."""
@@ -213,7 +218,7 @@ class PeerFiles:
             ModelError: If the model or checkpoint is invalid.
             OSError: If a file cannot be read or written.
         """
-        if self.model_path.exists() and read_model_metadata(self.model_path).round >= checkpoint.round:
+        if self.model_path.exists() and read_model_metadata(self.model_path).rounds_done >= checkpoint.round:
             return self.model_path
         file = self.generations.latest_valid_path
         if file is None or build_network_recipe(checkpoint.settings).tune:
@@ -254,7 +259,7 @@ class PeerFiles:
         """
         requested = without_auto(requested)  # the checkpoint contains what `auto` chose
         rounds = requested.get("rounds")
-        if isinstance(rounds, int) and 0 < rounds <= checkpoint.round:
+        if isinstance(rounds, int) and 0 < rounds <= checkpoint.round - self.lacks_common_model(checkpoint):
             raise UsageError(
                 f"the run in {self.folder} has already completed {pluralize(checkpoint.round, 'round')}. Set --rounds "
                 "to a larger number, or omit it."

@@ -152,7 +152,7 @@ class InferenceClient:
             return {} if metadata is None else {"": _ModelEntry(self._path, metadata, None)}
         newest = self._scan_folder(CHECKPOINTS_DIR, MODEL_METADATA_KEY)
         for name, (file, metadata) in self._scan_folder(MODELS_DIR, METADATA_KEY).items():
-            if name not in newest or metadata.round >= newest[name][1].round:
+            if name not in newest or metadata.rounds_done >= newest[name][1].rounds_done:
                 newest[name] = file, metadata
         baselines = self._scan_folder(LOCAL_ONLY_DIR, METADATA_KEY)
         order = sorted(newest, key=lambda name: (_is_average(name, newest[name][1]), _numeric_sort_key(name)))

@@ -92,9 +92,11 @@ def parse_member_results(summary: Mapping[str, Any], peer_index: Callable[[str],
 
 
 def parse_peer_results(summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's `best_round` and formatted `verdict` for `RunView.update_run`. Each is None if it is missing."""
+    """Return a run's `best_round`, `common_model` and formatted `verdict` for `RunView.update_run`, or None for each."""
     best = summary.get("best")
     results = {"best_round": best.get("round") if isinstance(best, Mapping) else None, "verdict": None}
+    outcome = summary.get("common_model")
+    results["common_model"] = printable(str(outcome.get("text", ""))) if isinstance(outcome, Mapping) else None
     with suppress(msgspec.ValidationError, KeyError):  # no verdict, or an edited one
         verdict = msgspec.convert(summary.get("verdict"), Verdict)
         results["verdict"] = {

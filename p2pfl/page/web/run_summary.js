@@ -129,7 +129,8 @@ function describeProgress(run) {
 /** Return the sentences about what p2pfl decided by itself: when the run stops, and the settings of `auto`. */
 function describeAutomation(run) {
   const choices = run.notices.find(({ text }) => text.startsWith("auto: ")); // see `recipe.auto.describe_choices`
-  return [describeStopping(run), choices && `With ${choices.text.replace(":", ",")}.`].filter(Boolean);
+  const common = run.facts.common_model?.replace(/^model (.*)/, "The result is model $1.");
+  return [describeStopping(run), common, choices && `With ${choices.text.replace(":", ",")}.`].filter(Boolean);
 }
 
 function describeStopping(run) {

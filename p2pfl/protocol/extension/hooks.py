@@ -1,15 +1,18 @@
 """Defines the hooks through which an optional feature takes part in the protocol of a peer."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, TypeAlias
 
-from p2pfl.protocol.messages import Join, ModelReady, RunDescriptor
-from p2pfl.protocol.participant import Effect, Mixed
+from p2pfl.protocol.messages import Join, ModelOffer, ModelReady, RunDescriptor
+from p2pfl.protocol.participant import Effect, Fetched, FetchFailed, Mixed, SnapshotAllowed
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.types import PeerId
 
 RoundDecision: TypeAlias = Literal["wait", "continue", "end"]
+TransferStep: TypeAlias = ModelOffer | Fetched | FetchFailed | SnapshotAllowed
+EXTENSION_TOKEN = "extension-"  # the prefix of the download tokens of snapshots that extensions exchange
 
 
 class ProtocolExtension:
@@ -60,11 +63,26 @@ class ProtocolExtension:
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
         """Called with each `Extension` message that the core does not know. The body is untrusted."""
 
+    def on_transfer(self, peer: PeerId, step: TransferStep) -> None:
+        """Called with each offer and driver reply whose token starts with `EXTENSION_TOKEN`."""
+
+    def needed_links(self) -> Iterable[PeerId]:
+        """Return further members to link to in a large network. Call `Overlay.invalidate` when they change."""
+        return ()
+
+    def final_model(self) -> RoundModel | None:
+        """Return the model to end with, or None to leave the choice to later extensions and to the last round."""
+        return None
+
     def on_member_finished(self, peer: PeerId, rounds: int) -> None:
         """Called when a member reports that it has finished the run."""
 
     def on_disconnected(self, peer: PeerId) -> None:
         """Called when the connection to a peer is lost."""
+
+    def delays_end(self) -> bool:
+        """Return whether the peer's result is still open. Call `Lifecycle.finish` once it no longer is."""
+        return False
 
     def delays_leaving(self) -> bool:
         """Return whether the peer stays in the network after its run, until it receives `Stop`."""

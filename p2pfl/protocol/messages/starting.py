@@ -50,6 +50,8 @@ class RunDescriptor(msgspec.Struct, frozen=True):
         opener: ID of the member that held and started the run, and may end it, or empty.
         buffers: Digest of the buffers of frozen layers, which all members must have. Empty for earlier releases.
         revision: The hub's `repository@commit` of the pretrained weights, or empty. It is reported, but not compared.
+        size: The number of initial members, or 0 if an earlier release has started or relayed the run.
+        agreement: The encoded initial voters if the run ends with a common model, or empty.
     """
 
     settings: Settings
@@ -70,6 +72,8 @@ class RunDescriptor(msgspec.Struct, frozen=True):
     opener: ShortText = ""
     buffers: ShortText = ""
     revision: Text = ""
+    size: Count = 0
+    agreement: EncodedSchema = b""
 
 
 class Hello(msgspec.Struct, frozen=True, tag=1):
@@ -148,6 +152,9 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
         frozen: Digest of the frozen parameters that belong to `init` or to the sender's checkpoint, or empty.
         sums_in_groups: Whether the sender's release divides a secure sum of many members into groups.
         buffers: Digest of the buffers of frozen layers that belong to `init` or to the sender's checkpoint, or empty.
+        votes: Whether the sender's release can vote on a common model.
+        common_model: The value of that setting if the sender's user chose it. Earlier releases would reject it in
+            `Hello`.
     """
 
     fingerprint: ShortText
@@ -167,6 +174,8 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
     frozen: ShortText = ""
     sums_in_groups: bool = False
     buffers: ShortText = ""
+    votes: bool = False
+    common_model: bool | None = None
 
 
 class Start(msgspec.Struct, frozen=True, tag=4, omit_defaults=True):

@@ -34,7 +34,7 @@ class PeerComponents(MembershipLayer):
         member, me = config.member, config.member.me.peer
         if config.exchange is not None:
             member = replace(member, me=msgspec.structs.replace(member.me, exchange=config.exchange.public))
-        detector = FailureDetector(me, config.swim)
+        detector = self.detector = FailureDetector(me, config.swim)
         self.offer_signer = OfferSigner(member.identity, member.network, lambda: self.table.me.incarnation)
         self.ledgers = LedgerTracker(member.identity, config.ledgers)
         super().__init__(

@@ -57,7 +57,8 @@ def handle_handshake(components: PeerComponents, handshake: HelloAccepted, now: 
     if hello.running is None:
         return effects + components.starter.update_lobby(now)
     # In a large network, a `Start` message follows, which shows whether this peer is an initial member.
-    return effects + ([] if hello.member_count else components.starter.adopt_run(hello.running, now))
+    awaits_start = hello.member_count and lifecycle.state == "lobby"
+    return effects + ([] if awaits_start else components.starter.adopt_run(hello.running, now))
 
 
 def _catch_up_messages(components: PeerComponents, handshake: HelloAccepted) -> list[Message]:

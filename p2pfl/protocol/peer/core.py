@@ -13,10 +13,11 @@ from functools import partial
 from math import inf
 from typing import TypeVar
 
-from p2pfl.protocol.extension.hooks import ProtocolExtension
+from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN, ProtocolExtension
 from p2pfl.protocol.membership.notices import LOBBY_TOPIC
 from p2pfl.protocol.messages import AdmissionRecord, MemberRecord, ModelOffer, Settings, SignedLedgerHead
 from p2pfl.protocol.participant import (
+    Computed,
     DialFailed,
     Effect,
     Event,
@@ -47,6 +48,7 @@ from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.connections import rejoin_run
 from p2pfl.protocol.peer.dispatch import absorb_duplicate, dispatch, handle_lobby_notice
 from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.schema_types import ScalesMasked
 from p2pfl.types import PeerId, Seat
@@ -154,10 +156,9 @@ class PeerCore:
         return self._components.lifecycle.is_ready_to_leave
 
     @property
-    def average(self) -> Vector | None:
-        """The last averaged model, if the peer's model also includes later local training (overlap), otherwise None."""
-        rounds = self._components.lifecycle.rounds
-        return rounds.average if isinstance(rounds, SynchronousRound) else None
+    def final_model(self) -> RoundModel | None:
+        """The model to save and the round that it is from, or None unless the peer has entered a run."""
+        return self._components.lifecycle.final_model
 
     @property
     def settings(self) -> Settings:
@@ -297,10 +298,11 @@ class PeerCore:
                 return components.starter.update_lobby(now)
             case ScalesMasked():
                 return components.starter.broadcast_masked_scales(event, now)
-            case Fetched(offer=ModelOffer(kind="snapshot")):
-                return lifecycle.handle_snapshot_fetched(event, now)
-            case FetchFailed(offer=ModelOffer(kind="snapshot")):
-                return lifecycle.handle_snapshot_failure(now)
+            case Computed(request, result):
+                request.on_result(result)
+                return []
+            case Fetched(offer=ModelOffer(kind="snapshot")) | FetchFailed(offer=ModelOffer(kind="snapshot")) | SnapshotAllowed():
+                return self._handle_snapshot_event(event, now)
             case Stop(refusal):
                 self._components.lobby.schema_negotiation.own_refusal = refusal
                 return lifecycle.leave("stopped")
@@ -309,12 +311,28 @@ class PeerCore:
             case _:
                 return self._handle_round_event(event, now)
 
+    def _handle_snapshot_event(self, event: Fetched | FetchFailed | SnapshotAllowed, now: float) -> list[Effect]:
+        components, lifecycle = self._components, self._components.lifecycle
+        if isinstance(event, SnapshotAllowed) and event.ledger is not None:
+            components.ledgers.record_release(event.ledger)
+        if (event.token if isinstance(event, SnapshotAllowed) else event.offer.token).startswith(EXTENSION_TOKEN):
+            for extension in components.extensions:
+                extension.on_transfer(event.peer, event)
+            return []
+        match event:
+            case Fetched():
+                return lifecycle.handle_snapshot_fetched(event, now)
+            case FetchFailed():
+                return lifecycle.handle_snapshot_failure(now)
+            case SnapshotAllowed():
+                return [] if lifecycle.rounds is None else lifecycle.rounds.on_admitted(event)
+
     def _handle_round_event(self, event: Event, now: float) -> list[Effect]:
         """Pass the result of a driver operation, such as training or a download, to the current round."""
         lifecycle, rounds = self._components.lifecycle, self._components.lifecycle.rounds
         if rounds is None:
             return []
-        if isinstance(event, Trained | SnapshotAllowed) and event.ledger is not None:
+        if isinstance(event, Trained) and event.ledger is not None:
             self._components.ledgers.record_release(event.ledger)
         match event:
             case Trained():
@@ -327,8 +345,6 @@ class PeerCore:
                 return rounds.on_fetched(event, now)
             case FetchFailed():
                 return rounds.on_fetch_failed(event, now)
-            case SnapshotAllowed():
-                return rounds.on_admitted(event)
             case Summed() if isinstance(rounds, SynchronousRound):
                 return rounds.on_summed(event)
             case ShareRequested() if isinstance(rounds, SynchronousRound):

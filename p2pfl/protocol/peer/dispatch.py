@@ -2,6 +2,7 @@
 
 from p2pfl.errors import ProtocolError
 from p2pfl.events import Refusal, ShareRejected
+from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN
 from p2pfl.protocol.messages import (
     Ack,
     ExchangeAck,
@@ -336,6 +337,10 @@ def _handle_offer(components: PeerComponents, peer: PeerId, signed_offer: ModelO
     if components.ledgers.is_rolled_back(peer):
         rejected = ShareRejected(peer=me, round=offer.round, other=peer, reason="ledger put back")
         return [Emit(rejected), *components.messenger.send(peer, OfferDeclined(offer.token, "ledger put back"))]
+    if offer.kind == "snapshot" and offer.token.startswith(EXTENSION_TOKEN):
+        for extension in components.extensions:
+            extension.on_transfer(peer, offer)
+        return []
     if offer.kind == "snapshot":
         return components.lifecycle.handle_snapshot_offer(peer, offer)
     components.progress.record_offer(peer, offer.round)

@@ -37,6 +37,7 @@ from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.early_offers import EarlyOffers
 from p2pfl.protocol.rounds.frontier import RoundFrontier
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -84,13 +85,14 @@ class Lifecycle:
         self.announcer = LobbyAnnouncer(layer, lobby)
         self._members = RunMembers(table, messenger, disseminator, progress, frontier, lobby)
         self._joiner = RunJoiner(table, messenger, disseminator, introducer, lobby, self._members)
-        self._round_factory = RoundFactory(config, layer, introducer)
+        self._round_factory = RoundFactory(config, layer, introducer, progress)
         self._early_offers = EarlyOffers()
         self._early_requests: dict[PeerId, SnapshotRequest] = {}  # requests that arrived before the run was entered
         self._review: RoundReview | None = None
         self._upcoming: UpcomingNeighbors | None = None
         self._linger_until: float | None = None
         self.is_ready_to_leave = False  # whether only an extension keeps the peer in the network
+        self.is_end_delayed = False  # whether the peer would have left, had its result not been open
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
         self.warnings = WarningDeduplicator(self._id)
         self.rounds: RoundMachine | None = None  # None until the peer enters a run
@@ -121,6 +123,17 @@ class Lifecycle:
             return self.round
         is_in_final_exchange = isinstance(self.rounds, SynchronousRound) and self.rounds.is_in_progress
         return rules.rounds - 1 if is_in_final_exchange else rules.rounds
+
+    @property
+    def final_model(self) -> RoundModel | None:
+        """The model to end the run with, which has no local training since the last averaging, or None before a run."""
+        if self.rounds is None or self.rounds.model is None:
+            return None
+        if isinstance(self.rounds, PairwiseRounds):
+            return RoundModel(self.rounds.model, self.rounds_done)
+        vector = self.rounds.model if self.rounds.average is None else self.rounds.average
+        chosen = (extension.final_model() for extension in self._extensions)
+        return next(filter(None, chosen), RoundModel(vector, self._round_factory.history.round))
 
     @property
     def settings(self) -> Settings:
@@ -170,8 +183,9 @@ class Lifecycle:
         self._upcoming = None
 
     def join_contacts(self) -> Iterable[PeerId]:
-        """Return the member from which this peer expects a first round or a model, if any."""
-        return [self._joiner.contact] if self.state == "joining" and self._joiner.contact else []
+        """Return the members from which this peer expects a first round or a model."""
+        contacts = [self._joiner.contact] if self.state == "joining" and self._joiner.contact else []
+        return contacts + [peer for extension in self._extensions for peer in extension.needed_links()]
 
     # Entering a run
 
@@ -235,6 +249,8 @@ class Lifecycle:
         model, round, rounds_done = self.model, self.round, self.rounds_done  # kept until a snapshot arrives
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
         self._review = None
+        if self.rounds is None:
+            self._round_factory.history.begin(rounds_done)
         self.rounds, context = self._round_factory.create(prepared, running)
         for peer, reported_round in self._progress.reported_rounds:
             self.rounds.on_peer_round(peer, reported_round)
@@ -250,6 +266,8 @@ class Lifecycle:
         if prepared.rules.totals:
             return [*dropped, *self.leave("rounds")]
         if prepared.rules.rounds and rounds_done >= prepared.rules.rounds:
+            if self._delays_end():
+                return dropped + self.finish(now)
             text = (
                 f"this peer's model has already completed the run's last round ({prepared.rules.rounds}), "
                 "so it is left unchanged"
@@ -314,7 +332,7 @@ class Lifecycle:
 
     def _retry_join(self, now: float) -> list[Effect]:
         error = self._joiner.timeout_error(now)
-        if error:
+        if error and not self._delays_end():
             return self.fail(error)
         since = self._table.me.since
         if since is None or any(round > since for round in self._members.reported_rounds()):
@@ -349,11 +367,11 @@ class Lifecycle:
         """
         if self.state != "joining" or not is_snapshot_recent(event.offer, self._table.me.since):
             return []
-        return (
-            self._start_training(event.offer.round, event.vector, now)
-            if event.finite
-            else self._request_first_round(now)
-        )
+        if not event.finite:
+            return self._request_first_round(now)
+        assert self._lobby.prepared is not None
+        self._round_factory.history.round = self._lobby.prepared.rules.completed(event.offer.round - 1)
+        return self._start_training(event.offer.round, event.vector, now)
 
     def handle_snapshot_failure(self, now: float) -> list[Effect]:
         """Try to join again after the download of the model snapshot has failed."""
@@ -481,6 +499,8 @@ class Lifecycle:
         others = (m.peer for m in self._messenger.connected_members() if m.state != "observer")
         if self.state != "joining" or not self.reviewers() or not self._progress.all_done(others):
             return []
+        if self._delays_end():
+            return []  # an extension obtains the result
         if self._is_rejoining:
             return self.leave("rounds")
         return self.fail("the run ended before this peer could join it. Start a new run on all peers.")
@@ -494,12 +514,23 @@ class Lifecycle:
             self.announcer.received_start = None
         self._frontier.record_own_round(rounds.round, now)
         self._layer.overlay.invalidate(is_urgent=True)
-        status_messages = self._messenger.broadcast(ProgressUpdate(rounds.round, rounds.finished))
-        if not rounds.finished:
-            return [*effects, *status_messages]
-        self.state, self._linger_until = "finished", now + max(LINGER_S, rounds.linger_s())
-        finished = Emit(StateChanged(peer=self._id, state="finished", round=self.rounds_done))
-        return [*effects, *status_messages, finished, *self.leave_if_neighbors_done()]
+        return effects + (self.finish(now) if rounds.finished else self._messenger.broadcast(ProgressUpdate(rounds.round)))
+
+    def finish(self, now: float) -> list[Effect]:
+        """Stop training or joining, and leave once no neighbor and no extension needs this peer."""
+        assert self.rounds is not None
+        if self.state in ("finished", "left"):
+            return self.leave("rounds") if self.state == "finished" and self.is_end_delayed else []
+        if not self.rounds.finished:
+            assert isinstance(self.rounds, SynchronousRound)  # only common rounds can be ended early
+            self.rounds.end_now()
+        self.state, self._review, self._linger_until = "finished", None, now + max(LINGER_S, self.rounds.linger_s())
+        self._joiner.cancel_retry()
+        return [
+            *self._messenger.broadcast(ProgressUpdate(self.rounds.round, finished=True)),
+            Emit(StateChanged(peer=self._id, state="finished", round=self.rounds_done)),
+            *self.leave_if_neighbors_done(),
+        ]
 
     def leave_if_neighbors_done(self) -> list[Effect]:
         """Leave the network if this peer has finished and no connected peer can still need its last model share."""
@@ -514,8 +545,13 @@ class Lifecycle:
     def _delays_leaving(self) -> bool:
         return self.is_ready_to_leave or any(extension.delays_leaving() for extension in self._extensions)
 
-    def end_early(self) -> list[Effect]:
+    def _delays_end(self) -> bool:
+        return any(extension.delays_end() for extension in self._extensions)
+
+    def end_early(self, now: float) -> list[Effect]:
         """Leave a run before its last round. As after that round, an extension may keep the peer in the network."""
+        if self._delays_end():
+            return self.finish(now)
         if self.state not in ("running", "finished") or not self._delays_leaving():
             return self.leave("stopped")
         self.state = "finished"
@@ -529,6 +565,9 @@ class Lifecycle:
             error: Error message for the user, or an empty string.
             mismatch: Why the requested settings were rejected, if that is the cause.
         """
+        if reason == "rounds" and self._delays_end():
+            self.is_end_delayed, self._linger_until = True, None
+            return []
         if reason == "rounds" and self.state == "finished" and self._delays_leaving():
             self.is_ready_to_leave, self._linger_until = True, None
             return []

@@ -9,7 +9,9 @@ from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.protocol.rounds.model_history import ModelHistory
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
+from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.kinds import create_synchronous_round
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.starting.introducer import Introducer
@@ -25,13 +27,15 @@ RoundMachine: TypeAlias = SynchronousRound | PairwiseRounds
 class RoundFactory:
     """A factory that creates a new round state machine each time the peer enters or rejoins a run."""
 
-    def __init__(self, config: CoreConfig, layer: MembershipLayer, introducer: Introducer) -> None:
+    def __init__(self, config: CoreConfig, layer: MembershipLayer, introducer: Introducer, progress: PeerProgress) -> None:
         self._config = config
         self._layer = layer
         self._table = layer.table
         self._messenger = layer.messenger
         self._disseminator = layer.disseminator
         self._introducer = introducer
+        self._progress = progress
+        self.history = ModelHistory()
         self._sums: SecureSums | None = None  # retained across rejoins, so that earlier sums stay known
 
     def create(self, prepared: Prepared, running: RunDescriptor) -> tuple[RoundMachine, RoundContext]:
@@ -42,7 +46,8 @@ class RoundFactory:
         rounds: RoundMachine
 
         def reachable(peer: PeerId) -> bool:
-            return self._disseminator.should_wait_for(
+            has_finished = not is_pairwise and self._progress.is_done_before(peer, rounds.round)
+            return not has_finished and self._disseminator.should_wait_for(
                 peer, MAX_ROUND if is_pairwise else rounds.round, is_first_round=rounds.round == running.start
             )
 
@@ -66,6 +71,7 @@ class RoundFactory:
             lambda: self._table.is_large,
             self._layer.overlay.needs_link,
             lambda: self._table.other_active_peers,
+            self.history,
         )
         rounds = PairwiseRounds(context) if is_pairwise else create_synchronous_round(context, self._sums)
         return rounds, context

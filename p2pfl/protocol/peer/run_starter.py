@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from msgspec import structs
+
 from p2pfl.events import INCOMPATIBLE, Warned
 from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.membership import MembershipLayer
@@ -21,6 +23,7 @@ from p2pfl.protocol.starting.connectivity_check import ConnectivityCheck
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.lobby import Lobby
 from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, LobbyConflict, StartDecision
+from p2pfl.protocol.starting.other_runs import run_difference, run_rank
 from p2pfl.protocol.starting.start_barrier import StartBarrier
 from p2pfl.types import PeerId
 
@@ -177,16 +180,25 @@ class RunStarter:
         )
         return [Emit(Warned(peer=self._id, text=text))]
 
+    def _meet_other_run(self, own: RunDescriptor, other: RunDescriptor, difference: str) -> list[Effect]:
+        """Stop if this peer's run is the smaller of two that cannot average their models."""
+        met = f"this run has met another run of the network that was started separately, with {difference}."
+        if self._lobby.prepared is not None and self._lobby.prepared.rules.is_robust:  # one liar must not stop the run
+            hellos = filter(None, map(self._layer.links.latest_hello, self._layer.links.peers))
+            size = sum(hello.running is not None and not run_difference(hello.running, other) for hello in hellos)
+            other = structs.replace(other, size=min(other.size, size if size > 1 else 0))
+        if run_rank(own) < run_rank(other):
+            advice = "Start this peer again without --resume to join the other run, or add --run NAME to stay apart."
+            return self._lifecycle.fail(f"{met} The other run continues. {advice}", "run differs")
+        return self._lifecycle.warnings.warn(
+            f"{met} Its peers stop, unless they have an earlier release of p2pfl. In that case, stop them yourself."
+        )
+
     def adopt_run(self, running: RunDescriptor, now: float) -> list[Effect]:
         """Adopt the training settings of a run that is starting or already in progress."""
-        current_run = self._lobby.running
-        schemas_differ = current_run is not None and b"" != current_run.meaning != running.meaning != b""
-        if self._lifecycle.state == "running" and schemas_differ:
-            text = (
-                "two runs in this network have connected and are averaging their models, although their data have "
-                "different classes, columns or scales. Stop one run and restart it with a different --network."
-            )
-            return self._lifecycle.warnings.warn(text)
+        own = self._lobby.running
+        if own is not None and self._lifecycle.state in ("joining", "running") and (difference := run_difference(own, running)):
+            return self._meet_other_run(own, running, difference)
         if self._lifecycle.state != "lobby" or (self._lobby.running is not None and self._lobby.prepared is None):
             return []
         decision = self._lobby.adopt_run(running)

@@ -1,12 +1,13 @@
 """Defines the context that the components of a round share: the recipe and callbacks into the peer."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl.protocol.membership.table import RoundView
 from p2pfl.protocol.messages import Message
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.prepared import Prepared, ProtocolRules
+from p2pfl.protocol.rounds.model_history import ModelHistory
 from p2pfl.types import PeerId
 
 
@@ -33,6 +34,7 @@ class RoundContext:
     is_large: Callable[[], bool] = lambda: False  # returns whether this peer is linked to only a few members
     is_linked: Callable[[PeerId], bool] = lambda peer: True  # returns whether a member should report its progress here
     active_peers: Callable[[], Sequence[PeerId]] = tuple  # returns all other peers, including those outside the run
+    history: ModelHistory = field(default_factory=ModelHistory)  # retained across rejoins
 
     @property
     def rules(self) -> ProtocolRules:

@@ -49,6 +49,10 @@ class PeerProgress:
         """The last reported round of each peer, as (peer, round) pairs."""
         return tuple(self._round_by_peer.items())
 
+    def is_done_before(self, peer: PeerId, round: int) -> bool:
+        """Return whether a peer has finished without taking part in a round."""
+        return peer in self._done and self.last_round(peer) <= round
+
     def all_done(self, peers: Iterable[PeerId]) -> bool:
         """Return whether all the given peers have finished and need nothing more from this peer."""
         return all(peer in self._done for peer in peers)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from p2pfl.protocol.membership.table import RoundView
 from p2pfl.protocol.messages import ModelOffer
 from p2pfl.protocol.participant import AllowSnapshot, Effect, SnapshotAllowed
+from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.served_shares import ServedShares
 from p2pfl.types import PeerId
@@ -63,27 +64,12 @@ class SnapshotProvider:
             del self.requests[peer]
             if not self._context.withholds(peer):
                 complete = peer in self._peers_needing_frozen
-                offer = self._build_offer(round, complete)
+                token = f"{'complete' if complete else 'snapshot'}-{round}.{self._context.instance}"
+                offer = snapshot_offer(self._context.prepared, round, token, complete=complete)
                 self._pending_offers[offer.token, peer] = offer
                 served = self._served.serve_snapshot(round, offer.token, self.model, complete)
                 effects += [*served, AllowSnapshot(offer.token, peer, round)]
         return effects
-
-    def _build_offer(self, round: int, complete: bool) -> ModelOffer:
-        """Build the offer for a round's model snapshot.
-
-        Args:
-            complete: Whether to include all parameters, instead of only those that peers share in every round.
-        """
-        prepared = self._context.prepared
-        return ModelOffer(
-            kind="snapshot",
-            round=round,
-            token=f"{'complete' if complete else 'snapshot'}-{round}.{self._context.instance}",
-            bytes=prepared.frozen.bytes if complete else prepared.bytes,
-            layout=prepared.frozen.complete if complete else prepared.layout,
-            recipe=prepared.fingerprint,
-        )
 
     def on_admitted(self, event: SnapshotAllowed) -> list[Effect]:
         """Send the pending snapshot offer to a joining peer, once the snapshot's hash has been computed."""
@@ -101,6 +87,22 @@ class SnapshotProvider:
         self._peers_needing_frozen.discard(peer)
         for key in [key for key in self._pending_offers if key[1] == peer]:
             del self._pending_offers[key]
+
+
+def snapshot_offer(prepared: Prepared, round: int, token: str, *, complete: bool) -> ModelOffer:
+    """Return the offer for a model snapshot, without its hash.
+
+    Args:
+        complete: Whether to include all parameters, instead of only those that peers share in every round.
+    """
+    return ModelOffer(
+        kind="snapshot",
+        round=round,
+        token=token,
+        bytes=prepared.frozen.bytes if complete else prepared.bytes,
+        layout=prepared.frozen.complete if complete else prepared.layout,
+        recipe=prepared.fingerprint,
+    )
 
 
 def choose_snapshot_sender(newcomer: PeerId, first_round: int, view: Callable[[int], RoundView]) -> PeerId | None:

@@ -85,6 +85,7 @@ class ReadyPeers:
             dict(prepared.code),
             buffers=prepared.frozen.buffers,
             revision=prepared.frozen.revision,
+            size=len(chosen),
         )
         return with_resumed_frozen_weights(running, ready, running.frozen) if start_round else running
 

@@ -188,6 +188,17 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             since="0.2.0",
         ),
     ] = 0
+    common_model: Annotated[
+        bool,
+        SettingInfo(
+            "End the run with one model that all members agree on and save. Without a majority of its members, such a "
+            "run pauses.",
+            TRAINING,
+            LIVE_COMMANDS,
+            changeable=("live",),
+            since="0.3.0",
+        ),
+    ] = False
     rollback: Annotated[
         bool,
         SettingInfo(

@@ -220,16 +220,22 @@ def write_models(run: SimulatedRun, each: bool | None) -> None:
         for stale in (run.folder / MODELS_DIR / PERSONALIZED_DIR).glob(f"*{MODEL_SUFFIX}"):
             stale.unlink()
         layout = _with_buffers(run.layout, run, 0)
-        run.problem.save_model(folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"])
+        run.problem.save_model(folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"], "", _best_round(run))
         for index, vector in run.personalized.items() if each is not False else ():
             name, layout = run.peers[index], _with_buffers(run.trained[1], run, index)
             file = folder.model_file(name, PERSONALIZED_DIR)
-            run.problem.save_model(file, vector, layout, run.summary["rounds"], name)
+            run.problem.save_model(file, vector, layout, run.summary["rounds"], name, _best_round(run))
     except OSError as error:
         run.record.models_saved = False
         run.record.warn(f"could not save the final models: {error.strerror}")
         return
     write_each(run, each, folder.model_file)
+
+
+def _best_round(run: SimulatedRun) -> int:
+    """Return the round that `stop_after` took the final models from, or 0."""
+    best = run.summary.get("best")
+    return int(best["round"]) if best and best.get("final") else 0
 
 
 def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Path]) -> None:
@@ -242,7 +248,7 @@ def write_each(run: SimulatedRun, each: bool | None, file_of: Callable[[str], Pa
     try:
         for index, (peer, vector) in enumerate(zip(names, vectors, strict=True)):
             run.problem.save_model(
-                file_of(peer), vector, _with_buffers(layout, run, index), run.summary["rounds"], peer
+                file_of(peer), vector, _with_buffers(layout, run, index), run.summary["rounds"], peer, _best_round(run)
             )
     except OSError as error:
         run.record.models_saved = False

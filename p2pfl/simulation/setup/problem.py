@@ -83,8 +83,14 @@ class Problem:
     validation_parts: tuple[Indices, ...] = ()
     revision: str = ""
 
-    def save_model(self, path: Path, vector: torch.Tensor, layout: ModelLayout, round: int, peer: str = "") -> None:
-        """Save a model of the run, and link the file to the training record. May raise `OSError`."""
+    def save_model(
+        self, path: Path, vector: torch.Tensor, layout: ModelLayout, round: int, peer: str = "", best_round: int = 0
+    ) -> None:
+        """Save a model after a round, and link the file to the training record. May raise `OSError`.
+
+        Args:
+            best_round: The earlier round that the weights are from, if any.
+        """
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
         split = "legacy" if self.legacy else "current"
         weights = compute_decision_weights(self.data, metadata.labels, self.recipe)
@@ -93,7 +99,7 @@ class Problem:
         )
         if self.recipe.privacy is not None:
             metadata = msgspec.structs.replace(metadata, privacy=SIMULATED)
-        save_model(path, vector, layout, metadata)
+        save_model(path, vector, layout, metadata.of_round(best_round or round))
         TrainingRecord(lambda text: None, self.record_ids).save_as(path)  # storing the rows has reported any problem
 
     def weights(self, topology: Topology) -> csr_array:

@@ -73,7 +73,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
         data: The name of the training dataset.
         network: The name of the network in which the model was trained.
         peer: The name of the peer that trained the model, if any.
-        round: The round at which the model was saved.
+        round: The round that the weights are from. In the files of earlier releases, it is `rounds_done`.
         fold: The cross-validation fold of `data` that was held out. Unset for the default test split.
         split: How the run read and split its data: "current", or "legacy" if it continues the work of an earlier
             release. Unset in the files of those releases, whose runs have no training record.
@@ -81,6 +81,8 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
             `learning.decision`). Unset if the most likely class is predicted.
         privacy: The protection by privacy noise. Unset without noise, and in the files of earlier releases.
         revision: The hub's `repository@commit` from which the pretrained weights were loaded, if it is known.
+        saved_after: The rounds that the run had completed when the model was saved. Unset if that is `round`.
+        common_model: A sentence with the hash and the number of members that agreed on this model, if they did.
     """
 
     model: str = ""
@@ -98,6 +100,18 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     decision_weights: tuple[Annotated[float, msgspec.Meta(ge=1)], ...] | msgspec.UnsetType = msgspec.UNSET
     privacy: ModelPrivacy | msgspec.UnsetType = msgspec.UNSET
     revision: str | msgspec.UnsetType = msgspec.UNSET
+    saved_after: int | msgspec.UnsetType = msgspec.UNSET
+    common_model: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def rounds_done(self) -> int:
+        """The rounds that the run had completed when the model was saved."""
+        return self.round if self.saved_after is msgspec.UNSET else self.saved_after
+
+    def of_round(self, round: int) -> "ModelMetadata":
+        """Return the metadata for weights from another round of the same run, such as its best."""
+        saved_after = self.rounds_done if round < self.rounds_done else msgspec.UNSET
+        return msgspec.structs.replace(self, round=round, saved_after=saved_after)
 
     @property
     def protection(self) -> ModelPrivacy | None:

@@ -16,7 +16,7 @@ def keep_replaced_model(path: Path, warn: Callable[[str], None]) -> None:
     """Copy a model file to the folder `round-N` beside it. Models that `--keep` saved are never changed or deleted."""
     marker = f".{path.stem}.resumed"
     try:
-        folder = path.parent / f"round-{read_model_metadata(path).round}"
+        folder = path.parent / f"round-{read_model_metadata(path).rounds_done}"
         if (folder / path.name).exists():
             if filecmp.cmp(path, folder / path.name, shallow=False):
                 return

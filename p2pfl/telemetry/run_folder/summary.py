@@ -64,6 +64,7 @@ class PeerSummary(RunSummary):
     metrics_address: str | None
     model: str | None  # path of the model file
     stopped_by: str | None
+    common_model: NotRequired[Mapping[str, Any] | None]  # whether the members have ended with the same weights
 
 
 class DemoSummary(RunSummary):

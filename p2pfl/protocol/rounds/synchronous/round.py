@@ -43,6 +43,7 @@ from p2pfl.protocol.participant import (
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.divergence import report_divergence, warn_diverged_peers
 from p2pfl.protocol.rounds.known_rounds import KnownRounds
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.protocol.rounds.neighborhood import Neighborhood
 from p2pfl.protocol.rounds.round_state import RoundState, is_norm_excessive
 from p2pfl.protocol.rounds.served_shares import ServedShares
@@ -328,6 +329,7 @@ class SynchronousRound:
         self._times.record_round_duration(now - current.start_time)
         next_round = self._next_round(current)
         effects += self._record_round(self._build_report(current, event), next_round, event.vector)
+        self._record_origin(current, event)
         is_local_only = not current.received or bool(event.diverged)  # a secure sum is excluded as a whole
         return effects + self.start_round(
             next_round,
@@ -337,6 +339,12 @@ class SynchronousRound:
             average=event.average,
             ends_run=ends_run,
         )
+
+    def _record_origin(self, current: RoundState, event: Mixed) -> None:
+        rules, senders = self._context.rules, tuple(p for p in current.received_peers if p not in event.diverged)
+        model = RoundModel(event.vector if event.average is None else event.average, rules.completed(current.number))
+        is_complete_sum = 0 < len(senders) == len(current.sources) if rules.secure else None
+        self._context.history.record(model, senders, is_complete_sum=is_complete_sum)
 
     def _next_round(self, current: RoundState) -> int:
         """Return the round to continue with, skipping rounds if this peer has fallen behind."""
@@ -453,6 +461,10 @@ class SynchronousRound:
         return []
 
     # Ending the run
+
+    def end_now(self) -> None:
+        """Abandon the current round and finish. Shares that were offered stay available."""
+        self._current, self.finished = None, True
 
     @property
     def is_in_progress(self) -> bool:

@@ -1,0 +1,62 @@
+"""Reads the other members' notices on the result, and publishes this peer's without delay."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from p2pfl.extensions.agreement.notices import (
+    STATE_TOPIC,
+    STATUS_TOPIC,
+    VOTE_TOPIC,
+    State,
+    Status,
+    Tag,
+    Vote,
+    decode,
+    tag_of,
+)
+from p2pfl.protocol.participant import Effect
+from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.types import PeerId
+
+_Notice = TypeVar("_Notice", bound=msgspec.Struct)
+
+
+class Board:
+    """The latest valid notice of each other member. Unlike on the notice board, it stays when its author departs."""
+
+    def __init__(self, components: PeerComponents, on_change: Callable[[], None]) -> None:
+        self._components, self._on_change = components, on_change
+        self._posted: dict[str, bytes] = {}
+        self._has_news = False
+        self.states: dict[Tag, State] = {}
+        self.votes: dict[Tag, Vote] = {}
+        self.statuses: dict[Tag, Status] = {}
+        topics: Any = (STATE_TOPIC, State, self.states), (VOTE_TOPIC, Vote, self.votes), (STATUS_TOPIC, Status, self.statuses)
+        for topic, kind, latest in topics:
+            components.notices.subscribe(topic, partial(self._store, kind, latest))
+
+    def _store(
+        self, kind: type[_Notice], latest: dict[Tag, _Notice], author: PeerId, body: bytes, now: float
+    ) -> list[Effect]:
+        if (notice := decode(body, kind)) is not None:
+            latest[tag_of(author)] = notice
+            self._on_change()
+        return []
+
+    def current_statuses(self) -> dict[Tag, Status]:
+        """Return the statuses whose authors have neither departed nor restarted since."""
+        tags = map(tag_of, self._components.notices.bodies(STATUS_TOPIC))
+        return {tag: self.statuses[tag] for tag in tags if tag in self.statuses}
+
+    def post(self, topic: str, body: bytes) -> None:
+        if self._posted.get(topic) != body:
+            self._posted[topic], self._has_news = body, True
+            self._components.notices.post(topic, body)
+
+    def flush(self) -> list[Effect]:
+        """Send new notices at once in a small network. A large network needs the batches of gossip."""
+        has_news, self._has_news = self._has_news, False
+        return self._components.gossip.flush() if has_news and not self._components.table.is_large else []

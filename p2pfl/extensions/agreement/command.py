@@ -1,0 +1,27 @@
+"""Prints whether the members have the same model, and fails a run that has ended without its common model."""
+
+from typing import TYPE_CHECKING
+
+from p2pfl.cli.output.printing import print_line
+from p2pfl.cli.peer.start_extension import CommandExtension
+from p2pfl.telemetry.run_folder.summary import PeerSummary
+
+if TYPE_CHECKING:
+    from p2pfl.live.result import Result
+
+
+class AgreementReport(CommandExtension):
+    """The command part of the agreement."""
+
+    def print_last(self, summary: PeerSummary, result: "Result") -> None:
+        if outcome := summary.get("common_model"):
+            if outcome["agreed"] and not result.history:
+                print_line(self.console, f"model: {summary['model']}")
+            print_line(self.console, outcome["text"], style="bold red" if self.is_incomplete(summary) else "")
+
+    def is_incomplete(self, summary: PeerSummary) -> bool:
+        outcome = summary.get("common_model")
+        return bool(outcome and outcome["required"] and not outcome["agreed"])
+
+
+EXTENSION = AgreementReport

@@ -1,0 +1,239 @@
+"""Leads one member of a run with a common model to the agreed result.
+
+    training ─▶ finished ─▶ closing rounds, if the models differ ─▶ record agreed ─▶ weights signed ─▶ left
+
+A voter accepts a result only once it has the weights, so an agreed model survives the loss of any minority.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import inf
+
+import msgspec
+
+from p2pfl.extensions.agreement import proposals
+from p2pfl.extensions.agreement.board import Board
+from p2pfl.extensions.agreement.closing import ClosingRounds
+from p2pfl.extensions.agreement.final_models import FinalModels
+from p2pfl.extensions.agreement.notices import STATUS_TOPIC, Phase, Record, State, Status, Tag, split_tags, tag_of
+from p2pfl.extensions.agreement.quorum import Quorum
+from p2pfl.extensions.agreement.transfers import NamedModel, Transfers
+from p2pfl.extensions.agreement.voting import Voter
+from p2pfl.extensions.agreement.weights import SharedWeights
+from p2pfl.protocol.participant import Effect
+from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.protocol.peer.lifecycle import LINGER_S
+from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.protocol.rounds.model_history import RoundModel
+from p2pfl.trust.identity import is_valid_signature
+from p2pfl.types import PeerId
+
+_SPREAD_S = 2.0  # time for a notice to cross a large network, which drops it when its author leaves
+_NAME_BYTES = 16  # of a hash, in the name by which a result is requested
+_PHASES: Mapping[str, Phase] = {"joining": "joining", "running": "training"}
+
+
+@dataclass
+class _Timer:
+    """Measures how long a condition has held without interruption."""
+
+    since: float = inf
+
+    def has_held(self, condition: bool, seconds: float, now: float) -> bool:
+        self.since = min(self.since, now) if condition else inf
+        return now >= self.since + seconds
+
+
+class Ending:
+    """The state of one member's agreement, from entering the run until it may leave.
+
+    Attributes:
+        signatures: The members' valid signatures of the agreed record.
+        members: The members at the end: the voters, and the other peers that were in the run.
+        is_over: Whether the peer has nothing more to do. Unless it has `result`, `problem` is the reason.
+        links: The members to which this peer needs a link.
+    """
+
+    def __init__(
+        self,
+        components: PeerComponents,
+        context: RoundContext,
+        board: Board,
+        quorum: Quorum,
+        voter: Voter,
+        weights: SharedWeights,
+        limit_s: float,
+    ) -> None:
+        self._components, self._lifecycle, self._rules = components, components.lifecycle, context.rules
+        self._board, self._quorum, self._weights, self._limit_s = board, quorum, weights, limit_s
+        self._me = tag_of(context.me)
+        self._models = FinalModels(context, weights)
+        self._closing: ClosingRounds | None = None
+        self._is_offering_average = False
+        self._released: set[bytes] = set()  # hashes of the models that have been proposed as the result
+        self._idle, self._overdue, self._stalled, self._unlinked, self._signed, self._complete = (_Timer() for _ in range(6))
+        self.voter = voter
+        self.transfers = Transfers(components, context)
+        self.signatures: dict[PeerId, bytes] = {}
+        self.members: set[Tag] = set()
+        self.links: list[PeerId] = []
+        self.is_over, self.problem = False, ""
+
+    @property
+    def result(self) -> RoundModel | None:
+        """The agreed model, if this peer has it."""
+        record = self.voter.state.record
+        model = None if record is None else self._models.by_hash.get(record.hash)
+        return None if record is None or model is None else RoundModel(model.vector, record.round)
+
+    def update(self, now: float) -> list[Effect]:
+        """Act on everything that has changed since the last call."""
+        quorum, state = self._quorum, self.voter.state
+        others = {
+            tag: status
+            for tag, status in self._board.current_statuses().items()
+            if status.run == state.run and quorum.is_present(tag, now)
+        }
+        self.links = []
+        effects = self._finish_if_due(others, now) + self._close(others, now)
+        statuses = {**others, self._me: self._status()}
+        if state.record is None:
+            effects += quorum.update(state, self._limit_s, now) + self._vote(statuses, now)
+        effects += self._download(statuses, now)
+        if state.record is not None:
+            self._collect_signatures(state.record, others, now)
+        self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._status()))
+        self._give_up_if_due(statuses, now)
+        return effects + self.transfers.poll(self._model_for)
+
+    def _status(self) -> Status:
+        models, run = self._models, self.voter.state.run
+        is_closed = self._closing is not None and models.own is self._closing.result
+        phase = _PHASES.get(self._lifecycle.state, "closed" if is_closed else "finished" if models.is_ready else "training")
+        holds = tuple(sorted(self._released & models.by_hash.keys()))[-16:]
+        return Status(run, phase, models.record(run), holds, self.signatures.get(self._components.table.me.peer, b""))
+
+    def _finish_if_due(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+        """Stop training once the end is agreed. Stop joining once no member trains, since none could admit this peer."""
+        state, lifecycle, phases = self.voter.state, self._lifecycle, {status.phase for status in others.values()}
+        is_idle = lifecycle.state == "joining" and "training" not in phases and self._quorum.lost_at == inf
+        is_due = self._idle.has_held(is_idle, 0.0 if "finished" in phases else LINGER_S, now)
+        effects = lifecycle.finish(now) if is_due or state.closers or state.record else []
+        local = lifecycle.final_model
+        return effects + (self._models.finish(local) if lifecycle.state == "finished" and local is not None else [])
+
+    def _close(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+        state, own = self.voter.state, self._models.own
+        if self._me not in split_tags(state.closers) or own is None or not self._models.is_ready:
+            return []
+        closing = self._closing or ClosingRounds(state, self._me, own, self._weights, is_robust=self._rules.is_robust)
+        self._closing = closing
+        senders = {tag: self._peer(tag) for tag in closing.neighbors if tag in others and others[tag].model}
+        self.links += senders.values()
+        if closing.result is None or self._is_offering_average:
+            return closing.advance(self.transfers, senders, self._components.links.is_connected, now)
+        self._is_offering_average = True
+        return self._models.offer(closing.result)
+
+    def _peer(self, tag: Tag) -> PeerId:
+        return self._quorum.members[tag].peer
+
+    def _wanted(self, statuses: Mapping[Tag, Status], now: float) -> State | None:
+        """Return the state that this peer would propose."""
+        state = self.voter.state
+        has_ended = bool(state.closers) or proposals.has_majority_finished(state, statuses)
+        is_overdue = self._overdue.has_held(has_ended, self._rules.max_wait_s if state.closers else LINGER_S, now)
+        if has_ended and (is_overdue or not proposals.is_anyone_busy(state, statuses)):
+            return proposals.propose_result(state, self._offers(statuses), may_average=not self._rules.secure)
+        active = [tag for tag in split_tags(state.voters) if self._quorum.is_active(tag)]
+        return None if has_ended else proposals.propose_voters(state, statuses, active)
+
+    def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:
+        """Return the statuses whose models may become the result."""
+        return {
+            tag: status
+            for tag, status in statuses.items()
+            if status.model and status.model.hash not in self._models.refused
+            if not (self._rules.secure and proposals.reveals_one_model(status.model, self._board.statuses | statuses))
+        }
+
+    def _vote(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
+        models, wanted = self._models, self._wanted(statuses, now)
+        owners = self._holders(wanted.record.hash, statuses) if wanted and wanted.record else []
+        if wanted and wanted.record and self._me in owners:
+            self._released.add(wanted.record.hash)
+        voters = [tag for tag in split_tags(self.voter.state.voters) if tag in statuses and statuses[tag].phase != "lobby"]
+        leaders = sorted(voters, key=lambda tag: tag not in owners) if self._quorum.lost_at == inf else []
+
+        def has_weights(value: State) -> bool:
+            if value.record is not None and value.record.hash in models.by_hash:
+                self._released.add(value.record.hash)
+            return value.record is None or value.record.hash in models.by_hash
+
+        def is_viable(value: State) -> bool:
+            record = value.record
+            return record is None or (record.hash not in models.refused and bool(self._holders(record.hash, statuses)))
+
+        return self.voter.advance(self._board.votes, wanted, leaders, has_weights, is_viable, now)
+
+    def _holders(self, digest: bytes, statuses: Mapping[Tag, Status]) -> list[Tag]:
+        return [tag for tag, s in statuses.items() if digest in s.holds or (s.model and s.model.hash == digest)]
+
+    def _download(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
+        """Obtain the weights of the agreed result, or of the one that this peer is asked to accept."""
+        models, local = self._models, self._lifecycle.final_model
+        record = self.voter.state.record or (self.voter.pending and self.voter.pending.record)
+        if record is None or local is None:
+            return []
+        self._released.add(record.hash)
+        if any(record.hash in known for known in (models.by_hash, models.refused, models.unchecked)):
+            return []
+        if (model := self.transfers.received.pop(name := record.hash[:_NAME_BYTES].hex(), None)) is not None:
+            return models.check(record.hash, model, local)
+        holders = [self._peer(tag) for tag in self._holders(record.hash, statuses)]
+        self.transfers.request(name, holders, now)
+        if self._unlinked.has_held(not any(map(self._components.links.is_connected, holders)), _SPREAD_S, now):
+            self.links += holders[:1]
+        return []
+
+    def _model_for(self, name: str, receiver: PeerId) -> NamedModel | None:
+        for digest in self._released:
+            if name == digest[:_NAME_BYTES].hex():
+                return self._models.by_hash.get(digest)
+        return None if self._closing is None else self._closing.model_for(name, tag_of(receiver))
+
+    def _collect_signatures(self, record: Record, others: Mapping[Tag, Status], now: float) -> None:
+        """Sign the record once this peer has its weights, and stay until the present members have done the same."""
+        members, me = self._quorum.members, self._components.config.member.identity
+        self.members |= {*split_tags(self.voter.state.voters), *others, self._me}
+        self.members |= {tag for tag, member in members.items() if member.state == "member"}
+        if self.result is not None and me.peer not in self.signatures:
+            self.signatures[me.peer] = me.sign(record.signed_bytes())
+        for tag, status in self._board.statuses.items():
+            member = members.get(tag)
+            is_new = status.signature and member is not None and member.peer not in self.signatures
+            if is_new and member and is_valid_signature(member.key, record.signed_bytes(), status.signature):
+                self.signatures[member.peer] = status.signature
+                self.members.add(tag)
+        awaited = {*others, *(tag for tag in split_tags(self.voter.state.voters) if self._quorum.is_active(tag))}
+        is_complete = all(self._peer(tag) in self.signatures for tag in awaited)
+        has_signed, spread_s = me.peer in self.signatures, _SPREAD_S if self._components.table.is_large else 0.0
+        self.is_over = self._complete.has_held(has_signed and is_complete, spread_s, now)
+        self.is_over |= self._signed.has_held(has_signed, LINGER_S, now)
+
+    def _give_up_if_due(self, statuses: Mapping[Tag, Status], now: float) -> None:
+        state, quorum = self.voter.state, self._quorum
+        is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
+        if self.result is not None:
+            return
+        if state.record is not None and state.record.hash in self._models.refused:
+            self.problem = "the model that the others agreed on is too far from this peer's to be trusted"
+        elif state.record is None and now >= quorum.lost_at + self._limit_s:
+            absent = quorum.names(quorum.absent_voters(state, now))
+            self.problem = f"a majority of the members was absent for {self._limit_s:g} s ({absent})"
+        elif self._stalled.has_held(is_idle and (quorum.lost_at == inf or bool(state.record)), self._limit_s, now):
+            self.problem = f"no agreed model arrived within {self._limit_s:g} s"
+        elif is_idle and state.record is None and proposals.has_majority_finished(state, statuses):
+            if not self._offers(statuses) and not any(status.holds for status in statuses.values()):
+                self.problem = "no member has a model that it may send"
+        self.is_over = bool(self.problem)

@@ -1,0 +1,79 @@
+"""Holds a peer's own final model and the proposed results that it has downloaded and checked."""
+
+from functools import partial
+
+from p2pfl.extensions.agreement.notices import Record, join_tags, tag_of
+from p2pfl.extensions.agreement.transfers import NamedModel
+from p2pfl.extensions.agreement.weights import SharedWeights, is_near
+from p2pfl.protocol.participant import Compute, Effect
+from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.protocol.rounds.model_history import RoundModel
+from p2pfl.vectors.layout import Vector
+
+
+class FinalModels:
+    """The models that a peer could end with.
+
+    Attributes:
+        own: The model that this peer offers as the result, if it has one that it may send.
+        own_hash: Its hash, once that is computed.
+        by_hash: The models that this peer may accept as the result.
+        refused: The hashes of the models that are too far from this peer's.
+    """
+
+    def __init__(self, context: RoundContext, weights: SharedWeights) -> None:
+        self._context, self._weights = context, weights
+        self._local: RoundModel | None = None
+        self.own: NamedModel | None = None
+        self.own_hash = b""
+        self.by_hash: dict[bytes, NamedModel] = {}
+        self.refused: set[bytes] = set()
+        self.unchecked: set[bytes] = set()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the peer has finished, and its offer is complete."""
+        return self._local is not None and (self.own is None or bool(self.own_hash))
+
+    def record(self, run: str) -> Record | None:
+        own = self.own
+        return Record(run, own.round, own.contributors, self.own_hash) if own is not None and self.own_hash else None
+
+    def finish(self, local: RoundModel) -> list[Effect]:
+        """Choose this peer's offer, given the model that it would save. Only the first call has an effect."""
+        if self._local is not None:
+            return []
+        self._local, context = local, self._context
+        model = context.history.of_complete_sums(local) if context.rules.secure else local
+        if model is None or not model.round:
+            return []
+        senders = context.history.senders(model.round)
+        return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, (context.me, *senders)))))
+
+    def offer(self, model: NamedModel) -> list[Effect]:
+        """Replace the model that this peer offers, once its hash is known."""
+
+        def on_hashed(digest: bytes) -> None:
+            self.own, self.own_hash, self.by_hash[digest] = model, digest, model
+
+        self.own = self.own or model
+        return [Compute(partial(self._weights.digest, model.vector), on_hashed)]
+
+    def check(self, expected: bytes, model: NamedModel, local: RoundModel) -> list[Effect]:
+        """Keep a downloaded model if it has the expected hash. With a robust rule, it must be near this peer's own."""
+        own = local.vector if self.own is None else self.own.vector
+        must_be_near = self._context.rules.is_robust and local.round > 0
+
+        def inspect(vector: Vector) -> tuple[bytes, bool]:
+            self._weights.copy_private(own, vector)
+            return self._weights.digest(vector), not must_be_near or is_near(vector, own)
+
+        def on_inspected(result: tuple[bytes, bool]) -> None:
+            self.unchecked.discard(expected)
+            if result == (expected, True):
+                self.by_hash[expected] = model
+            elif result[0] == expected:
+                self.refused.add(expected)
+
+        self.unchecked.add(expected)
+        return [Compute(partial(inspect, model.vector), on_inspected)]

@@ -1,0 +1,126 @@
+"""Defines the notices from which members agree on a result: the agreed state, each voter's vote, and each status.
+
+A member is named by its tag, the first characters of its ID. A list of members is the concatenation of their sorted
+tags, so that it fits into a notice.
+"""
+
+import hashlib
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from typing import Annotated, Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from p2pfl.protocol.messages.fields import ID_PREFIX_CHARS, Count, Digest, ShortText, Signature
+from p2pfl.types import PeerId
+
+STATE_TOPIC, VOTE_TOPIC, STATUS_TOPIC = "agreed state", "vote", "final model"
+MAX_VOTERS = 150  # two lists of this length fit into a notice
+_DOMAIN = "p2pfl result"
+
+Tag: TypeAlias = str
+Tags: TypeAlias = Annotated[str, msgspec.Meta(max_length=ID_PREFIX_CHARS * MAX_VOTERS)]
+Ballot: TypeAlias = tuple[Count, ShortText]  # a number, and the tag of the leader
+Phase: TypeAlias = Literal["lobby", "joining", "training", "finished", "closed"]
+_Notice = TypeVar("_Notice", bound=msgspec.Struct)
+
+
+class Record(msgspec.Struct, frozen=True, array_like=True):
+    """The result of a run, which each member signs once it has the weights.
+
+    Attributes:
+        round: The number of rounds that were complete when the weights were averaged.
+        contributors: The members whose models of that round went into the weights, at most `MAX_VOTERS`.
+        hash: The SHA-256 hash of the shared tensors in their wire format.
+    """
+
+    run: ShortText
+    round: Count
+    contributors: Tags
+    hash: Digest
+
+    def signed_bytes(self) -> bytes:
+        return msgspec.msgpack.encode((_DOMAIN, self))
+
+
+class State(msgspec.Struct, frozen=True, array_like=True):
+    """Everything that the voters of a run have agreed on. The voters of one state decide the next.
+
+    Attributes:
+        run: The run's ID.
+        recipe: A digest of what two runs must have in common to merge.
+        size: The number of initial members. Of two runs that meet, the larger one continues.
+        slot: The number of earlier states.
+        closers: The members that average their final models in closing rounds, once training has ended.
+    """
+
+    run: ShortText
+    recipe: ShortText
+    size: Count
+    voters: Tags
+    slot: Count = 0
+    closers: Tags = ""
+    record: Record | None = None
+
+    def followed_by(self, **changes: object) -> "State":
+        return msgspec.structs.replace(self, slot=self.slot + 1, **changes)
+
+
+class Vote(msgspec.Struct, frozen=True, array_like=True):
+    """A voter's promise and accepted value for the state that follows `slot`. See `paxos`."""
+
+    run: ShortText
+    slot: Count
+    promised: Ballot = (0, "")
+    accepted: Ballot = (0, "")
+    value: State | None = None
+
+
+class SavedVote(msgspec.Struct, frozen=True, array_like=True):
+    """What a voter must remember across a restart."""
+
+    state: State
+    vote: Vote
+
+
+class Status(msgspec.Struct, frozen=True, array_like=True):
+    """A member's progress towards the result.
+
+    Attributes:
+        run: The ID of the run, or empty if the run has no common model.
+        phase: "closed" follows "finished" for a member that has completed the closing rounds.
+        model: The member's final model, which it offers as the result.
+        holds: The hashes of the proposed results that the member can send.
+        signature: The member's signature of the agreed record.
+    """
+
+    run: ShortText
+    phase: Phase
+    model: Record | None = None
+    holds: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
+    signature: Signature = b""
+
+
+def tag_of(peer: PeerId) -> Tag:
+    return peer[:ID_PREFIX_CHARS]
+
+
+def join_tags(tags: Iterable[Tag]) -> Tags:
+    return "".join(sorted(set(tags))[:MAX_VOTERS])
+
+
+@lru_cache(maxsize=64)
+def split_tags(tags: Tags) -> tuple[Tag, ...]:
+    return tuple(sorted({tags[start : start + ID_PREFIX_CHARS] for start in range(0, len(tags), ID_PREFIX_CHARS)}))
+
+
+def short_digest(*fields: object) -> str:
+    return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).hexdigest()
+
+
+def decode(body: bytes, kind: type[_Notice]) -> _Notice | None:
+    """Return the content of an untrusted body, or None if it is malformed."""
+    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return msgspec.msgpack.decode(body, type=kind)
+    return None

@@ -1,0 +1,64 @@
+"""Chooses the state that a member proposes next: other voters, closing rounds, or the result."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from p2pfl.extensions.agreement.notices import MAX_VOTERS, Record, State, Status, Tag, join_tags, split_tags
+
+MIN_VOTERS = 3  # two voters tolerate no failure, so nothing is gained by removing a third
+
+
+def has_majority_finished(state: State, statuses: Mapping[Tag, Status]) -> bool:
+    voters = split_tags(state.voters)
+    return 2 * sum(statuses[tag].phase in ("finished", "closed") for tag in voters if tag in statuses) > len(voters)
+
+
+def is_anyone_busy(state: State, statuses: Mapping[Tag, Status]) -> bool:
+    """Return whether a member is still working on the model that it will offer as the result."""
+    if state.closers:
+        closers = filter(None, map(statuses.get, split_tags(state.closers)))
+        return any(status.phase == "finished" and status.model is not None for status in closers)
+    return any(status.phase in ("joining", "training") for status in statuses.values())
+
+
+def propose_voters(state: State, statuses: Mapping[Tag, Status], active: Collection[Tag]) -> State | None:
+    """Return the state in which new members vote and departed members do not, or None if nothing changes."""
+    voters = split_tags(state.voters)
+    kept = [tag for tag in voters if tag in active]
+    kept += sorted(tag for tag, status in statuses.items() if tag not in voters and status.phase != "lobby")
+    kept += [tag for tag in voters if tag not in active][: max(0, MIN_VOTERS - len(kept))]
+    tags = join_tags(kept[:MAX_VOTERS])
+    return None if tags == state.voters else state.followed_by(voters=tags)
+
+
+def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
+    """Return whether a member could subtract its own secure sum from a model and be left with one peer's model."""
+    senders = set(split_tags(model.contributors))
+    sums = ((tag, s.model.contributors) for tag, s in statuses.items() if s.model and s.model.round == model.round)
+    return any(len((senders ^ set(split_tags(others))) - {tag}) == 1 for tag, others in sums)
+
+
+def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average: bool) -> State | None:
+    """Return the state with the result, or with the closing rounds that lead to it. None if no model is offered.
+
+    The result is from the round that most members have chosen, or from the later one in a tie.
+    """
+    closed = {tag: status for tag, status in statuses.items() if status.phase == "closed" and status.model}
+    models = {tag: status.model for tag, status in sorted((closed or statuses).items()) if status.model}
+    if not models:
+        return None
+    rounds = Counter(model.round for model in models.values())
+    round = max(rounds, key=lambda round: (rounds[round], round))
+    models = {tag: model for tag, model in models.items() if model.round == round}
+    hashes = Counter(model.hash for model in models.values())
+    if may_average and not state.closers and len(hashes) > 1:
+        return state.followed_by(closers=join_tags(models))
+    chosen = max(models.values(), key=lambda model: (len(model.contributors), hashes[model.hash]))
+    return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))
+
+
+def _with_all_contributors(chosen: Record, models: Collection[Record]) -> Record:
+    same = (model for model in models if model.hash == chosen.hash)
+    return replace(chosen, contributors=join_tags(tag for model in same for tag in split_tags(model.contributors)))

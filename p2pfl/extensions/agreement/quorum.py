@@ -1,0 +1,81 @@
+"""Decides whether a majority of a run's voters is present, and tells the user when the run pauses and continues."""
+
+from math import inf
+
+from p2pfl.events import Told
+from p2pfl.extensions.agreement.notices import State, Tag, split_tags, tag_of
+from p2pfl.printable import format_names
+from p2pfl.protocol.membership.table import is_active
+from p2pfl.protocol.messages import MemberRecord
+from p2pfl.protocol.participant import Effect, Emit
+from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.types import PeerId
+
+_VERDICT_S = 15.0  # a member that has not been declared dead this long after its link was lost is reachable by others
+_REPORT_AFTER_S = 1.0
+_MAX_NAMES = 12
+
+
+class Quorum:
+    """The presence of the members, as one peer sees it.
+
+    Attributes:
+        members: The record of each known peer, by tag.
+        lost_at: The time since which there is no majority, or infinity.
+    """
+
+    def __init__(self, components: PeerComponents) -> None:
+        self._components = components
+        self._disconnected_at: dict[PeerId, float] = {}
+        self._is_reported = False
+        self.members: dict[Tag, MemberRecord] = {tag_of(member.peer): member for member in components.table}
+        self.lost_at = inf
+        components.table.observers.append(self._record_change)
+
+    def _record_change(self, old: MemberRecord | None, new: MemberRecord | None) -> None:
+        if new is not None:
+            self.members[tag_of(new.peer)] = new
+        elif old is not None:
+            self.members.pop(tag_of(old.peer), None)
+            self._disconnected_at.pop(old.peer, None)
+
+    def on_disconnected(self, peer: PeerId, now: float) -> None:
+        if self._components.overlay.needs_link(peer):
+            self._disconnected_at[peer] = now
+
+    def is_active(self, tag: Tag) -> bool:
+        member = self.members.get(tag)
+        return is_active(member) and member.state != "observer"
+
+    def is_present(self, tag: Tag, now: float) -> bool:
+        """Return whether there is no sign that a member has failed. Fast rounds cannot wait for the verdict."""
+        if not self.is_active(tag):
+            return False
+        peer, components = self.members[tag].peer, self._components
+        is_cut_off = now < self._disconnected_at.get(peer, -inf) + _VERDICT_S and not components.links.is_connected(peer)
+        return not is_cut_off and not components.detector.suspects(peer)
+
+    def absent_voters(self, state: State, now: float) -> list[Tag]:
+        """Return the absent voters if the others are no majority, or else an empty list."""
+        voters = split_tags(state.voters)
+        absent = [tag for tag in voters if not self.is_present(tag, now)]
+        return absent if 2 * len(absent) >= len(voters) else []
+
+    def names(self, tags: list[Tag]) -> str:
+        peers = (self.members[tag].peer if tag in self.members else tag for tag in tags)
+        return format_names([*map(self._components.table.display_name, peers)], _MAX_NAMES)
+
+    def update(self, state: State, limit_s: float, now: float) -> list[Effect]:
+        """Track `lost_at`, and return the messages for the user."""
+        absent, voters = self.absent_voters(state, now), len(split_tags(state.voters))
+        self.lost_at = min(self.lost_at, now) if absent else inf
+        if self._is_reported == (now >= self.lost_at + _REPORT_AFTER_S):
+            return []
+        self._is_reported = not self._is_reported
+        text = "a majority of the members is present again, and the run continues"
+        if absent:
+            text = (
+                f"the run is paused, because it needs {voters // 2 + 1} of its {voters} members. Waiting up to "
+                f"{limit_s:g} s for {self.names(absent)}. Press Ctrl-C to save this peer's model and exit."
+            )
+        return [Emit(Told(peer=self._components.table.me.peer, text=text))]

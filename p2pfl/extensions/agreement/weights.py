@@ -1,0 +1,23 @@
+"""Defines the operations on final models. They are slow for large models, so they run through `Compute`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from p2pfl.vectors.layout import Vector
+
+MAX_RELATIVE_DISTANCE = 0.5  # a random, zeroed or negated model is at 1 or more
+
+
+@dataclass(frozen=True)
+class SharedWeights:
+    """The driver's knowledge of which parts of a model the members share."""
+
+    digest: Callable[[Vector], bytes]  # returns the hash of the shared tensors
+    copy_private: Callable[[Vector, Vector], None] = lambda source, target: None  # copies the other tensors
+
+
+def is_near(model: Vector, own: Vector) -> bool:
+    """Return whether a model is close enough to a peer's own to trust it when other peers may be dishonest."""
+    return bool(torch.dist(model, own) <= MAX_RELATIVE_DISTANCE * own.norm())

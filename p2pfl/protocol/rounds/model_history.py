@@ -1,0 +1,55 @@
+"""Records which round a peer's weights are from, and whose models went into them."""
+
+from dataclasses import dataclass
+from math import inf
+
+from p2pfl.types import PeerId
+from p2pfl.vectors.layout import Vector
+
+_REMEMBERED_ROUNDS = 1024
+
+
+@dataclass(frozen=True, eq=False)
+class RoundModel:
+    """A model, and the number of rounds that were complete when it was averaged."""
+
+    vector: Vector
+    round: int
+    is_smoothed: bool = False  # whether it is a moving average, which also contains the models of earlier rounds
+
+
+class ModelHistory:
+    """The origin of a peer's models.
+
+    Attributes:
+        round: The round that the current weights are from. It is behind the peer's round after skipped rounds.
+    """
+
+    def __init__(self) -> None:
+        self.round = 0
+        self._senders: dict[int, tuple[PeerId, ...]] = {}
+        self._last_complete_sum: RoundModel | None = None
+        self._first_incomplete_sum = inf
+
+    def begin(self, round: int) -> None:
+        """Record the round of the peer's first model. The origin of a checkpoint's model is unknown."""
+        self.round, self._first_incomplete_sum = round, round or inf
+
+    def record(self, model: RoundModel, senders: tuple[PeerId, ...], *, is_complete_sum: bool | None) -> None:
+        """Record a round's averaged model. `is_complete_sum` is None without secure aggregation."""
+        self.round, self._senders[model.round] = model.round, senders
+        if len(self._senders) > _REMEMBERED_ROUNDS:
+            del self._senders[next(iter(self._senders))]
+        if is_complete_sum:
+            self._last_complete_sum = model
+        elif is_complete_sum is not None:
+            self._first_incomplete_sum = min(self._first_incomplete_sum, model.round)
+
+    def senders(self, round: int) -> tuple[PeerId, ...]:
+        """Return the other peers whose models this peer averaged into its model of a round, as far as it remembers."""
+        return self._senders.get(round, ())
+
+    def of_complete_sums(self, model: RoundModel) -> RoundModel | None:
+        """Return a model that reveals no single peer's training: the given one, or else the last complete sum."""
+        is_safe = model.is_smoothed and model.round < self._first_incomplete_sum
+        return model if is_safe else self._last_complete_sum
