@@ -102,6 +102,7 @@ nav:
   - Concepts:
       - concepts/gossip_learning.md
       - concepts/topologies.md
+      - concepts/common_model.md
       - concepts/large_networks.md
       - concepts/privacy.md
       - concepts/threat_model.md

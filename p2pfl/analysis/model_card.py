@@ -57,6 +57,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
     source = f"from round {best['round']} (the best by validation), " if best and best.get("final") else ""
     source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
+    saved = f"saved after round {facts.rounds_done or _UNKNOWN}"
     sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
@@ -73,7 +74,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             facts.common_model and f"Agreed result: {facts.common_model}",
         ],
         "Settings": [
-            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, {source}saved after round {facts.rounds_done or _UNKNOWN}",
+            f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, {source}{saved}",
             f"Training: {', '.join(shown) or _UNKNOWN}",
         ],
         "Privacy": [

@@ -82,7 +82,9 @@ def _final_model(run: RunState, outcome: RunOutcome) -> tuple[Vector | None, Eva
 def _metadata(run: RunState, rounds: int) -> ModelMetadata:
     """Return the metadata of the final model of a run that has completed a number of rounds."""
     final = None if run.core is None else run.core.final_model
-    metadata = run.config.model_metadata(rounds, run.recipe, run.gate).of_round(rounds if final is None else final.round)
+    metadata = run.config.model_metadata(rounds, run.recipe, run.gate).of_round(
+        rounds if final is None else final.round
+    )
     for extension in run.extensions.values():
         metadata = extension.describe_model(metadata)
     return metadata

@@ -7,6 +7,7 @@ python -m tests.support.scenarios 0 5000    # search a range of seeds
 import random
 import sys
 from collections import defaultdict
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import torch
@@ -15,6 +16,7 @@ from p2pfl.events import Finished, Started, StateChanged, Told, Warned
 from p2pfl.extensions.agreement.notices import split_tags, tag_of
 from p2pfl.protocol.participant import Mixed
 from tests.support.virtual import VirtualNetwork
+from tests.support.virtual_gates import release_gates
 from tests.support.virtual_peer import VirtualPeer, payload_hash
 
 FAULTS = ("kill", "crash", "restart", "stop", "sleep", "join", "partition", "outage", "lost link", "slow links")
@@ -30,6 +32,7 @@ class Scenario:
     train_s: float
     is_held: bool
     has_initial_weights: bool
+    is_private: bool = False
     faults: list = field(default_factory=list)  # (trigger, delay, kind, peer indices, duration)
 
 
@@ -51,6 +54,7 @@ def draw(seed: int) -> Scenario:
         delay = rng.uniform(0, settings["rounds"] * scenario.train_s) if trigger == "middle" else rng.random() ** 3
         count = {"partition": rng.randint(1, peers - 1), "outage": peers, "lost link": 2}.get(kind, 1)
         scenario.faults.append((trigger, delay, kind, rng.sample(range(peers), count), rng.choice([0.5, 4, 25])))
+    scenario.is_private = peers <= 5 and not settings.keys() & {"overlap", "stop_after"} and rng.random() < 0.2
     return scenario
 
 
@@ -135,7 +139,7 @@ class Play:
                 net.links.block(*nodes)
             for group in {"partition": [nodes], "outage": [[node] for node in nodes]}.get(kind, ()):
                 net.links.partition(*group, silent=self.scenario.seed % 2 == 0)
-            net.at(net.now + duration, net.links.heal)
+            net.at(net.now + duration, lambda: net.links.heal(retransmits=True))
 
     def _resume(self, index: int) -> None:
         saves = self.current[index].saves
@@ -219,7 +223,8 @@ def violation(seed: int) -> str:
     """Play a seed, and return the violated invariant and the history, or an empty string."""
     play = Play(draw(seed))
     try:
-        play.run()
+        with release_gates(play.net, play.scenario.settings["rounds"]) if play.scenario.is_private else nullcontext():
+            play.run()
         play.check()
     except AssertionError as error:
         return f"seed {seed}: {error}\n{play.history()}"

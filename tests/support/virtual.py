@@ -359,7 +359,10 @@ class VirtualNetwork:
             case AllowSnapshot(token, newcomer):
                 self.feed_later(node, SnapshotAllowed(token, newcomer, payload_hash(node.bodies[token].vector)), 0.001)
             case Compute():
-                self.at(self.now + 0.001, lambda: node.alive and self.feed_later(node, Computed(effect, effect.work()), 0.001))
+                self.at(
+                    self.now + 0.001,
+                    lambda: node.alive and self.feed_later(node, Computed(effect, effect.work()), 0.001),
+                )
             case Rekey():
                 node.rekeys.append(effect)
             case Serve(token):

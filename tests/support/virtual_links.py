@@ -30,6 +30,7 @@ class VirtualLinks:
         self._last_link_id = 0
         self._partitions: list[tuple[set[PeerId], set[PeerId]]] = []
         self._muted_pairs: set[tuple[PeerId, PeerId]] = set()  # (sender, receiver) pairs whose messages are dropped
+        self._undelivered: list[tuple[LinkEnd, Event]] = []  # what those pairs have sent
 
     def dial(self, node: VirtualPeer, key: str, addresses: tuple[str, ...]) -> None:
         """Connect a peer to the first running, reachable peer at the addresses, or report that the dial failed."""
@@ -55,7 +56,10 @@ class VirtualLinks:
     def send(self, node: VirtualPeer, link: int, message: Message) -> None:
         """Send a message over a link, after applying the test's `alter` and `tamper` functions."""
         end = node.ends.get(link)
-        if end is None or end.other is None or self._is_muted(node, end.other.node):
+        if end is None or end.other is None:
+            return
+        if self._is_muted(node, end.other.node):
+            self._undelivered.append((end.other, MessageReceived(end.other.link, message)))
             return
         altered: Message | None = message
         for alter in self.alter:
@@ -95,6 +99,7 @@ class VirtualLinks:
                     and isinstance(event, LinkLost)
                     and self._is_muted(destination.other.node, destination.node)
                 ):
+                    self._undelivered.append((destination, event))
                     return  # the close notification is dropped like any other message
                 if isinstance(event, LinkLost):
                     destination.open = False
@@ -142,10 +147,13 @@ class VirtualLinks:
         """Drop all messages from one peer to another, while the opposite direction keeps working."""
         self._muted_pairs.add((sender.peer, receiver.peer))
 
-    def heal(self) -> None:
-        """Remove all partitions and blocks, so that messages are delivered again."""
+    def heal(self, *, retransmits: bool = False) -> None:
+        """Remove all partitions and blocks. With `retransmits`, open connections deliver what was lost, like TCP."""
         self._partitions.clear()
         self._muted_pairs.clear()
+        for destination, event in self._undelivered if retransmits else ():
+            self._deliver_in_order(destination, event)
+        self._undelivered.clear()
 
     def _is_muted(self, sender: VirtualPeer, receiver: VirtualPeer) -> bool:
         return (sender.peer, receiver.peer) in self._muted_pairs

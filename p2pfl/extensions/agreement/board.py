@@ -34,7 +34,11 @@ class Board:
         self.states: dict[Tag, State] = {}
         self.votes: dict[Tag, Vote] = {}
         self.statuses: dict[Tag, Status] = {}
-        topics: Any = (STATE_TOPIC, State, self.states), (VOTE_TOPIC, Vote, self.votes), (STATUS_TOPIC, Status, self.statuses)
+        topics: Any = (
+            (STATE_TOPIC, State, self.states),
+            (VOTE_TOPIC, Vote, self.votes),
+            (STATUS_TOPIC, Status, self.statuses),
+        )
         for topic, kind, latest in topics:
             components.notices.subscribe(topic, partial(self._store, kind, latest))
 

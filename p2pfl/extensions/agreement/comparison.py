@@ -33,7 +33,9 @@ class Comparison:
     @property
     def hashes(self) -> dict[Tag, bytes]:
         """The known hashes of the members' final models."""
-        known = {tag: status.model.hash for tag, status in self._board.statuses.items() if status.model and not status.run}
+        known = {
+            tag: status.model.hash for tag, status in self._board.statuses.items() if status.model and not status.run
+        }
         return known | ({tag_of(self._context.me): self.own_hash} if self.own_hash else {})
 
     @property

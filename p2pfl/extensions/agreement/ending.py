@@ -71,7 +71,9 @@ class Ending:
         self._closing: ClosingRounds | None = None
         self._is_offering_average = False
         self._released: set[bytes] = set()  # hashes of the models that have been proposed as the result
-        self._idle, self._overdue, self._stalled, self._unlinked, self._signed, self._complete = (_Timer() for _ in range(6))
+        self._idle, self._overdue, self._stalled, self._unlinked, self._signed, self._complete = (
+            _Timer() for _ in range(6)
+        )
         self.voter = voter
         self.transfers = Transfers(components, context)
         self.signatures: dict[PeerId, bytes] = {}
@@ -109,12 +111,14 @@ class Ending:
     def _status(self) -> Status:
         models, run = self._models, self.voter.state.run
         is_closed = self._closing is not None and models.own is self._closing.result
-        phase = _PHASES.get(self._lifecycle.state, "closed" if is_closed else "finished" if models.is_ready else "training")
+        phase = _PHASES.get(
+            self._lifecycle.state, "closed" if is_closed else "finished" if models.is_ready else "training"
+        )
         holds = tuple(sorted(self._released & models.by_hash.keys()))[-16:]
         return Status(run, phase, models.record(run), holds, self.signatures.get(self._components.table.me.peer, b""))
 
     def _finish_if_due(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
-        """Stop training once the end is agreed. Stop joining once no member trains, since none could admit this peer."""
+        """Stop training once the end is agreed. Stop joining once no member trains, and so none admits a peer."""
         state, lifecycle, phases = self.voter.state, self._lifecycle, {status.phase for status in others.values()}
         is_idle = lifecycle.state == "joining" and "training" not in phases and self._quorum.lost_at == inf
         is_due = self._idle.has_held(is_idle, 0.0 if "finished" in phases else LINGER_S, now)
@@ -162,7 +166,9 @@ class Ending:
         owners = self._holders(wanted.record.hash, statuses) if wanted and wanted.record else []
         if wanted and wanted.record and self._me in owners:
             self._released.add(wanted.record.hash)
-        voters = [tag for tag in split_tags(self.voter.state.voters) if tag in statuses and statuses[tag].phase != "lobby"]
+        voters = [
+            tag for tag in split_tags(self.voter.state.voters) if tag in statuses and statuses[tag].phase != "lobby"
+        ]
         leaders = sorted(voters, key=lambda tag: tag not in owners) if self._quorum.lost_at == inf else []
 
         def has_weights(value: State) -> bool:
@@ -224,6 +230,7 @@ class Ending:
     def _give_up_if_due(self, statuses: Mapping[Tag, Status], now: float) -> None:
         state, quorum = self.voter.state, self._quorum
         is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
+        has_ended = is_idle and state.record is None and proposals.has_majority_finished(state, statuses)
         if self.result is not None:
             return
         if state.record is not None and state.record.hash in self._models.refused:
@@ -233,7 +240,6 @@ class Ending:
             self.problem = f"a majority of the members was absent for {self._limit_s:g} s ({absent})"
         elif self._stalled.has_held(is_idle and (quorum.lost_at == inf or bool(state.record)), self._limit_s, now):
             self.problem = f"no agreed model arrived within {self._limit_s:g} s"
-        elif is_idle and state.record is None and proposals.has_majority_finished(state, statuses):
-            if not self._offers(statuses) and not any(status.holds for status in statuses.values()):
-                self.problem = "no member has a model that it may send"
+        elif has_ended and not self._offers(statuses) and not any(status.holds for status in statuses.values()):
+            self.problem = "no member has a model that it may send"
         self.is_over = bool(self.problem)

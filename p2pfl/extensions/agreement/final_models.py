@@ -47,8 +47,9 @@ class FinalModels:
         model = context.history.of_complete_sums(local) if context.rules.secure else local
         if model is None or not model.round:
             return []
-        senders = context.history.senders(model.round)
-        return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, (context.me, *senders)))))
+        is_copy = model.vector is context.history.downloaded
+        contributors = () if is_copy else (context.me, *context.history.senders(model.round))
+        return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, contributors))))
 
     def offer(self, model: NamedModel) -> list[Effect]:
         """Replace the model that this peer offers, once its hash is known."""

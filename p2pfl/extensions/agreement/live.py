@@ -1,5 +1,6 @@
 """Attaches the agreement to a live peer, and reports its outcome in the result and in the model file."""
 
+import asyncio
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -7,6 +8,7 @@ from math import inf
 from msgspec import structs
 
 from p2pfl.errors import UsageError
+from p2pfl.events import Told
 from p2pfl.extensions.agreement.outcome import Outcome, describe_outcome
 from p2pfl.extensions.agreement.protocol import SETTING, Agreement, AgreementConfig
 from p2pfl.extensions.agreement.saved_votes import SavedVotes
@@ -24,7 +26,10 @@ from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.run_layout import MODEL_SUFFIX, MODELS_DIR
+from p2pfl.types import is_index
 from p2pfl.vectors.layout import Vector
+
+_SEARCH_S = 10.0  # time allowed for finding a member
 
 
 class LiveAgreement(LiveExtension):
@@ -54,6 +59,18 @@ class LiveAgreement(LiveExtension):
             votes = SavedVotes(run.access.peer, run.warn)
             config = replace(config, saved_votes=votes.by_run, save_vote=votes.save)
         self._protocol = core.attach(partial(Agreement, config))
+
+    async def run_beside(self) -> None:
+        """Tell a resumed peer that finds no run how to get the model, in case the run has ended without it."""
+        run, checkpoint = self.run, self.run.config.checkpoint
+        if checkpoint is not None and self._requested:
+            await asyncio.sleep(_SEARCH_S)
+            if run.core is not None and run.core.state == "lobby" and len(run.members) == 1:
+                name = next(
+                    (seat for seat in checkpoint.seats if seat != checkpoint.seat and not is_index(seat)), "NAME"
+                )
+                text = f"no member has answered yet. If the run has ended, ask {name} for {_model_file(name)}."
+                run.driver.reporter.emit(Told(peer=run.access.peer, text=text.replace("ask NAME", "ask a member")))
 
     def _digest(self, vector: Vector) -> bytes:
         shared = self.run.driver.averaging.shared

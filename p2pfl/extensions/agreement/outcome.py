@@ -30,7 +30,9 @@ class Outcome(TypedDict, total=False):
     signatures: list[dict[str, str]]  # each member's name, Ed25519 key and signature
 
 
-def describe_outcome(agreement: Agreement, members: Sequence[MemberRecord], file_of: Callable[[str], str]) -> Outcome | None:
+def describe_outcome(
+    agreement: Agreement, members: Sequence[MemberRecord], file_of: Callable[[str], str]
+) -> Outcome | None:
     """Return the outcome of a run, or None if there is nothing to compare. `file_of` names a member's model file."""
     if (ending := agreement.ending) is None:
         return None if agreement.comparison is None else _describe_comparison(agreement.comparison)
@@ -41,7 +43,9 @@ def describe_outcome(agreement: Agreement, members: Sequence[MemberRecord], file
         advice = f" If the others have finished, ask {', or '.join(files)}." if files else ""
         cause = ending.problem or "it was stopped before the end of the run"
         text = f"This peer has saved its own model, not a common one: {cause}.{advice}"
-        return Outcome(required=True, agreed=False, text=text, hash="", same_at=1, members=len(split_tags(state.voters)))
+        return Outcome(
+            required=True, agreed=False, text=text, hash="", same_at=1, members=len(split_tags(state.voters))
+        )
     signers = [member for member in members if member.peer in ending.signatures]
     count, total = max(1, len(signers)), max(1, len(ending.members))
     return Outcome(
@@ -55,7 +59,9 @@ def describe_outcome(agreement: Agreement, members: Sequence[MemberRecord], file
         round=record.round,
         contributors=sorted(names.get(tag, tag) for tag in split_tags(record.contributors)),
         signed=record.signed_bytes().hex(),
-        signatures=[{"name": m.name, "key": m.key.hex(), "signature": ending.signatures[m.peer].hex()} for m in signers],
+        signatures=[
+            {"name": m.name, "key": m.key.hex(), "signature": ending.signatures[m.peer].hex()} for m in signers
+        ],
     )
 
 

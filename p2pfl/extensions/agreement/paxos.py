@@ -50,4 +50,6 @@ def next_vote(
         is_ruled_out = 2 * sum(vote.value != value for vote in promises) >= voter_count
         if value is None or (is_ruled_out and not is_viable(value)):
             value = wanted
-    return promise, promise if value is None or own.accepted == ballot else replace(promise, accepted=ballot, value=value)
+    return promise, promise if value is None or own.accepted == ballot else replace(
+        promise, accepted=ballot, value=value
+    )

@@ -47,6 +47,7 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     """
     closed = {tag: status for tag, status in statuses.items() if status.phase == "closed" and status.model}
     models = {tag: status.model for tag, status in sorted((closed or statuses).items()) if status.model}
+    models = {tag: model for tag, model in models.items() if model.contributors} or models  # a copy adds nothing
     if not models:
         return None
     rounds = Counter(model.round for model in models.values())

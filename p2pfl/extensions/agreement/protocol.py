@@ -10,7 +10,16 @@ import msgspec
 from p2pfl.events import Started, Warned
 from p2pfl.extensions.agreement.board import Board
 from p2pfl.extensions.agreement.comparison import Comparison
-from p2pfl.extensions.agreement.notices import STATUS_TOPIC, SavedVote, State, Status, decode, join_tags, short_digest, tag_of
+from p2pfl.extensions.agreement.notices import (
+    STATUS_TOPIC,
+    SavedVote,
+    State,
+    Status,
+    decode,
+    join_tags,
+    short_digest,
+    tag_of,
+)
 from p2pfl.extensions.agreement.transfers import MODEL_ORIGIN, MODEL_REQUEST
 from p2pfl.extensions.agreement.weights import SharedWeights
 from p2pfl.protocol.extension.hooks import ProtocolExtension, RoundDecision, TransferStep
@@ -82,7 +91,9 @@ class Agreement(ProtocolExtension):
         """Add the first state. The setting itself is left out, because earlier releases would reject it."""
         settings = {name: value for name, value in running.settings.items() if name != SETTING}
         state = self._first_state(running, members, self._components.config.member.instance)
-        return msgspec.structs.replace(running, settings=settings, agreement=msgspec.msgpack.encode(state) if state else b"")
+        return msgspec.structs.replace(
+            running, settings=settings, agreement=msgspec.msgpack.encode(state) if state else b""
+        )
 
     def _first_state(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object) -> State | None:
         choices = {ready.common_model for ready in members.values()} - {None}
@@ -169,7 +180,11 @@ class Agreement(ProtocolExtension):
     def delays_end(self) -> bool:
         if self.ending is not None:
             return not self.ending.is_over
-        return self._lifecycle.state == "finished" and self._context is not None and not (self.comparison and self.comparison.is_over)
+        return (
+            self._lifecycle.state == "finished"
+            and self._context is not None
+            and not (self.comparison and self.comparison.is_over)
+        )
 
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
         running, state = self._components.lobby.running, self._lifecycle.state
@@ -205,14 +220,18 @@ class Agreement(ProtocolExtension):
                 self._links = ending.links
                 self._components.overlay.invalidate(is_urgent=True)
         elif ending is None and was_delaying:
-            self.comparison = self.comparison or Comparison(self._components, self._context, self._board, self._config.weights)
+            self.comparison = self.comparison or Comparison(
+                self._components, self._context, self._board, self._config.weights
+            )
             effects = self.comparison.update(now)
             self.deadline = min(now + _POLL_S, self.comparison.deadline)
         effects += self._board.flush()
         if not was_delaying or self.delays_end():
             return effects
         self.deadline = None
-        return effects + (self._lifecycle.leave("stopped") if ending and ending.problem else self._lifecycle.finish(now))
+        return effects + (
+            self._lifecycle.leave("stopped") if ending and ending.problem else self._lifecycle.finish(now)
+        )
 
 
 def _recipe_digest(running: RunDescriptor) -> str:

@@ -52,7 +52,9 @@ class Quorum:
         if not self.is_active(tag):
             return False
         peer, components = self.members[tag].peer, self._components
-        is_cut_off = now < self._disconnected_at.get(peer, -inf) + _VERDICT_S and not components.links.is_connected(peer)
+        is_cut_off = now < self._disconnected_at.get(peer, -inf) + _VERDICT_S and not components.links.is_connected(
+            peer
+        )
         return not is_cut_off and not components.detector.suspects(peer)
 
     def absent_voters(self, state: State, now: float) -> list[Tag]:

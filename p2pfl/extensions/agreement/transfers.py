@@ -134,6 +134,9 @@ class Transfers:
             origin = Extension(MODEL_ORIGIN, msgspec.msgpack.encode(_Message(request.name, False, model.contributors)))
             offer = snapshot_offer(self._context.prepared, model.round, token, complete=is_complete)
             self._offers[token, peer] = origin, offer
-            self._effects += Serve(token, model.vector, include_frozen=is_complete), AllowSnapshot(token, peer, model.round)
+            self._effects += (
+                Serve(token, model.vector, include_frozen=is_complete),
+                AllowSnapshot(token, peer, model.round),
+            )
         effects, self._effects = self._effects, []
         return effects

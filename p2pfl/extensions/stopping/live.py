@@ -56,7 +56,12 @@ class BestRoundKeeper(LiveExtension):
         if rule.best_model is not None and (rule.has_converged or metadata.round == self.run.recipe.rounds):
             settings = {**metadata.settings, "rounds": metadata.round}  # a converged run is complete
             facts = saved.model_metadata and saved.model_metadata.of_round(min(rule.best_round + 1, metadata.round))
-            return replace(saved, metadata=structs.replace(metadata, settings=settings), vector=rule.best_model, model_metadata=facts)
+            return replace(
+                saved,
+                metadata=structs.replace(metadata, settings=settings),
+                vector=rule.best_model,
+                model_metadata=facts,
+            )
         return replace(saved, selection=pack_selection(average, rule)) if average else saved
 
     def on_result(self, result: Result) -> Result:

@@ -92,7 +92,7 @@ def parse_member_results(summary: Mapping[str, Any], peer_index: Callable[[str],
 
 
 def parse_peer_results(summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's `best_round`, `common_model` and formatted `verdict` for `RunView.update_run`, or None for each."""
+    """Return a run's `best_round`, `common_model` and `verdict` for `RunView.update_run`. Each may be None."""
     best = summary.get("best")
     results = {"best_round": best.get("round") if isinstance(best, Mapping) else None, "verdict": None}
     outcome = summary.get("common_model")

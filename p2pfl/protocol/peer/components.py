@@ -15,6 +15,7 @@ from p2pfl.protocol.messages import MemberRecord
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.config import CoreConfig
 from p2pfl.protocol.peer.lifecycle import Lifecycle
+from p2pfl.protocol.peer.needed_links import NeededLinks
 from p2pfl.protocol.peer.run_starter import RunStarter
 from p2pfl.protocol.rounds.frontier import RoundFrontier
 from p2pfl.protocol.rounds.progress import PeerProgress
@@ -66,11 +67,12 @@ class PeerComponents(MembershipLayer):
             self.barrier,
             self.extensions,
         )
+        needed = NeededLinks(table, self.lobby, self.lifecycle)
         self.starter = RunStarter(
-            self, self.lifecycle, self.lobby, self.introducer, self.barrier, self.connectivity_check, self.extensions
+            self, self.lifecycle, self.lobby, self.introducer, self.barrier, self.connectivity_check, needed
         )
-        self.overlay.neighbors = self.lifecycle.upcoming_neighbors
-        self.overlay.contacts = lambda: (*self.lifecycle.join_contacts(), *self.prober.verdicts.peers_to_check())
+        self.overlay.neighbors = needed.neighbors
+        self.overlay.contacts = lambda: (*needed.contacts(), *self.prober.verdicts.peers_to_check())
         table.observers.append(self._forget_departed)
 
     def _forget_departed(self, old: MemberRecord | None, new: MemberRecord | None) -> None:

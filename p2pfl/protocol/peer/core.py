@@ -301,7 +301,11 @@ class PeerCore:
             case Computed(request, result):
                 request.on_result(result)
                 return []
-            case Fetched(offer=ModelOffer(kind="snapshot")) | FetchFailed(offer=ModelOffer(kind="snapshot")) | SnapshotAllowed():
+            case (
+                Fetched(offer=ModelOffer(kind="snapshot"))
+                | FetchFailed(offer=ModelOffer(kind="snapshot"))
+                | SnapshotAllowed()
+            ):
                 return self._handle_snapshot_event(event, now)
             case Stop(refusal):
                 self._components.lobby.schema_negotiation.own_refusal = refusal

@@ -13,11 +13,11 @@ All state transitions are in this module. `run_starter` acts in the lobby, and `
 events, member records and join requests.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from p2pfl.events import Finished, Started, StateChanged, Warned
 from p2pfl.protocol.extension.hooks import ProtocolExtension
-from p2pfl.protocol.extension.review import RoundReview
+from p2pfl.protocol.extension.review import AttachedExtensions
 from p2pfl.protocol.frozen_weights import FROZEN_MISMATCH_WARNING
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
@@ -31,7 +31,7 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.newcomer import RunJoiner
+from p2pfl.protocol.peer.newcomer import RunJoiner, observer_warning
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
@@ -41,10 +41,9 @@ from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
-from p2pfl.protocol.rounds.upcoming_neighbors import UpcomingNeighbors
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.joining import is_snapshot_recent
-from p2pfl.protocol.starting.lobby import Lobby, describe_tensor_difference
+from p2pfl.protocol.starting.lobby import Lobby
 from p2pfl.protocol.starting.lobby_gossip import LobbyAnnouncer
 from p2pfl.protocol.starting.start_barrier import StartBarrier
 from p2pfl.protocol.warnings import WarningDeduplicator
@@ -52,6 +51,7 @@ from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
 LINGER_S = 60.0  # minimum time for which a finished peer serves its last shares; longer if rounds are slow
+_ALREADY_COMPLETE_WARNING = "this peer's model has already completed the run's last round ({}), so it is left unchanged"
 
 
 class Lifecycle:
@@ -72,6 +72,7 @@ class Lifecycle:
         extensions: Sequence[ProtocolExtension],
     ) -> None:
         self._resumed_round, self._extensions = config.resumed_round, extensions
+        self.attached = AttachedExtensions(extensions)
         table, messenger, disseminator = layer.table, layer.messenger, layer.disseminator
         self._layer = layer
         self._frontier = frontier
@@ -88,8 +89,6 @@ class Lifecycle:
         self._round_factory = RoundFactory(config, layer, introducer, progress)
         self._early_offers = EarlyOffers()
         self._early_requests: dict[PeerId, SnapshotRequest] = {}  # requests that arrived before the run was entered
-        self._review: RoundReview | None = None
-        self._upcoming: UpcomingNeighbors | None = None
         self._linger_until: float | None = None
         self.is_ready_to_leave = False  # whether only an extension keeps the peer in the network
         self.is_end_delayed = False  # whether the peer would have left, had its result not been open
@@ -132,8 +131,7 @@ class Lifecycle:
         if isinstance(self.rounds, PairwiseRounds):
             return RoundModel(self.rounds.model, self.rounds_done)
         vector = self.rounds.model if self.rounds.average is None else self.rounds.average
-        chosen = (extension.final_model() for extension in self._extensions)
-        return next(filter(None, chosen), RoundModel(vector, self._round_factory.history.round))
+        return self.attached.final_model() or RoundModel(vector, self._round_factory.history.round)
 
     @property
     def settings(self) -> Settings:
@@ -158,7 +156,7 @@ class Lifecycle:
         if self.state == "finished" and self._linger_until is not None and self._linger_until <= now:
             return effects + self.leave("rounds")
         if self.state == "lobby" and self._lobby.wait_until is not None and self._lobby.wait_until <= now:
-            reason = "; ".join(filter(None, (extension.waiting_reason for extension in self._extensions)))
+            reason = self.attached.waiting_reason()
             return effects + self.fail(
                 self._lobby.timeout_message(self._messenger.peak_connected, self._messenger.rejection_warnings, reason)
             )
@@ -169,23 +167,10 @@ class Lifecycle:
         # In pairwise mode, a failed exchange can also finish the run or clear this peer's last pending exchange.
         return self.after_round(effects, now) if self.rounds.finished else effects
 
-    # Links in a large network
-
-    def upcoming_neighbors(self) -> Iterable[PeerId]:
-        """Return the members that this peer exchanges models with in its current and next rounds."""
-        prepared, running = self._lobby.prepared, self._lobby.running
-        if self._upcoming is None and prepared is not None and running is not None:
-            self._upcoming = UpcomingNeighbors(self._table, prepared.rules, running)
-        return () if self._upcoming is None else self._upcoming.from_round(self.round)
-
-    def reset_upcoming_neighbors(self) -> None:
-        """Compute the upcoming neighbors anew, because the model's recipe or the run has changed."""
-        self._upcoming = None
-
-    def join_contacts(self) -> Iterable[PeerId]:
-        """Return the members from which this peer expects a first round or a model."""
-        contacts = [self._joiner.contact] if self.state == "joining" and self._joiner.contact else []
-        return contacts + [peer for extension in self._extensions for peer in extension.needed_links()]
+    @property
+    def join_contact(self) -> PeerId | None:
+        """The member from which this peer expects a first round or a model, if any."""
+        return self._joiner.contact if self.state == "joining" else None
 
     # Entering a run
 
@@ -213,32 +198,25 @@ class Lifecycle:
         if prepared.layout != running.layout:
             self._barrier.clear()
             return self._become_observer(prepared, running)
-        cannot_join_later = prepared.rules.totals or self._model_source() == self._id  # a one-time sum, or its model
+        cannot_join_later = (
+            prepared.rules.totals or self.attached.model_source(self._lobby.running) == self._id
+        )  # a one-time sum, or its model
         is_undecided = self.state == "lobby" and not is_initial_member
         if cannot_join_later and is_undecided and self._barrier.should_wait_for_start(now):
             return []  # wait until this peer's membership is certain
         if self.state != "lobby":
             return self._create_rounds(prepared, running, now, can_start=False)
-        effects: list[Effect] = []
-        for extension in self._extensions:
-            own, may_enter = extension.before_entering(
-                [*self._members.earlier_members()] if is_initial_member else None
-            )
-            effects += own
-            if not may_enter:
-                return effects
+        effects, may_enter = self.attached.before_entering(
+            self._members.earlier_members() if is_initial_member else None
+        )
+        if not may_enter:
+            return effects
         if text := prepared.frozen.buffers_error(running):
             return self.fail(text, "run differs")
         can_start = is_initial_member and prepared.has_start_of(running) and prepared.vector is not None
         effects += self._create_rounds(prepared, running, now, can_start=can_start)
         requests, self._early_requests = self._early_requests, {}
         return effects + [e for peer, request in requests.items() for e in self.handle_snapshot_request(peer, request)]
-
-    def _model_source(self) -> PeerId:
-        """Return the member whose model replaces all others at the start of the run, or an empty string."""
-        if (running := self._lobby.running) is None:
-            return ""
-        return next(filter(None, (extension.model_source(running) for extension in self._extensions)), "")
 
     def _create_rounds(
         self, prepared: Prepared, running: RunDescriptor, now: float, *, can_start: bool
@@ -248,7 +226,7 @@ class Lifecycle:
         self._barrier.clear()
         model, round, rounds_done = self.model, self.round, self.rounds_done  # kept until a snapshot arrives
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
-        self._review = None
+        self.attached.review = None
         if self.rounds is None:
             self._round_factory.history.begin(rounds_done)
         self.rounds, context = self._round_factory.create(prepared, running)
@@ -256,7 +234,7 @@ class Lifecycle:
             self.rounds.on_peer_round(peer, reported_round)
         for extension in self._extensions:
             extension.on_run_entered(context)
-        if self.reviewers() and isinstance(self.rounds, PairwiseRounds):
+        if self.attached.reviewers() and isinstance(self.rounds, PairwiseRounds):
             return self.fail("an extension reviews common rounds, but pairwise gossip has none. Change --algorithm.")
         if model is not None:
             self.rounds.model, self.rounds.round = model, round
@@ -266,38 +244,22 @@ class Lifecycle:
         if prepared.rules.totals:
             return [*dropped, *self.leave("rounds")]
         if prepared.rules.rounds and rounds_done >= prepared.rules.rounds:
-            if self._delays_end():
+            if self.attached.delays_end():
                 return dropped + self.finish(now)
-            text = (
-                f"this peer's model has already completed the run's last round ({prepared.rules.rounds}), "
-                "so it is left unchanged"
-            )
+            text = _ALREADY_COMPLETE_WARNING.format(prepared.rules.rounds)
             return [*dropped, Emit(Warned(peer=self._id, text=text)), *self.leave("rounds")]
         self.state = "joining"
         state: list[Effect] = [Emit(StateChanged(peer=self._id, state="joining", round=running.start))]
-        if prepared.frozen.digest != running.frozen and not self._model_source():
+        if prepared.frozen.digest != running.frozen and not self.attached.model_source(self._lobby.running):
             state.append(Emit(Warned(peer=self._id, text=FROZEN_MISMATCH_WARNING)))
         return dropped + state + (self._request_first_round(now) if me.since is None else self._request_snapshot(now))
 
     def _become_observer(self, prepared: Prepared, running: RunDescriptor) -> list[Effect]:
         self.state = "observer"
         me = self._table.update(self._id, state="observer")
-        mismatch = describe_tensor_difference(prepared.tensors, running.tensors)
-        text = (
-            f"this peer's model differs from the network's model ({mismatch}). The peer stays connected as an "
-            "observer, but its model is not averaged."
-        )
-        if running.frozen:
-            text += (
-                " This run shares only the trainable parameters, so set requires_grad=True for the same parameters "
-                "on all peers."
-            )
+        warning = Warned(peer=self._id, text=observer_warning(prepared, running))
         state = StateChanged(peer=self._id, state="observer", round=running.start)
-        return [
-            Emit(Warned(peer=self._id, text=text)),
-            Emit(state),
-            *self._messenger.broadcast(MembershipUpdate((me,))),
-        ]
+        return [Emit(warning), Emit(state), *self._messenger.broadcast(MembershipUpdate((me,)))]
 
     def handle_local_record_change(self, old: MemberRecord | None, new: MemberRecord, now: float) -> list[Effect]:
         """React to a change in this peer's member record, such as a granted first round or a report of its death."""
@@ -328,11 +290,11 @@ class Lifecycle:
         if self.rounds is not None:
             self.rounds.round = since  # offers for earlier rounds do not apply to this peer
         self._layer.overlay.invalidate()
-        return self._joiner.request_snapshot(since, self._model_source(), now)
+        return self._joiner.request_snapshot(since, self.attached.model_source(self._lobby.running), now)
 
     def _retry_join(self, now: float) -> list[Effect]:
         error = self._joiner.timeout_error(now)
-        if error and not self._delays_end():
+        if error and not self.attached.delays_end():
             return self.fail(error)
         since = self._table.me.since
         if since is None or any(round > since for round in self._members.reported_rounds()):
@@ -370,7 +332,8 @@ class Lifecycle:
         if not event.finite:
             return self._request_first_round(now)
         assert self._lobby.prepared is not None
-        self._round_factory.history.round = self._lobby.prepared.rules.completed(event.offer.round - 1)
+        history = self._round_factory.history
+        history.round, history.downloaded = self._lobby.prepared.rules.completed(event.offer.round - 1), event.vector
         return self._start_training(event.offer.round, event.vector, now)
 
     def handle_snapshot_failure(self, now: float) -> list[Effect]:
@@ -466,29 +429,23 @@ class Lifecycle:
         waiting = [member.peer for member in self._messenger.connected_members() if member.state == "lobby"]
         return [Emit(started), *self.announcer.send_start(waiting), *self.after_round(effects, now)]
 
-    def reviewers(self) -> list[ProtocolExtension]:
-        """Return the extensions that review each round. With any of them, the run may end before its last round."""
-        return [extension for extension in self._extensions if extension.reviews_rounds]
-
     def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
         """End a round with its averaged model. If extensions review it, `run_timers` does so once they have decided."""
         assert self.rounds is not None  # only rounds request averaging
-        if not (reviewers := self.reviewers()):
+        if not self.attached.reviewers():
             return self.after_round(self.rounds.on_mixed(event, now), now)
         if self.state == "running" and event.round == self.rounds.round:
-            self._review = RoundReview(event, reviewers)
-            for reviewer in reviewers:
-                reviewer.on_round_mixed(event, now)
+            self.attached.start_review(event, now)
         return []
 
     def _advance_review(self, now: float) -> list[Effect]:
-        if (review := self._review) is None:
+        if (review := self.attached.review) is None:
             return []
         effects = review.advance(now)
         if review.undecided:
             return effects
         assert isinstance(self.rounds, SynchronousRound)  # only common rounds can be reviewed
-        self._review = None
+        self.attached.review = None
         return self.after_round(effects + self.rounds.on_mixed(review.event, now, ends_run=review.ends_run), now)
 
     def handle_member_finished(self, peer: PeerId, rounds: int) -> list[Effect]:
@@ -497,10 +454,9 @@ class Lifecycle:
         for extension in self._extensions:
             extension.on_member_finished(peer, rounds)
         others = (m.peer for m in self._messenger.connected_members() if m.state != "observer")
-        if self.state != "joining" or not self.reviewers() or not self._progress.all_done(others):
+        may_give_up = self.attached.reviewers() and not self.attached.delays_end()  # else it still obtains the result
+        if self.state != "joining" or not may_give_up or not self._progress.all_done(others):
             return []
-        if self._delays_end():
-            return []  # an extension obtains the result
         if self._is_rejoining:
             return self.leave("rounds")
         return self.fail("the run ended before this peer could join it. Start a new run on all peers.")
@@ -514,7 +470,8 @@ class Lifecycle:
             self.announcer.received_start = None
         self._frontier.record_own_round(rounds.round, now)
         self._layer.overlay.invalidate(is_urgent=True)
-        return effects + (self.finish(now) if rounds.finished else self._messenger.broadcast(ProgressUpdate(rounds.round)))
+        status = self.finish(now) if rounds.finished else self._messenger.broadcast(ProgressUpdate(rounds.round))
+        return effects + status
 
     def finish(self, now: float) -> list[Effect]:
         """Stop training or joining, and leave once no neighbor and no extension needs this peer."""
@@ -524,7 +481,11 @@ class Lifecycle:
         if not self.rounds.finished:
             assert isinstance(self.rounds, SynchronousRound)  # only common rounds can be ended early
             self.rounds.end_now()
-        self.state, self._review, self._linger_until = "finished", None, now + max(LINGER_S, self.rounds.linger_s())
+        self.state, self.attached.review, self._linger_until = (
+            "finished",
+            None,
+            now + max(LINGER_S, self.rounds.linger_s()),
+        )
         self._joiner.cancel_retry()
         return [
             *self._messenger.broadcast(ProgressUpdate(self.rounds.round, finished=True)),
@@ -543,14 +504,11 @@ class Lifecycle:
         return self.leave("rounds") if self._progress.all_done(others) else []
 
     def _delays_leaving(self) -> bool:
-        return self.is_ready_to_leave or any(extension.delays_leaving() for extension in self._extensions)
-
-    def _delays_end(self) -> bool:
-        return any(extension.delays_end() for extension in self._extensions)
+        return self.is_ready_to_leave or self.attached.delays_leaving()
 
     def end_early(self, now: float) -> list[Effect]:
         """Leave a run before its last round. As after that round, an extension may keep the peer in the network."""
-        if self._delays_end():
+        if self.attached.delays_end():
             return self.finish(now)
         if self.state not in ("running", "finished") or not self._delays_leaving():
             return self.leave("stopped")
@@ -565,7 +523,7 @@ class Lifecycle:
             error: Error message for the user, or an empty string.
             mismatch: Why the requested settings were rejected, if that is the cause.
         """
-        if reason == "rounds" and self._delays_end():
+        if reason == "rounds" and self.attached.delays_end():
             self.is_end_delayed, self._linger_until = True, None
             return []
         if reason == "rounds" and self.state == "finished" and self._delays_leaving():

@@ -9,13 +9,14 @@ from p2pfl.printable import pluralize
 from p2pfl.protocol.membership.dissemination import Disseminator
 from p2pfl.protocol.membership.handshake import PeerMessenger
 from p2pfl.protocol.membership.table import MemberTable
-from p2pfl.protocol.messages import Join, ModelOffer, SnapshotRequest
+from p2pfl.protocol.messages import Join, ModelOffer, RunDescriptor, SnapshotRequest
 from p2pfl.protocol.participant import Effect, Emit, Fetch
 from p2pfl.protocol.peer.run_members import MAX_ROUNDS_BEHIND, RunMembers
+from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.snapshots import choose_snapshot_sender
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.joining import JOIN_RETRY_S, is_snapshot_compatible, is_snapshot_recent
-from p2pfl.protocol.starting.lobby import CONNECTIVITY_TIMEOUT_S, Lobby
+from p2pfl.protocol.starting.lobby import CONNECTIVITY_TIMEOUT_S, Lobby, describe_tensor_difference
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, schema_digest
 from p2pfl.types import PeerId
 
@@ -160,3 +161,18 @@ class RunJoiner:
         if self._isolated_since is None or now < self._isolated_since + JOIN_TIMEOUT_S:
             return ""
         return f"the run has ended without this peer: no member was reachable for {JOIN_TIMEOUT_S:g} s"
+
+
+def observer_warning(prepared: Prepared, running: RunDescriptor) -> str:
+    """Return the warning for a peer that cannot join a run because its model has another layout."""
+    mismatch = describe_tensor_difference(prepared.tensors, running.tensors)
+    text = (
+        f"this peer's model differs from the network's model ({mismatch}). The peer stays connected as an observer, "
+        "but its model is not averaged."
+    )
+    if running.frozen:
+        text += (
+            " This run shares only the trainable parameters, so set requires_grad=True for the same parameters on all "
+            "peers."
+        )
+    return text

@@ -27,7 +27,9 @@ RoundMachine: TypeAlias = SynchronousRound | PairwiseRounds
 class RoundFactory:
     """A factory that creates a new round state machine each time the peer enters or rejoins a run."""
 
-    def __init__(self, config: CoreConfig, layer: MembershipLayer, introducer: Introducer, progress: PeerProgress) -> None:
+    def __init__(
+        self, config: CoreConfig, layer: MembershipLayer, introducer: Introducer, progress: PeerProgress
+    ) -> None:
         self._config = config
         self._layer = layer
         self._table = layer.table

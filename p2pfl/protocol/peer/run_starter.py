@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from msgspec import structs
 
 from p2pfl.events import INCOMPATIBLE, Warned
-from p2pfl.protocol.extension.hooks import ProtocolExtension
 from p2pfl.protocol.membership.membership import MembershipLayer
 from p2pfl.protocol.messages import (
     MAX_MESH_MEMBERS,
@@ -16,6 +15,7 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Prepare
 from p2pfl.protocol.peer.lifecycle import Lifecycle
+from p2pfl.protocol.peer.needed_links import NeededLinks
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.neighborhood import why_cannot_start
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
@@ -39,7 +39,7 @@ class RunStarter:
         introducer: Introducer,
         barrier: StartBarrier,
         connectivity_check: ConnectivityCheck,
-        extensions: Sequence[ProtocolExtension],
+        needed_links: NeededLinks,
     ) -> None:
         self._layer, self._table, self._messenger = layer, layer.table, layer.messenger
         self._id = layer.table.me.peer
@@ -48,7 +48,7 @@ class RunStarter:
         self._introducer = introducer
         self._barrier = barrier
         self._connectivity_check = connectivity_check
-        self._extensions = extensions
+        self._needed_links, self._extensions = needed_links, lifecycle.attached.extensions
 
     def wait_for_initial_members(self, start: Start, member_count: int, now: float) -> None:
         """Delay the first round until all initial members are known, and those that this peer needs are connected."""
@@ -59,7 +59,7 @@ class RunStarter:
             needs_all = prepared is not None and prepared.rules.totals  # one missing link would spoil the only round
             return len(self._table.view(start.running.start)) >= member_count and all(
                 links.is_connected(p) or (links.is_unreachable(p) and not needs_all)
-                for p in self._lifecycle.upcoming_neighbors()
+                for p in self._needed_links.neighbors()
             )
 
         self._barrier.record_start(start, now, is_complete if self._table.is_large else None)
@@ -140,7 +140,7 @@ class RunStarter:
             prepared = accepted
         if not self._lobby.accept_model(prepared):
             return []
-        self._lifecycle.reset_upcoming_neighbors()
+        self._needed_links.reset()
         self._layer.overlay.invalidate()
         if prepared.rules.min_peers > MAX_MESH_MEMBERS:
             self._table.mark_large()
@@ -197,12 +197,16 @@ class RunStarter:
     def adopt_run(self, running: RunDescriptor, now: float) -> list[Effect]:
         """Adopt the training settings of a run that is starting or already in progress."""
         own = self._lobby.running
-        if own is not None and self._lifecycle.state in ("joining", "running") and (difference := run_difference(own, running)):
+        if (
+            own is not None
+            and self._lifecycle.state in ("joining", "running")
+            and (difference := run_difference(own, running))
+        ):
             return self._meet_other_run(own, running, difference)
         if self._lifecycle.state != "lobby" or (self._lobby.running is not None and self._lobby.prepared is None):
             return []
         decision = self._lobby.adopt_run(running)
-        self._lifecycle.reset_upcoming_neighbors()
+        self._needed_links.reset()
         self._layer.overlay.invalidate(is_urgent=True)
         match decision:
             case LobbyConflict(message):

@@ -23,10 +23,12 @@ class ModelHistory:
 
     Attributes:
         round: The round that the current weights are from. It is behind the peer's round after skipped rounds.
+        downloaded: The last model that the peer has taken over from a member, until it averages another.
     """
 
     def __init__(self) -> None:
         self.round = 0
+        self.downloaded: Vector | None = None
         self._senders: dict[int, tuple[PeerId, ...]] = {}
         self._last_complete_sum: RoundModel | None = None
         self._first_incomplete_sum = inf
@@ -37,7 +39,7 @@ class ModelHistory:
 
     def record(self, model: RoundModel, senders: tuple[PeerId, ...], *, is_complete_sum: bool | None) -> None:
         """Record a round's averaged model. `is_complete_sum` is None without secure aggregation."""
-        self.round, self._senders[model.round] = model.round, senders
+        self.round, self._senders[model.round], self.downloaded = model.round, senders, None
         if len(self._senders) > _REMEMBERED_ROUNDS:
             del self._senders[next(iter(self._senders))]
         if is_complete_sum:

@@ -9,7 +9,9 @@ def run_difference(own: RunDescriptor, other: RunDescriptor) -> str:
     if b"" != own.meaning != other.meaning != b"":
         return "other classes, columns or scales"
     if own.fingerprint != other.fingerprint:
-        names = sorted(name for name in {*own.settings, *other.settings} if own.settings.get(name) != other.settings.get(name))
+        names = sorted(
+            name for name in {*own.settings, *other.settings} if own.settings.get(name) != other.settings.get(name)
+        )
         return f"other settings ({printable(', '.join(names))})"
     return "" if own.layout == other.layout else "another model"
 

@@ -220,7 +220,9 @@ def write_models(run: SimulatedRun, each: bool | None) -> None:
         for stale in (run.folder / MODELS_DIR / PERSONALIZED_DIR).glob(f"*{MODEL_SUFFIX}"):
             stale.unlink()
         layout = _with_buffers(run.layout, run, 0)
-        run.problem.save_model(folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"], "", _best_round(run))
+        run.problem.save_model(
+            folder.model_file(MEAN_MODEL), run.mean_vector, layout, run.summary["rounds"], "", _best_round(run)
+        )
         for index, vector in run.personalized.items() if each is not False else ():
             name, layout = run.peers[index], _with_buffers(run.trained[1], run, index)
             file = folder.model_file(name, PERSONALIZED_DIR)

@@ -1,0 +1,25 @@
+"""Plays runs with random features and faults on the virtual network. See `tests/support/scenarios.py`."""
+
+import pytest
+
+from tests.support.scenarios import Play, draw, violation
+
+FOUND_FAULTS = {44: "a peer that only downloaded the last model counted as a contributor"}
+
+
+@pytest.mark.sampled(20)
+@pytest.mark.parametrize("seed", range(300))
+def test_invariants_hold(seed):
+    assert not (text := violation(seed)), text
+
+
+@pytest.mark.parametrize("seed", FOUND_FAULTS)
+def test_fault_that_a_seed_found_stays_fixed(seed):
+    assert not (text := violation(seed)), text
+
+
+def test_seed_replays_exactly():
+    first, second = Play(draw(44)), Play(draw(44))
+    first.run()
+    second.run()
+    assert first.history() == second.history()
