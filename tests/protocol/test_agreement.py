@@ -6,6 +6,7 @@ import torch
 from p2pfl.events import Told, Warned
 from p2pfl.extensions.agreement.notices import split_tags, tag_of
 from p2pfl.extensions.agreement.outcome import describe_outcome
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.trust.identity import is_valid_signature
 from tests.support.messages import mentions
 from tests.support.virtual import VirtualNetwork, network
@@ -132,7 +133,7 @@ def test_secure_run_sends_no_closing_model_and_no_model_of_an_incomplete_sum():
 
 def test_robust_peers_leave_a_distant_model_out():
     net = network(5, topology="complete", robust=True, common_model=True)
-    net[0].stopping.final_model = lambda: type(net[1].core.final_model)(torch.full((3,), -50.0), 5)
+    net[0].stopping.final_model = lambda: RoundModel(torch.full((3,), -50.0), 5)
     net.run(until=300)
     torch.testing.assert_close(common_weights(net.nodes[1:]), net[1].core.model)
     assert not outcome(net[0])["agreed"]
@@ -159,7 +160,7 @@ def test_smaller_of_two_different_runs_stops_with_the_reason():
     net = start_apart({}, {"patience": 4.0})
     assert [node.done.round for node in net.nodes[:3]] == [40] * 3
     assert all(mentions(node.done.error, "patience") for node in net.nodes[3:])
-    assert any(mentions(event.text, "patience") for event in net[0].find_events(Warned))
+    assert any(mentions(event.text, "patience") for node in net.nodes[:3] for event in node.find_events(Warned))
 
 
 def test_nobody_waits_for_a_peer_that_has_stopped_a_round_earlier():

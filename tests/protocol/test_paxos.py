@@ -15,13 +15,13 @@ def test_no_order_of_votes_decides_two_values(count):
     for seed in range(60):
         rng, tags = random.Random(seed), "abcde"[:count]
         cast = {tag: [Vote("run", 0)] for tag in tags}  # every vote that a voter has published
-        for step in range(150):
+        for step in range(300):
             me = rng.choice(tags)
             own = cast[me][-1]
             seen = [own, *(rng.choice(cast[tag][-3:]) for tag in tags if tag != me and rng.random() < 0.7)]
             wanted = State("run", "", step, me, 1)
             vote = rng.choice(paxos.next_vote(me, own, seen, count, wanted, lambda _, rng=rng: rng.random() < 0.3))
-            vote = paxos.prepare(me, own, seen) if rng.random() < 0.05 else vote
+            vote = paxos.prepare(me, own, seen) if rng.random() < 0.15 / count else vote
             cast[me] += [vote] * (vote != own)
         accepted = [{(vote.accepted, vote.value) for vote in votes if vote.value} for votes in cast.values()]
         chosen = {pair[1] for pair in chain(*accepted) if 2 * sum(pair in each for each in accepted) > count}

@@ -11,7 +11,7 @@ from p2pfl.budget.ledger import Ledger, Limit, set_limit
 from p2pfl.budget.log import open_release_log
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError
-from p2pfl.privacy.plan import PrivacyPlan, PrivacySettings
+from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.participant import AllowSnapshot, TrainRound
 from tests.support.virtual_peer import FULL_STEPS
 

@@ -28,7 +28,7 @@ from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.trust.identity import is_valid_signature
 from p2pfl.types import PeerId
 
-_SPREAD_S = 2.0  # time for a notice to cross a large network, which drops it when its author leaves
+_SPREAD_S = 2.0  # time for the weights to reach a linked member, before this peer links to a distant holder
 _NAME_BYTES = 16  # of a hash, in the name by which a result is requested
 _PHASES: Mapping[str, Phase] = {"joining": "joining", "running": "training"}
 
@@ -69,11 +69,9 @@ class Ending:
         self._me = tag_of(context.me)
         self._models = FinalModels(context, weights)
         self._closing: ClosingRounds | None = None
-        self._is_offering_average = False
+        self._is_offering_average = self._is_satisfied = False
         self._released: set[bytes] = set()  # hashes of the models that have been proposed as the result
-        self._idle, self._overdue, self._stalled, self._unlinked, self._signed, self._complete = (
-            _Timer() for _ in range(6)
-        )
+        self._idle, self._overdue, self._stalled, self._unlinked, self._signed = (_Timer() for _ in range(5))
         self.voter = voter
         self.transfers = Transfers(components, context)
         self.signatures: dict[PeerId, bytes] = {}
@@ -115,7 +113,8 @@ class Ending:
             self._lifecycle.state, "closed" if is_closed else "finished" if models.is_ready else "training"
         )
         holds = tuple(sorted(self._released & models.by_hash.keys()))[-16:]
-        return Status(run, phase, models.record(run), holds, self.signatures.get(self._components.table.me.peer, b""))
+        signature = self.signatures.get(self._components.table.me.peer, b"")
+        return Status(run, phase, models.record(run), holds, signature, self._is_satisfied)
 
     def _finish_if_due(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Stop training once the end is agreed. Stop joining once no member trains, and so none admits a peer."""
@@ -222,10 +221,10 @@ class Ending:
                 self.signatures[member.peer] = status.signature
                 self.members.add(tag)
         awaited = {*others, *(tag for tag in split_tags(self.voter.state.voters) if self._quorum.is_active(tag))}
-        is_complete = all(self._peer(tag) in self.signatures for tag in awaited)
-        has_signed, spread_s = me.peer in self.signatures, _SPREAD_S if self._components.table.is_large else 0.0
-        self.is_over = self._complete.has_held(has_signed and is_complete, spread_s, now)
-        self.is_over |= self._signed.has_held(has_signed, LINGER_S, now)
+        self._is_satisfied = all(self._peer(tag) in self.signatures for tag in (*awaited, self._me))
+        # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
+        self.is_over = self._is_satisfied and all(status.is_satisfied for status in others.values())
+        self.is_over |= self._signed.has_held(me.peer in self.signatures, LINGER_S, now)
 
     def _give_up_if_due(self, statuses: Mapping[Tag, Status], now: float) -> None:
         state, quorum = self.voter.state, self._quorum

@@ -93,6 +93,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         model: The member's final model, which it offers as the result.
         holds: The hashes of the proposed results that the member can send.
         signature: The member's signature of the agreed record.
+        is_satisfied: Whether the member has the signatures of all that it waits for.
     """
 
     run: ShortText
@@ -100,6 +101,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     model: Record | None = None
     holds: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
     signature: Signature = b""
+    is_satisfied: bool = False
 
 
 def tag_of(peer: PeerId) -> Tag:
