@@ -4,7 +4,10 @@ import pytest
 
 from tests.support.scenarios import Play, draw, violation
 
-FOUND_FAULTS = {44: "a peer that only downloaded the last model counted as a contributor"}
+FOUND_FAULTS = {
+    44: "a peer that only downloaded the last model counted as a contributor",
+    115: "with secure aggregation, a joining peer took an old snapshot for the current round's",
+}
 
 
 @pytest.mark.sampled(20)

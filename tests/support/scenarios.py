@@ -85,7 +85,7 @@ class Play:
             train_s=lambda round: train_s,
             validation_loss=losses.__getitem__,
             control={"holds": scenario.is_held and index == 0},
-            weights=[1.0, 2.0, 3.0] if scenario.has_initial_weights and index == 1 else None,
+            weights=[1.0, 2.0, 3.0] if scenario.has_initial_weights and index == 1 and not attributes else None,
             wait_s=60,
             **attributes,
         )

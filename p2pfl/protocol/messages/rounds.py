@@ -47,7 +47,8 @@ class ModelOffer(msgspec.Struct, frozen=True, tag=8):
             It is empty for snapshots and pairwise exchanges.
         degree: Number of neighbors that the sender receives from. It is informational, since the mixing weights follow
             from the member list.
-        steps: Number of local training steps in this share, or 0 if the sender hides its dataset size.
+        steps: Number of local training steps in this share, or 0 if the sender hides its dataset size. For a
+            snapshot, the number of rounds by which its weights are older than `round`.
         train_s: Seconds that the sender needs for all local steps of a round, even if it ran fewer. It is ignored if
             `steps` is 0.
         payload: SHA-256 hash of the serialized payload. It is empty for a masked share.

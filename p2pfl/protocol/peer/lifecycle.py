@@ -333,7 +333,8 @@ class Lifecycle:
             return self._request_first_round(now)
         assert self._lobby.prepared is not None
         history = self._round_factory.history
-        history.round, history.downloaded = self._lobby.prepared.rules.completed(event.offer.round - 1), event.vector
+        round = max(0, event.offer.round - event.offer.steps)
+        history.round, history.downloaded = self._lobby.prepared.rules.completed(round - 1), event.vector
         return self._start_training(event.offer.round, event.vector, now)
 
     def handle_snapshot_failure(self, now: float) -> list[Effect]:

@@ -26,6 +26,7 @@ class SnapshotProvider:
         self._context = context
         self._served = served
         self.model: Vector | None = None  # latest model that others may see; with masking, never one peer's model
+        self.model_round: int | None = None  # the round that it is from, if that is known
         self.requests: dict[PeerId, int] = {}  # earliest round that each joining peer accepts
         self._peers_needing_frozen: set[PeerId] = set()  # peers whose frozen parameters differ from the local ones
         self._pending_offers: dict[tuple[str, PeerId], ModelOffer] = {}  # offers awaiting their hash, by token and peer
@@ -66,6 +67,8 @@ class SnapshotProvider:
                 complete = peer in self._peers_needing_frozen
                 token = f"{'complete' if complete else 'snapshot'}-{round}.{self._context.instance}"
                 offer = snapshot_offer(self._context.prepared, round, token, complete=complete)
+                if self.model_round is not None:
+                    offer = replace(offer, steps=max(0, round - self.model_round))
                 self._pending_offers[offer.token, peer] = offer
                 served = self._served.serve_snapshot(round, offer.token, self.model, complete)
                 effects += [*served, AllowSnapshot(offer.token, peer, round)]

@@ -382,7 +382,7 @@ class SynchronousRound:
 
     def _update_snapshot(self, is_local_only: bool) -> None:
         """Choose the model that joining peers receive from now on. See `start_round` for the argument."""
-        self._snapshots.model = self.model
+        self._snapshots.model, self._snapshots.model_round = self.model, self._context.history.round
 
     def on_snapshot_request(self, peer: PeerId, round: int, frozen_digest: str = "") -> list[Effect]:
         """Handle a joining peer's request for the model from the start of `round` or of a later round.

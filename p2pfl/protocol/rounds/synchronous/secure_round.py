@@ -160,6 +160,7 @@ class SecureRound(SynchronousRound):
         """Serve only averages, because a model that includes local training would reveal that training."""
         if not is_local_only:
             self._snapshots.model = self.model if self.average is None else self.average
+            self._snapshots.model_round = self._context.history.round
 
     def on_snapshot_request(self, peer: PeerId, round: int, frozen_digest: str = "") -> list[Effect]:
         """Send a model only to a new member, and only if this peer is the member designated to send it.
