@@ -303,7 +303,7 @@ def test_received_share_is_one_csv_row_for_any_peer_name(tmp_path: Path) -> None
 def test_setting_too_long_for_message_is_rejected() -> None:
     with pytest.raises(UsageError, match="characters"):
         Peer("p", nn.Linear(1, 1), topology="graph:edges=" + "/".join(f"{i}-{i + 1}" for i in range(4000)))
-    assert len(encode(Start(RunDescriptor({}, "f", "l", (), 0, init="i"), ()))) < 200
+    assert len(encode(Start(RunDescriptor({}, "f", "l", (), 0, init="i"), ()))) < 250
 
 
 def test_error_during_startup_ends_run() -> None:

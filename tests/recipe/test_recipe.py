@@ -68,6 +68,7 @@ def test_fingerprint_depends_on_every_setting() -> None:
         "batch_size": 8,
         "alpha": 1.0,
         "stop_after": 3,
+        "common_model": True,
         "drop_last": True,
         "rollback": True,
         "classes": "no,yes",
@@ -131,6 +132,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         "personalize = false\n"
         "rounds = 15\n"
         "stop_after = 0\n"
+        "common_model = false\n"
         "rollback = false\n"
         "seed = 0\n"
         "data_seed = -1\n"

@@ -55,6 +55,7 @@ class Comparison:
         status = Status("", "finished", self._models.record("") if may_send else None)
         self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(status))
         self.deadline = min(self.deadline, now + _WAIT_S) if lifecycle.is_end_delayed else inf
-        linked = {tag_of(member.peer) for member in self._components.messenger.connected_members()}
+        peers, progress = self._components.links.peers, self._components.progress
+        linked = {tag_of(peer) for peer in peers if not lifecycle.is_end_delayed or progress.all_done([peer])}
         self.is_over = now >= self.deadline or self.members & linked <= self._board.statuses.keys()
         return effects

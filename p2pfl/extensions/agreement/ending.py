@@ -157,7 +157,9 @@ class Ending:
             tag: status
             for tag, status in statuses.items()
             if status.model and status.model.hash not in self._models.refused
-            if not (self._rules.secure and proposals.reveals_one_model(status.model, self._board.statuses | statuses))
+            if not (
+                self._rules.secure and proposals.reveals_one_model(status.model, {**self._board.statuses, **statuses})
+            )
         }
 
     def _vote(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
@@ -187,7 +189,7 @@ class Ending:
     def _download(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Obtain the weights of the agreed result, or of the one that this peer is asked to accept."""
         models, local = self._models, self._lifecycle.final_model
-        record = self.voter.state.record or (self.voter.pending and self.voter.pending.record)
+        record = (self.voter.pending or self.voter.state).record
         if record is None or local is None:
             return []
         self._released.add(record.hash)

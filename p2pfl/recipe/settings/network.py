@@ -195,7 +195,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             "run pauses.",
             TRAINING,
             LIVE_COMMANDS,
-            changeable=("live",),
+            changeable=("live", "simulated"),
             since="0.3.0",
         ),
     ] = False
