@@ -88,6 +88,24 @@ def test_large_simulation_stops_by_the_losses_of_the_reporting_seats(monkeypatch
     assert reporters == [reporting_seats([str(seat) for seat in range(15)])]
 
 
+@pytest.mark.exhaustive
+def test_common_model_gives_skewed_ring_the_accuracy_of_its_mean_model() -> None:
+    settings = {"data": "mnist10k", "model": "logistic", "peers": 64, "topology": "ring", "alpha": 0.1, "rounds": 10}
+    plain, common = (p2pfl.simulate(**settings, common_model=is_on) for is_on in (False, True))
+    test = p2pfl.load_data("mnist10k").test
+
+    def accuracy(model) -> float:
+        return (model(test.inputs / 255).argmax(1) == test.targets).float().mean().item()
+
+    mean_model = plain.model(0)
+    states = [plain.model(peer).state_dict() for peer in range(64)]
+    mean_model.load_state_dict({name: torch.stack([state[name] for state in states]).mean(0) for name in states[0]})
+    expected = accuracy(mean_model)
+    assert plain.summary["accuracy"]["mean"] < expected - 0.1
+    assert [accuracy(common.model(peer)) for peer in range(64)] == pytest.approx([expected] * 64, abs=1e-6)
+    assert common.summary["accuracy"]["worst"] == pytest.approx(expected, abs=1e-6)
+
+
 @pytest.mark.parametrize("algorithm", ["gossip", "alone"])
 def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, tmp_path) -> None:
     settings = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 2, "lr": 0.3}

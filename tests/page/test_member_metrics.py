@@ -78,4 +78,5 @@ def test_verdict_is_formatted_as_printable_text() -> None:
 
 @pytest.mark.parametrize("verdict", [None, "good", peer_verdict(scores={})], ids=["none", "text", "no scores"])
 def test_missing_or_edited_verdict_is_omitted(verdict: object) -> None:
-    assert parse_peer_results({"verdict": verdict, "best": 3}) == {"best_round": None, "verdict": None}
+    results = parse_peer_results({"verdict": verdict, "best": 3, "common_model": 3})
+    assert results == {"best_round": None, "common_model": None, "verdict": None}
