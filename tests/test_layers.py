@@ -68,7 +68,8 @@ LAYERS = {
     "schedules": 8,
     "": 8,  # the package itself, which imports the public names lazily
 }
-EXTENSION_LAYERS = {"protocol": 2, "monitor": 2, "command": 7}  # by the name of a module in an extension's folder
+EXTENSION_LAYERS = {"protocol": 2, "monitor": 2, "live": 5, "saved_votes": 5, "command": 7}  # by the module's name
+PURE_EXTENSIONS = "p2pfl.extensions.agreement."  # whose other modules belong to the protocol's layer
 SIBLINGS = {"live", "simulation"}
 MAX_PURE_LAYER = 2  # layers up to this one do no I/O, and receive time and randomness as arguments
 IMPURE_MODULES = {
@@ -111,7 +112,8 @@ def top_level_name(module: str) -> str:
 def layer_of(module: str) -> int | None:
     """Return the layer of a p2pfl module, or None if it is not in `LAYERS`."""
     if top_level_name(module) == "extensions":
-        return EXTENSION_LAYERS.get(module.rpartition(".")[2], LAYERS["extensions"])
+        default = LAYERS["protocol" if module.startswith(PURE_EXTENSIONS) else "extensions"]
+        return EXTENSION_LAYERS.get(module.rpartition(".")[2], default)
     return LAYERS.get(top_level_name(module))
 
 

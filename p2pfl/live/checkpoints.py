@@ -20,8 +20,10 @@ class RunCheckpoints:
         self._run = run
         self._pending_writes: deque[Callable[[], None]] = deque()  # of per-round models
 
-    def take(self, round: int, vector: Vector, state: State | None, algorithm: State | None) -> Callable[[], object]:
-        """Capture a checkpoint for the start of `round`, and return a function that writes it."""
+    def take(
+        self, round: int, vector: Vector, state: State | None, algorithm: State | None, model_round: int = 0
+    ) -> Callable[[], object]:
+        """Capture a checkpoint for the start of `round`, and return a function that writes it. See `SaveCheckpoint`."""
         run, peer = self._run, self._run.config
         files, learner = peer.output.files, run.driver.learner
         assert files is not None
@@ -45,7 +47,7 @@ class RunCheckpoints:
             run_name=peer.run_name,
             tally=run.counters.totals(run.isolation.mixed_rounds),
         )
-        facts = peer.model_metadata(round, run.recipe, run.gate)
+        facts = peer.model_metadata(round, run.recipe, run.gate).of_round(model_round or round)
         is_best = run.best is not None and run.best.round == round
         for folder in peer.output.keep.folder_names(round, best=is_best):
             self._pending_writes.append(partial(files.save_round_model, folder, vector, layout, facts))

@@ -484,6 +484,7 @@ class SaveCheckpoint:
 
     round: int
     vector: Vector
+    model_round: int = 0  # the round that the weights are from, which is earlier after skipped rounds; 0 for `round`
 
 
 @dataclass(frozen=True)

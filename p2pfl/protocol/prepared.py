@@ -142,6 +142,7 @@ class Prepared:
     vector: Vector | None  # released (None) once the run has started, because it can dominate memory use
     init: str  # digest of the initial vector
     round: int = 0
+    model_round: int | None = None  # the round that a checkpoint's weights are from, if it records that
     effective_settings: Settings | None = (
         None  # the settings with all defaults filled in, used if this peer starts a run
     )

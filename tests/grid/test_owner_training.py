@@ -33,13 +33,15 @@ def test_approved_settings_are_complete() -> None:
         "personalize",
         "rollback",
         "stop_after",
+        "common_model",
     }
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("overlap", True), ("class_weight", "yes=5"), ("personalize", True), ("rollback", True), ("stop_after", 3)],
+    [("class_weight", "yes=5"), ("stop_after", 3)]
+    + [(name, True) for name in ("overlap", "personalize", "rollback", "common_model")],
 )
 def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected(name: str, value: object) -> None:
     approved = request(NO_NOISE_POLICY, proposal(steps=7, lr=0.5))

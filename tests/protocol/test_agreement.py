@@ -3,17 +3,13 @@
 import pytest
 import torch
 
-from p2pfl.events import Told, Warned
+from p2pfl.events import RoundFinished, Told, Warned
 from p2pfl.extensions.agreement.notices import split_tags, tag_of
-from p2pfl.extensions.agreement.outcome import describe_outcome
 from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.trust.identity import is_valid_signature
+from tests.support.invariants import outcome
 from tests.support.messages import mentions
 from tests.support.virtual import VirtualNetwork, network
-
-
-def outcome(node):
-    return describe_outcome(node.agreement, node.core.members, lambda name: f"{name}.safetensors")
 
 
 def common_weights(nodes):
@@ -54,7 +50,9 @@ def test_peer_that_joins_after_the_best_round_saves_that_round():
 
 @pytest.mark.parametrize("silent", [False, True])
 def test_outage_pauses_the_run(silent):
-    net = network(3, rounds=20, topology="complete", common_model=True)
+    net = VirtualNetwork(min_peers=3, rounds=20, topology="complete", common_model=True)
+    for index in range(3):
+        net.add(index, train_s=lambda round: 0.02)
     net.run_to_round(3)
     for node in net.nodes:
         net.links.partition(node, silent=silent)
@@ -64,6 +62,8 @@ def test_outage_pauses_the_run(silent):
     net.links.heal(retransmits=True)
     net.run()
     common_weights(net.nodes)
+    for node in net.nodes:
+        assert sum(event.missing == event.neighbors for event in node.find_events(RoundFinished)) <= 3
 
 
 def test_survivor_of_two_keeps_its_own_model_after_the_limit():
@@ -129,6 +129,22 @@ def test_secure_run_sends_no_closing_model_and_no_model_of_an_incomplete_sum():
     assert outcome(net[0])["round"] == 4
     assert sum(token.startswith("extension-") for node in net.nodes for token in node.bodies) <= 3
     assert len({token.partition(".")[0] for node in net.nodes for token in node.bodies if "extension" in token}) <= 1
+
+
+def test_secure_topology_whose_every_result_reveals_a_model_is_refused():
+    """Six peers with four neighbors each form three pairs that receive the same sum."""
+    net = network(6, topology="random-regular:k=4", secure=True, common_model=True)
+    net.run()
+    assert all(mentions(node.done.error, "--secure", "--common-model") and not node.trains for node in net.nodes)
+
+
+@pytest.mark.parametrize("is_set", [False, True])
+def test_joining_peer_that_asks_for_the_opposite_stops(is_set):
+    net = network(2, common_model=is_set)
+    late = net.add(2, at=1, asked={"common_model": not is_set})
+    net.run()
+    assert mentions(late.done.error, f"common_model = {str(is_set).lower()}")
+    assert [node.done.round for node in net.nodes[:2]] == [5, 5]
 
 
 def test_robust_peers_leave_a_distant_model_out():

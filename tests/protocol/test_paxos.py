@@ -21,7 +21,7 @@ def test_no_order_of_votes_decides_two_values(count):
             seen = [own, *(rng.choice(cast[tag][-3:]) for tag in tags if tag != me and rng.random() < 0.7)]
             wanted = State("run", "", step, me, 1)
             vote = rng.choice(paxos.next_vote(me, own, seen, count, wanted, lambda _, rng=rng: rng.random() < 0.3))
-            vote = paxos.prepare(me, own, seen) if rng.random() < 0.15 / count else vote
+            vote = paxos.start_ballot(me, own, seen) if rng.random() < 0.15 / count else vote
             cast[me] += [vote] * (vote != own)
         accepted = [{(vote.accepted, vote.value) for vote in votes if vote.value} for votes in cast.values()]
         chosen = {pair[1] for pair in chain(*accepted) if 2 * sum(pair in each for each in accepted) > count}

@@ -1,27 +1,32 @@
-"""Draws a whole run and its faults from one seed, plays it on the virtual network, and checks its invariants.
+"""Draws a whole run and its faults from one seed, and plays it on the virtual network.
 
 python -m tests.support.scenarios 17        # replay one seed, and print its history
 python -m tests.support.scenarios 0 5000    # search a range of seeds
 """
 
+import gc
 import random
 import sys
 from collections import defaultdict
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 import torch
 
 from p2pfl.events import Finished, Started, StateChanged, Told, Warned
-from p2pfl.extensions.agreement.notices import split_tags, tag_of
+from p2pfl.extensions.agreement.notices import split_tags
+from p2pfl.protocol.membership import notices
 from p2pfl.protocol.participant import Mixed
+from tests.support import invariants
 from tests.support.virtual import VirtualNetwork
 from tests.support.virtual_gates import release_gates
 from tests.support.virtual_peer import VirtualPeer, payload_hash
 
 FAULTS = ("kill", "crash", "restart", "stop", "sleep", "join", "partition", "outage", "lost link", "slow links")
-QUORUM_WAIT_S = 120.0
-END_BOUND_S = 500.0  # after the last fault; it allows for one wait for a quorum, and for lingering
+QUORUM_WAIT_S = 90.0
+END_BOUND_S = 400.0  # after the last fault; it allows for one wait for a quorum, and for lingering
+MEETING_S = 30.0  # time for two runs to find each other and to merge, once the network connects them
 
 
 @dataclass
@@ -34,6 +39,10 @@ class Scenario:
     has_initial_weights: bool
     is_private: bool = False
     faults: list = field(default_factory=list)  # (trigger, delay, kind, peer indices, duration)
+    leader_fault: tuple[float, str, float] | None = None  # (delay, kind, duration), for the first to propose a result
+    rollback: tuple[int, int] | None = None  # the peer and the round whose training is repeated three times
+    second_site: int = 0  # the number of peers that start a run of their own
+    has_tables: bool = False  # whether each run agrees on the scales of its own members' data
 
 
 def draw(seed: int) -> Scenario:
@@ -55,37 +64,60 @@ def draw(seed: int) -> Scenario:
         count = {"partition": rng.randint(1, peers - 1), "outage": peers, "lost link": 2}.get(kind, 1)
         scenario.faults.append((trigger, delay, kind, rng.sample(range(peers), count), rng.choice([0.5, 4, 25])))
     scenario.is_private = peers <= 5 and not settings.keys() & {"overlap", "stop_after"} and rng.random() < 0.2
+    if rng.random() < 0.2 and not settings.keys() & {"secure", "robust", "overlap"}:
+        settings["compressor"] = "rounding"
+    if rng.random() < 0.15 and not scenario.is_private:
+        scenario.rollback = rng.randrange(peers), rng.randrange(settings["rounds"])
+    if rng.random() < 0.1 and 4 <= peers <= 8 and not ("secure" in settings or scenario.is_held):
+        scenario.second_site, scenario.has_tables = rng.randint(2, peers - 2), rng.random() < 0.5
+        scenario.train_s, settings["min_peers"], settings["rounds"] = 2.0, 2, 20
+    if rng.random() < 0.3 and "common_model" in settings:
+        scenario.leader_fault = rng.uniform(0, 0.05), rng.choice([*FAULTS[:5], "partition"]), rng.choice([4, 25])
     return scenario
 
 
 class Play:
-    """One scenario on the virtual network."""
+    """One scenario on the virtual network, and the facts that the invariants compare the peers' reports with.
+
+    Attributes:
+        quiet_from: The time at which the last fault ends.
+        affected: The initial members that a fault has touched.
+        lost: The processes that were killed or stopped.
+        averaged: The averaged models by hash, for each number of completed rounds.
+        cut_off: The rounds that each process has averaged without a link to another that trains, by address.
+        after_meeting: The runs of the peers that were training when two runs should have become one.
+    """
 
     def __init__(self, scenario: Scenario) -> None:
-        self.scenario, self.rng = scenario, random.Random(scenario.seed)
-        self.latency_s = 0.02
-        self.net = VirtualNetwork(lambda rng: rng.uniform(0.001, self.latency_s), scenario.seed, **scenario.settings)
+        self.scenario, self._rng = scenario, random.Random(scenario.seed)
+        self._latency_s = 0.02
+        self.net = VirtualNetwork(lambda rng: rng.uniform(0.001, self._latency_s), scenario.seed, **scenario.settings)
         self.net.quorum_wait_s = QUORUM_WAIT_S
-        self.best_round = self.rng.randrange(scenario.settings["rounds"])
-        self.log: list[tuple[float, str]] = []
+        self._best_round = self._rng.randrange(scenario.settings["rounds"])
+        self._log: list[tuple[float, str]] = []
+        self._leader_fault = scenario.leader_fault
         self.quiet_from = 0.0
-        self.affected: set[int] = set()  # the initial members that a fault has touched
-        self.mixed = defaultdict(dict)  # each averaged model, by completed rounds and then by (tag, hash)
-        self.current = {index: self._add(index) for index in range(scenario.peers)}
+        self.affected: set[int] = set()
+        self.lost: list[VirtualPeer] = []
+        self.averaged: dict[int, dict[bytes, torch.Tensor]] = defaultdict(dict)
+        self.cut_off: dict[str, set[int]] = defaultdict(set)
+        self.after_meeting: set[str] = set()
+        self._current = {index: self._add(index) for index in range(scenario.peers)}
         self._feed, self.net.feed = self.net.feed, self._observe
 
     def _add(self, index: int, **attributes) -> VirtualPeer:
         scenario, noise = self.scenario, random.Random(f"{self.scenario.seed} {index}")
-        losses = [abs(round - self.best_round) + 1 + noise.random() for round in range(64)]
+        losses = [abs(round - self._best_round) + 1 + noise.random() for round in range(256)]
         train_s = scenario.train_s * noise.uniform(1, 1.5)
         return self.net.add(
             index,
             at=self.net.now,
             target=[10 + noise.random(), 10 + noise.random(), 10.0],
-            train_s=lambda round: train_s,
+            train_s=lambda round: train_s * (4 if (index, round) == scenario.rollback else 1),
             validation_loss=losses.__getitem__,
             control={"holds": scenario.is_held and index == 0},
             weights=[1.0, 2.0, 3.0] if scenario.has_initial_weights and index == 1 and not attributes else None,
+            ages=(20.0 + index, 40.0, 60.0) if scenario.has_tables else (),
             wait_s=60,
             **attributes,
         )
@@ -93,47 +125,78 @@ class Play:
     def _observe(self, node: VirtualPeer, event) -> None:
         if isinstance(event, Mixed):
             completed = min(event.round + 1, self.scenario.settings["rounds"])
-            for vector in (event.vector, event.average):
-                if vector is not None:
-                    self.mixed[completed][tag_of(node.peer), payload_hash(vector)] = vector
+            vectors = (vector for vector in (event.vector, event.average) if vector is not None)
+            self.averaged[completed] |= {payload_hash(vector): vector for vector in vectors}
+            others = (n for n in self.net.living if n.progress[0] in ("running", "finished") and not n.is_suspended)
+            if all(not node.core.is_connected(n.peer) or self.net.links.is_partitioned(node, n) for n in others):
+                self.cut_off[node.address].add(event.round)
         self._feed(node, event)
+        proposal = node.agreement.ending and node.agreement.ending.voter._vote.value
+        if self._leader_fault and proposal and proposal.record:
+            (delay, kind, duration), self._leader_fault = self._leader_fault, None
+            self._add_fault(delay, kind, [int(node.name[1:])], duration)
 
     def run(self) -> None:
+        """Play the scenario, and check all invariants."""
+        scenario = self.scenario
+        with release_gates(self.net, scenario.settings["rounds"]) if scenario.is_private else nullcontext():
+            self._start()
+            self._schedule("start", "middle")
+            if scenario.is_held and self._rng.random() < 0.5:
+                delay = 2 + self._rng.uniform(0, 8 * scenario.train_s)
+                self.net.at(self.net.now + delay, lambda: self.net[0].control.give_order("ended"))
+            self.net.run(until=END_BOUND_S, when=lambda: any(n.progress[0] == "finished" for n in self.net.nodes))
+            self._schedule("end")
+            self.net.run(until=max(self.net.now, self.quiet_from) + END_BOUND_S, max_actions=2_000_000)
+        invariants.check(self)
+
+    def _start(self) -> None:
         net, scenario = self.net, self.scenario
         if scenario.is_held:
             net.run(until=30, when=lambda: len(net[0].control.status.ready) == scenario.peers)
             net[0].control.give_order("started")
+        if scenario.second_site:
+            net.links.partition(*net.nodes[: scenario.second_site])
+            net.run(until=60, when=lambda: all(node.core.has_entered_run for node in net.nodes))
+            net.links.heal()
+            self._log.append((net.now, "the sites are connected"))
+            self.quiet_from = net.now + MEETING_S
+            net.at(self.quiet_from, self._record_meeting)
         net.run(until=60, when=lambda: any(node.core.has_entered_run for node in net.nodes))
-        self._schedule("start", "middle")
-        if scenario.is_held and self.rng.random() < 0.5:
-            net.at(net.now + 2 + self.rng.uniform(0, 8 * scenario.train_s), lambda: net[0].control.give_order("ended"))
-        net.run(until=END_BOUND_S, when=lambda: any(node.progress[0] == "finished" for node in net.nodes))
-        self._schedule("end")
-        net.run(until=max(net.now, self.quiet_from) + END_BOUND_S, max_actions=2_000_000)
+
+    def _record_meeting(self) -> None:
+        training = (node for node in self.net.living if node.core.state == "running")
+        self.after_meeting = {invariants.run_of(node) for node in training if not self.affected}
 
     def _schedule(self, *triggers: str) -> None:
-        for trigger, delay, kind, indices, duration in self.scenario.faults:
+        for trigger, *fault in self.scenario.faults:
             if trigger in triggers:
-                self.quiet_from = max(self.quiet_from, self.net.now + delay + duration)
-                self.net.at(self.net.now + delay, lambda fault=(kind, indices, duration): self._inject(*fault))
+                self._add_fault(*fault)
+
+    def _add_fault(self, delay: float, kind: str, indices: list[int], duration: float) -> None:
+        self.quiet_from = max(self.quiet_from, self.net.now + delay + duration)
+        self.net.at(self.net.now + delay, lambda: self._inject(kind, indices, duration))
 
     def _inject(self, kind: str, indices: list[int], duration: float) -> None:
-        net, nodes = self.net, [self.current[index] for index in indices]
-        self.log.append((net.now, f"FAULT {kind} {[node.name for node in nodes]} {duration} s"))
+        net, nodes = self.net, [self._current[index] for index in indices]
+        self._log.append((net.now, f"FAULT {kind} {[node.name for node in nodes]} {duration} s"))
         self.affected |= set() if kind in ("join", "slow links") else set(indices)
         if kind in ("kill", "crash", "restart") and nodes[0] in net.living:
+            self.lost += nodes
             net.kill(nodes[0], silent=kind == "crash")
             if kind == "restart":
                 net.at(net.now + duration, lambda: self._resume(indices[0]))
-        elif kind == "stop":
+        elif kind == "stop" and nodes[0] in net.living:
+            self.lost += nodes
             net.stop(nodes[0])
         elif kind == "sleep" and not nodes[0].is_suspended:
             net.suspend(nodes[0], duration)
         elif kind == "join":
-            self._add(100 + len(net.nodes))
+            index = 100 + len(net.nodes)
+            self._current[index] = self._add(index)
         elif kind == "slow links":
-            self.latency_s = 0.4
-            net.at(net.now + duration, lambda: setattr(self, "latency_s", 0.02))
+            self._latency_s = 0.4
+            net.at(net.now + duration, lambda: setattr(self, "_latency_s", 0.02))
         elif kind in ("partition", "outage", "lost link"):
             if kind == "lost link":
                 net.links.block(*nodes)
@@ -142,13 +205,14 @@ class Play:
             net.at(net.now + duration, lambda: net.links.heal(retransmits=True))
 
     def _resume(self, index: int) -> None:
-        saves = self.current[index].saves
-        checkpoint = {"start_round": max(saves), "init": saves[max(saves)].tolist()} if saves else {}
-        self.current[index] = self._add(index, **checkpoint)
+        old = self._current[index]
+        round, vector = max(old.saves.items(), default=(old.start_round, old.init))
+        checkpoint = {"start_round": round, "init": vector.tolist(), "model_round": old.model_round} if round else {}
+        self._current[index] = self._add(index, **checkpoint)
 
     def history(self) -> str:
         """Return the faults, and each peer's changes of state and messages."""
-        lines = list(self.log)
+        lines = list(self._log)
         for node in self.net.nodes:
             for time, event in node.events:
                 if isinstance(event, Told | Warned):
@@ -159,55 +223,6 @@ class Play:
                     lines.append((time, f"{node.name}: {getattr(event, 'state', type(event).__name__)} {event.round}"))
         ends = [f"{node.name}: {_describe_end(node)}" for node in self.net.nodes]
         return "\n".join([str(self.scenario), *(f"{time:8.2f} {text}" for time, text in sorted(lines)[-80:]), *ends])
-
-    # Invariants
-
-    def check(self) -> None:
-        ended = [node for node in self.net.nodes if node.done is not None]
-        agreed = [node for node in ended if node.agreement.ending and node.agreement.ending.result]
-        self._check_one_model(agreed)
-        self._check_progress(agreed)
-        for node in ended:
-            self._check_reports(node, is_agreed=node in agreed)
-
-    def _check_one_model(self, agreed: list[VirtualPeer]) -> None:
-        results = defaultdict(set)
-        for node in agreed:
-            record = node.agreement.ending.voter.state.record
-            assert payload_hash(node.core.final_model.vector) == record.hash, "the weights differ from the record"
-            results[record.run].add(record)
-        assert all(len(records) == 1 for records in results.values()), "one run has two results"
-
-    def _check_progress(self, agreed: list[VirtualPeer]) -> None:
-        scenario, net = self.scenario, self.net
-        assert not [node for node in net.living if node.core.has_entered_run], "a member never finishes"
-        unaffected = [net[index] for index in range(scenario.peers) if index not in self.affected]
-        if not scenario.settings.get("common_model") or 2 * len(unaffected) <= scenario.peers:
-            return
-        problems = {node.agreement.ending.problem for node in net.nodes if node.agreement.ending}
-        if not any("no member has a model" in problem for problem in problems) or self._has_model_to_send(unaffected):
-            in_run = [node for node in unaffected if node.core.has_entered_run]
-            assert all(node in agreed for node in in_run), "a member of the connected majority lacks the result"
-
-    def _has_model_to_send(self, nodes: list[VirtualPeer]) -> bool:
-        return not self.scenario.settings.get("secure") and any(node.rounds() for node in nodes)
-
-    def _check_reports(self, node: VirtualPeer, *, is_agreed: bool) -> None:
-        final = node.core.final_model
-        if final is None or not final.round:
-            return
-        models = self.mixed[final.round]
-        if not is_agreed:
-            assert payload_hash(final.vector) in {digest for _, digest in models}, "the weights are from another round"
-            return
-        ending = node.agreement.ending
-        values = torch.stack([*models.values()])
-        is_average = (values.amin(0) - 1e-4 <= final.vector) & (final.vector <= values.amax(0) + 1e-4)
-        assert is_average.all(), "the result is no average of that round's models"
-        trained = {tag_of(other.peer) for other in self.net.nodes if other.trains or other.start_round}
-        assert {*split_tags(ending.voter.state.record.contributors)} <= trained, "a contributor has never trained"
-        holders = {n.peer for n in self.net.nodes if n.agreement.ending and n.agreement.ending.result}
-        assert ending.signatures.keys() <= holders, "a member without the result is counted"
 
 
 def _describe_end(node: VirtualPeer) -> str:
@@ -223,22 +238,27 @@ def violation(seed: int) -> str:
     """Play a seed, and return the violated invariant and the history, or an empty string."""
     play = Play(draw(seed))
     try:
-        with release_gates(play.net, play.scenario.settings["rounds"]) if play.scenario.is_private else nullcontext():
-            play.run()
-        play.check()
+        play.run()
     except AssertionError as error:
         return f"seed {seed}: {error}\n{play.history()}"
     return ""
 
 
+def prepare_search() -> None:
+    """Speed up a process that plays many seeds. All peers verify the same signatures."""
+    torch.set_num_threads(1)
+    notices.is_valid_signature = lru_cache(4096)(notices.is_valid_signature)
+    gc.freeze()
+
+
 if __name__ == "__main__":
+    prepare_search()
     if len(sys.argv) == 2:
         replay = Play(draw(int(sys.argv[1])))
         try:
             replay.run()
         finally:
             print(replay.history())
-        replay.check()
     else:
         failures = filter(None, map(violation, range(*map(int, sys.argv[1:]))))
         sys.exit(sum(not print(text, flush=True) for text in failures) > 0)

@@ -374,7 +374,7 @@ class VirtualNetwork:
                 assert addresses
                 self.at(self.now + self.latency(), lambda: self._fetch(node, peer, offer))
             case SaveCheckpoint(round, vector):
-                node.saves[round] = vector
+                node.saves[round], node.model_round = vector, effect.model_round or round
             case Emit(event):
                 node.events.append((self.now, event))
             case Terminated():

@@ -24,6 +24,7 @@ from p2pfl.privacy.release_chain import INITIAL_HEAD, HashChainSuffix
 from p2pfl.protocol.initial_weights import InitialWeights
 from p2pfl.protocol.participant import (
     Event,
+    FullModelShare,
     Mix,
     OverlapTrained,
     Rekey,
@@ -122,6 +123,7 @@ class VirtualPeer:
     validation_loss: Callable[[int], float | None] = lambda round: None
     prepare_s: float = 0.0
     start_round: int = 0
+    model_round: int | None = None  # the round that the weights of its last checkpoint are from
     progress: tuple[str, int] = ("", 0)  # the core's current state and round
     alive: bool = False
     silent: bool = False  # failed without closing its connections, so dials time out
@@ -248,6 +250,7 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         recover=bool(values.get("recover", False)),
         totals=bool(values.get("totals", False)),
         exchange=str(values.get("exchange", "average")),
+        differences=bool(values.get("compressor")),
         stop_after=int(values.get("stop_after", 0)),
         is_robust=bool(values.get("robust", False)),
         balanced=bool(values.get("balanced", False)),
@@ -260,10 +263,12 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         layout=node.layout,
         tensors=(f"{node.layout} [3] float32",),
         bytes=MODEL_BYTES,
+        full_share_bytes=MODEL_BYTES if rules.differences else 0,
         data=node.data,
         vector=node.init,
         init=str(node.init.tolist()),
         round=node.start_round,
+        model_round=node.model_round,
         local_schema=_local_schema(node, common),
         code=node.codes,
         initial=_initial_weights(node),
@@ -291,6 +296,10 @@ def handle_train(node: VirtualPeer, event: TrainRound) -> Trained:
     seconds = full_s * steps / FULL_STEPS
     vector = train(event.vector, node.target, 0.3 * steps / FULL_STEPS)
     result = Trained(event.round, vector, steps, FULL_STEPS, 0.5, seconds, payload_hash(vector))
+    if node.core.settings.get("compressor"):  # neighbors receive a rounded model
+        body = (vector * 8).round() / 8
+        whole = FullModelShare(body, payload_hash(body)) if event.needs_full_model else None
+        result = replace(result, body=body, payload=payload_hash(body), whole=whole)
     if node.ledger is None:
         return result
     node.ledger.append(hashlib.sha256(f"{node.address} {node.name} {event.round}".encode()).digest())

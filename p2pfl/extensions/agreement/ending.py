@@ -11,11 +11,17 @@ from math import inf
 
 import msgspec
 
-from p2pfl.extensions.agreement import proposals
 from p2pfl.extensions.agreement.board import Board
 from p2pfl.extensions.agreement.closing import ClosingRounds
 from p2pfl.extensions.agreement.final_models import FinalModels
 from p2pfl.extensions.agreement.notices import STATUS_TOPIC, Phase, Record, State, Status, Tag, split_tags, tag_of
+from p2pfl.extensions.agreement.proposals import (
+    has_majority_finished,
+    is_anyone_busy,
+    propose_result,
+    propose_voters,
+    reveals_one_model,
+)
 from p2pfl.extensions.agreement.quorum import Quorum
 from p2pfl.extensions.agreement.transfers import NamedModel, Transfers
 from p2pfl.extensions.agreement.voting import Voter
@@ -144,12 +150,12 @@ class Ending:
     def _wanted(self, statuses: Mapping[Tag, Status], now: float) -> State | None:
         """Return the state that this peer would propose."""
         state = self.voter.state
-        has_ended = bool(state.closers) or proposals.has_majority_finished(state, statuses)
+        has_ended = bool(state.closers) or has_majority_finished(state, statuses)
         is_overdue = self._overdue.has_held(has_ended, self._rules.max_wait_s if state.closers else LINGER_S, now)
-        if has_ended and (is_overdue or not proposals.is_anyone_busy(state, statuses)):
-            return proposals.propose_result(state, self._offers(statuses), may_average=not self._rules.secure)
+        if has_ended and (is_overdue or not is_anyone_busy(state, statuses)):
+            return propose_result(state, self._offers(statuses), may_average=not self._rules.secure)
         active = [tag for tag in split_tags(state.voters) if self._quorum.is_active(tag)]
-        return None if has_ended else proposals.propose_voters(state, statuses, active)
+        return None if has_ended else propose_voters(state, statuses, active)
 
     def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:
         """Return the statuses whose models may become the result."""
@@ -157,9 +163,7 @@ class Ending:
             tag: status
             for tag, status in statuses.items()
             if status.model and status.model.hash not in self._models.refused
-            if not (
-                self._rules.secure and proposals.reveals_one_model(status.model, {**self._board.statuses, **statuses})
-            )
+            if not (self._rules.secure and reveals_one_model(status.model, {**self._board.statuses, **statuses}))
         }
 
     def _vote(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
@@ -231,7 +235,7 @@ class Ending:
     def _give_up_if_due(self, statuses: Mapping[Tag, Status], now: float) -> None:
         state, quorum = self.voter.state, self._quorum
         is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
-        has_ended = is_idle and state.record is None and proposals.has_majority_finished(state, statuses)
+        has_ended = is_idle and state.record is None and has_majority_finished(state, statuses)
         if self.result is not None:
             return
         if state.record is not None and state.record.hash in self._models.refused:

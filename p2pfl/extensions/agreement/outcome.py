@@ -35,14 +35,15 @@ def describe_outcome(
 ) -> Outcome | None:
     """Return the outcome of a run, or None if there is nothing to compare. `file_of` names a member's model file."""
     if (ending := agreement.ending) is None:
-        return None if agreement.comparison is None else _describe_comparison(agreement.comparison)
+        comparison = agreement.comparison
+        return None if comparison is None else _describe_comparison(comparison, agreement.saved_round)
     state, names = ending.voter.state, {tag_of(peer): name for peer, name in display_names(members).items()}
     if (record := state.record) is None or ending.result is None:
         others = [m for m in members if m.peer in ending.signatures or (not record and tag_of(m.peer) in state.voters)]
         files = [f"{m.name} for {file_of(m.name)}" for m in others if m.peer != agreement.me][:_MAX_NAMES]
         advice = f" If the others have finished, ask {', or '.join(files)}." if files else ""
         cause = ending.problem or "it was stopped before the end of the run"
-        text = f"This peer has saved its own model, not a common one: {cause}.{advice}"
+        text = f"This peer has saved its own model of round {agreement.saved_round}, not a common one: {cause}.{advice}"
         return Outcome(
             required=True, agreed=False, text=text, hash="", same_at=1, members=len(split_tags(state.voters))
         )
@@ -65,7 +66,7 @@ def describe_outcome(
     )
 
 
-def _describe_comparison(comparison: Comparison) -> Outcome | None:
+def _describe_comparison(comparison: Comparison, round: int) -> Outcome | None:
     own, hashes = comparison.own_hash, comparison.hashes
     count, total = max(1, [*hashes.values()].count(own)), len(comparison.members | hashes.keys())
     if total < 2:
@@ -73,9 +74,9 @@ def _describe_comparison(comparison: Comparison) -> Outcome | None:
     if count == total:
         text = _sameness(own, count, total)
     elif len(set(hashes.values())) > 1:
-        text = f"The members' models differ. {_ADVICE}"
+        text = f"The members' models differ. This peer's is from round {round}. {_ADVICE}"
     else:
-        text = f"The members' models may differ: not all could be compared. {_ADVICE}"
+        text = f"Not all members' models could be compared. This peer's is from round {round}. {_ADVICE}"
     return Outcome(required=False, agreed=False, text=text, hash=own.hex(), same_at=count, members=total)
 
 

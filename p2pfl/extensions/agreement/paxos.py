@@ -20,7 +20,7 @@ def decided_value(votes: Collection[Vote], voter_count: int) -> State | None:
     return next((value for (_, value), count in counts.items() if 2 * count > voter_count), None)
 
 
-def prepare(me: Tag, own: Vote, votes: Collection[Vote]) -> Vote:
+def start_ballot(me: Tag, own: Vote, votes: Collection[Vote]) -> Vote:
     """Return the vote with which a voter starts a ballot of its own."""
     return replace(own, promised=(max(vote.promised[0] for vote in (own, *votes)) + 1, me))
 

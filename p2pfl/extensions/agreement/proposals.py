@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from msgspec.structs import replace
 
 from p2pfl.extensions.agreement.notices import MAX_VOTERS, Record, State, Status, Tag, join_tags, split_tags
+from p2pfl.graphs.topology import Topology
 
 MIN_VOTERS = 3  # two voters tolerate no failure, so nothing is gained by removing a third
 
@@ -31,6 +32,12 @@ def propose_voters(state: State, statuses: Mapping[Tag, Status], active: Collect
     kept += [tag for tag in voters if tag not in active][: max(0, MIN_VOTERS - len(kept))]
     tags = join_tags(kept[:MAX_VOTERS])
     return None if tags == state.voters else state.followed_by(voters=tags)
+
+
+def has_safe_model(topology: Topology) -> bool:
+    """Return whether some member's average of secure sums passes `reveals_one_model` when all sums are complete."""
+    sums = [{node, *topology.sources(node)} for node in range(topology.nodes)]
+    return any(all(len((model ^ own) - {node}) != 1 for node, own in enumerate(sums)) for model in sums)
 
 
 def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:

@@ -1,13 +1,13 @@
 """Attaches the agreement on a common model to a peer: sets it up at the start, pauses the run, and delays the end."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from p2pfl.events import Started, Warned
+from p2pfl.events import Started
 from p2pfl.extensions.agreement.board import Board
 from p2pfl.extensions.agreement.comparison import Comparison
 from p2pfl.extensions.agreement.notices import (
@@ -38,7 +38,11 @@ if TYPE_CHECKING:
 SETTING = "common_model"
 _POLL_S = 0.5  # for timeouts and suspicions
 _LARGE_NETWORK_INTERVAL_S = 0.05  # minimum time between two updates, each of which visits every member
-_NOT_IN_RUN_WARNING = "this run was started without --common-model, so its members may end with different models"
+_CONFLICT_ERROR = "the run has common_model = {}, but this peer asks for the opposite. Omit the setting to join it."
+_UNSAFE_ERROR = (
+    "with --secure on this topology, a member could subtract its own sum from any common model and be left with one "
+    "peer's model. Choose the topology complete, or remove --common-model."
+)
 
 
 @dataclass(frozen=True)
@@ -65,14 +69,17 @@ class Agreement(ProtocolExtension):
         self._board = Board(components, self._wake)
         self._context: RoundContext | None = None
         self._is_implied = False  # whether `auto` has asked for a common model
-        self._disconnected: list[PeerId] = []
         self._updated_at = self._polled_at = -inf
         self._links: list[PeerId] = []
-        self._warnings: list[Effect] = []
         self.me = components.table.me.peer
         self.quorum: Quorum | None = None
         self.ending: Ending | None = None
         self.comparison: Comparison | None = None
+
+    @property
+    def saved_round(self) -> int:
+        """The round that the weights of this peer's final model are from."""
+        return 0 if (final := self._lifecycle.final_model) is None else final.round
 
     def _wake(self) -> None:
         if self._context is not None:
@@ -97,10 +104,27 @@ class Agreement(ProtocolExtension):
 
     def _first_state(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object) -> State | None:
         choices = {ready.common_model for ready in members.values()} - {None}
-        if not (any(choices) if choices else self._is_implied):
+        if not (any(choices) if choices else self._is_implied) or self._would_reveal_models(running):
             return None
         voters = join_tags(tag_of(peer) for peer, ready in members.items() if ready.votes)
         return State(short_digest(voters, running.start, salt), _recipe_digest(running), len(members), voters)
+
+    def _would_reveal_models(self, running: RunDescriptor) -> bool:
+        """Return whether secure sums leave no member a model that it may send as the result."""
+        prepared = self._components.lobby.prepared
+        if prepared is None or not prepared.rules.secure or not running.size:
+            return False
+        from p2pfl.extensions.agreement.proposals import has_safe_model
+
+        return not has_safe_model(prepared.rules.topology(running.size, running.start))
+
+    def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
+        running, requested = self._components.lobby.running, self._config.requested
+        if running is None or not running.size or requested in (None, bool(running.agreement)):
+            return [], True
+        is_unsafe = requested and self._would_reveal_models(running)
+        error = _UNSAFE_ERROR if is_unsafe else _CONFLICT_ERROR.format("false" if requested else "true")
+        return self._lifecycle.fail(error, "run differs"), False
 
     def _initial_state(self, running: RunDescriptor) -> State | None:
         """Return the run's first state. If an earlier release has started the run, each initial member derives it."""
@@ -118,8 +142,6 @@ class Agreement(ProtocolExtension):
         self._context = context
         if (state := self._initial_state(running)) is not None:
             self._begin(state)
-        elif self._config.requested and running.size:
-            self._warnings.append(Emit(Warned(peer=context.me, text=_NOT_IN_RUN_WARNING)))
 
     def _begin(self, state: State) -> None:
         """Take part in the agreement of a run. Leaving another run's agreement is as safe as a crash."""
@@ -151,17 +173,11 @@ class Agreement(ProtocolExtension):
     def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
         assert self.ending is not None  # see `reviews_rounds`
         assert self.quorum is not None
-        self._record_disconnections(now)
         return [], "wait" if self.quorum.absent_voters(self.ending.voter.state, now) else "continue"
 
     def on_disconnected(self, peer: PeerId) -> None:
-        self._disconnected.append(peer)
-
-    def _record_disconnections(self, now: float) -> None:
-        while self._disconnected:
-            peer = self._disconnected.pop()
-            if self.quorum is not None:
-                self.quorum.on_disconnected(peer, now)
+        if self.quorum is not None:
+            self.quorum.on_disconnected(peer)
 
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
         if self.ending is not None and kind in (MODEL_REQUEST, MODEL_ORIGIN):
@@ -189,7 +205,6 @@ class Agreement(ProtocolExtension):
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
         running, state = self._components.lobby.running, self._lifecycle.state
         self._polled_at = now
-        self._record_disconnections(now)
         if running is None or state in ("left", "observer"):
             return effects
         if self._context is None:
@@ -203,8 +218,7 @@ class Agreement(ProtocolExtension):
             effects = effects + self._update(running, now)
         elif state == "finished":
             self._wake()
-        warnings, self._warnings = self._warnings, []
-        return warnings + effects
+        return effects
 
     def _update(self, running: RunDescriptor, now: float) -> list[Effect]:
         assert self._context is not None

@@ -26,7 +26,7 @@ class Quorum:
 
     def __init__(self, components: PeerComponents) -> None:
         self._components = components
-        self._disconnected_at: dict[PeerId, float] = {}
+        self._disconnected_at: dict[PeerId, float] = {}  # infinity until `is_present` provides the time
         self._is_reported = False
         self.members: dict[Tag, MemberRecord] = {tag_of(member.peer): member for member in components.table}
         self.lost_at = inf
@@ -35,13 +35,15 @@ class Quorum:
     def _record_change(self, old: MemberRecord | None, new: MemberRecord | None) -> None:
         if new is not None:
             self.members[tag_of(new.peer)] = new
+            if is_active(new) and not is_active(old):  # the news may arrive long before a link
+                self.on_disconnected(new.peer)
         elif old is not None:
             self.members.pop(tag_of(old.peer), None)
             self._disconnected_at.pop(old.peer, None)
 
-    def on_disconnected(self, peer: PeerId, now: float) -> None:
+    def on_disconnected(self, peer: PeerId) -> None:
         if self._components.overlay.needs_link(peer):
-            self._disconnected_at[peer] = now
+            self._disconnected_at[peer] = inf
 
     def is_active(self, tag: Tag) -> bool:
         member = self.members.get(tag)
@@ -52,15 +54,17 @@ class Quorum:
         if not self.is_active(tag):
             return False
         peer, components = self.members[tag].peer, self._components
-        is_cut_off = now < self._disconnected_at.get(peer, -inf) + _VERDICT_S and not components.links.is_connected(
-            peer
-        )
-        return not is_cut_off and not components.detector.suspects(peer)
+        since = self._disconnected_at[peer] = min(now, self._disconnected_at.get(peer, -inf))
+        is_cut_off = now < since + _VERDICT_S
+        return not components.detector.suspects(peer) and (not is_cut_off or components.links.is_connected(peer))
 
     def absent_voters(self, state: State, now: float) -> list[Tag]:
-        """Return the absent voters if the others are no majority, or else an empty list."""
-        voters = split_tags(state.voters)
-        absent = [tag for tag in voters if not self.is_present(tag, now)]
+        """Return the absent voters if the others are no majority, or else an empty list.
+
+        While this peer trains, a voter that has returned is absent until it has been granted a first round.
+        """
+        voters, is_training = split_tags(state.voters), self._components.lifecycle.state == "running"
+        absent = [t for t in voters if not self.is_present(t, now) or (is_training and self.members[t].since is None)]
         return absent if 2 * len(absent) >= len(voters) else []
 
     def names(self, tags: list[Tag]) -> str:

@@ -10,8 +10,8 @@ from math import inf
 
 import msgspec
 
-from p2pfl.extensions.agreement import paxos
 from p2pfl.extensions.agreement.notices import STATE_TOPIC, VOTE_TOPIC, SavedVote, State, Tag, Vote, split_tags
+from p2pfl.extensions.agreement.paxos import decided_value, next_vote, start_ballot
 from p2pfl.protocol.participant import Compute, Effect
 
 _STAGGER_S = 1.0  # time that each candidate for leader leaves to those before it
@@ -50,7 +50,7 @@ class Voter:
     def learn(self, states: Sequence[State], votes: Mapping[Tag, Vote]) -> None:
         """Adopt the latest state that a member reports or that the votes decide, and publish it."""
         self.state = max((self.state, *(s for s in states if s.run == self.state.run)), key=lambda s: s.slot)
-        while value := paxos.decided_value(self._current(votes).values(), len(split_tags(self.state.voters))):
+        while value := decided_value(self._current(votes).values(), len(split_tags(self.state.voters))):
             self.state = value
         self.deadline, self.pending = inf, None
         self._post(STATE_TOPIC, msgspec.msgpack.encode(self.state))
@@ -87,11 +87,11 @@ class Voter:
         own = current.setdefault(self._me, Vote(self.state.run, self.state.slot))
         if own.promised[0]:
             self._post(VOTE_TOPIC, msgspec.msgpack.encode(own))
-        promise, vote = paxos.next_vote(self._me, own, current.values(), len(voters), wanted, is_viable)
+        promise, vote = next_vote(self._me, own, current.values(), len(voters), wanted, is_viable)
         self.pending = vote.value if vote != promise and vote.value and not has_weights(vote.value) else None
         vote = promise if self.pending else vote
         if vote == own and now >= self._schedule_ballot(current, wanted, leaders, now):
-            vote, self.deadline = paxos.prepare(self._me, own, current.values()), inf
+            vote, self.deadline = start_ballot(self._me, own, current.values()), inf
         if vote == own:
             return []
         self._is_saving = True

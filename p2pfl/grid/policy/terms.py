@@ -56,11 +56,11 @@ def compute_terms(
         )
     if is_auto(recipe.model) or proposal.recipe.get("rounds") == AUTO:
         raise ProtocolError("impossible settings", "owners approve only concrete settings. Replace auto with a value.")
-    if unsupported := [name for name in ("stop_after", "rollback", "personalize") if getattr(recipe, name)]:
-        # These need exact losses, in which an untrusted model could encode samples.
+    if unsupported := [
+        name for name in ("stop_after", "rollback", "personalize", "common_model") if getattr(recipe, name)
+    ]:
+        # Exact losses and final models are releases that the terms do not cover, and could encode samples.
         raise ProtocolError("impossible settings", f"data owners do not support {unsupported[0]}. Remove that setting.")
-    if recipe.common_model:
-        raise ProtocolError("impossible settings", "data owners do not support common_model. Remove that setting.")
     batch = min(recipe.batch_size, max(1, samples))
     steps = recipe.steps or recipe.epochs * -(-samples // batch)
     noise = 0.0

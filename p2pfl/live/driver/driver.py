@@ -75,7 +75,9 @@ _FLUSH_TIMEOUT_S = 1.25  # time allowed for the last messages when leaving the n
 class CheckpointSource(Protocol):
     """The interface for saving a checkpoint after each round."""
 
-    def take(self, round: int, vector: Vector, state: State | None, algorithm: State | None) -> Callable[[], object]:
+    def take(
+        self, round: int, vector: Vector, state: State | None, algorithm: State | None, model_round: int
+    ) -> Callable[[], object]:
         """Capture the model, learner state and algorithm state, and return a function that writes the checkpoint.
 
         The returned function is called in a background thread.
@@ -334,11 +336,11 @@ class PeerDriver:
             case Rekey(change):
                 self._rekey(change)
                 self._tasks.start(self._reconnect_with_new_key())
-            case SaveCheckpoint(round, vector):
+            case SaveCheckpoint(round, vector, model_round):
                 if self._checkpoints is not None:
                     worker = self._worker
                     self._checkpoint_writer.submit(
-                        self._checkpoints.take(round, vector, worker.learner_state, worker.algorithm_state)
+                        self._checkpoints.take(round, vector, worker.learner_state, worker.algorithm_state, model_round)
                     )
                     self._tasks.start(self._checkpoint_writer.flush())
             case Terminated():

@@ -60,11 +60,10 @@ from p2pfl.recipe.protocol_rules import build_averaging, build_protocol_rules
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, import_user_function
 from p2pfl.specs import is_function_reference, plugins
-from p2pfl.storage.models.checkpoint import CheckpointFiles
+from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
-from p2pfl.types import Seat
 from p2pfl.vectors.layout import Vector, vector_digest
-from p2pfl.vectors.state import State, Stateful
+from p2pfl.vectors.state import Stateful
 
 Build: TypeAlias = Callable[[NetworkRecipe], Learner]  # called in a worker thread once the network's recipe is known
 
@@ -310,7 +309,7 @@ class LearnerSetup:
             _check_steps_hidden(recipe)
         if averaging.method.rule is not None and averaging.method.rule.asks_losses:
             check_supports_local_loss(learner, averaging.method.rule.name)
-        vector, round, seats, selection = self._load_initial_state(learner, averaging, recipe)
+        vector, saved = self._load_initial_state(learner, averaging, recipe)
         averaging.store_private_tensors(vector)
         shared = averaging.shared  # other peers see only the shared layers, and the rest may differ
         if not include_frozen:  # the frozen weights now come from the checkpoint, if there is one
@@ -330,19 +329,20 @@ class LearnerSetup:
             data="" if getattr(learner, "plan", None) or recipe.privacy else learner.data,
             vector=vector,
             init=vector_digest(shared.extract(vector)),
-            round=round,
+            round=saved.metadata.round if saved else 0,
+            model_round=saved.model_metadata.round if saved and saved.model_metadata else None,
             effective_settings=effective_settings(settings),
             averaging=averaging,
             share_bytes=averaging.max_share_bytes,
             full_share_bytes=averaging.full_model_bytes,
             encoded=averaging.is_compressed,
             examples=sample_count,
-            seats=seats,
+            seats=saved.metadata.seats if saved else (),
             relayed=averaging.forwarded_neighbors,
             local_schema=self.model.local_schema if isinstance(self.model, HasSchema) else None,
             frozen=frozen,
             code=self._code_digests(recipe),
-            selection=selection,
+            selection=saved.selection if saved else None,
         ), learner
 
     def module_examples(self) -> Examples | None:
@@ -403,13 +403,8 @@ class LearnerSetup:
 
     def _load_initial_state(
         self, learner: Learner, averaging: PeerAverager, recipe: NetworkRecipe
-    ) -> tuple[Vector, int, tuple[Seat, ...], State | None]:
-        """Initialize the learner from a checkpoint, or keep its current weights.
-
-        Returns:
-            The initial parameter vector, the round to start at, the seats that took part in the previous round, and
-            the state of the selection of the best round.
-        """
+    ) -> tuple[Vector, CheckpointContents | None]:
+        """Initialize the learner from a checkpoint, if there is one, and return its parameters and that checkpoint."""
         if self.resumed is not None:
             checkpoint, generations = self.resumed
             if build_network_recipe(checkpoint.settings).resume_fingerprint != recipe.resume_fingerprint:
@@ -423,7 +418,7 @@ class LearnerSetup:
                 learner.restore(saved.learner)
             if saved.algorithm is not None:
                 averaging.restore(without_frozen(learner.layout, saved.algorithm.tensors), saved.vector)
-            return saved.vector, saved.metadata.round, saved.metadata.seats, saved.selection
+            return saved.vector, saved
         vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
         learner.parameters(vector)
-        return vector, 0, (), None
+        return vector, None

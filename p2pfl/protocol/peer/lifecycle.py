@@ -31,7 +31,7 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.newcomer import RunJoiner, observer_warning
+from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR, RunJoiner, observer_warning
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
@@ -228,7 +228,7 @@ class Lifecycle:
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
         self.attached.review = None
         if self.rounds is None:
-            self._round_factory.history.begin(rounds_done)
+            self._round_factory.history.begin(rounds_done if prepared.model_round is None else prepared.model_round)
         self.rounds, context = self._round_factory.create(prepared, running)
         for peer, reported_round in self._progress.reported_rounds:
             self.rounds.on_peer_round(peer, reported_round)
@@ -295,7 +295,7 @@ class Lifecycle:
     def _retry_join(self, now: float) -> list[Effect]:
         error = self._joiner.timeout_error(now)
         if error and not self.attached.delays_end():
-            return self.fail(error)
+            return self.leave("rounds") if self._is_rejoining and error == RUN_ENDED_ERROR else self.fail(error)
         since = self._table.me.since
         if since is None or any(round > since for round in self._members.reported_rounds()):
             return self._repeat_join(now)
@@ -460,7 +460,7 @@ class Lifecycle:
             return []
         if self._is_rejoining:
             return self.leave("rounds")
-        return self.fail("the run ended before this peer could join it. Start a new run on all peers.")
+        return self.fail(RUN_ENDED_ERROR)
 
     def after_round(self, effects: list[Effect], now: float) -> list[Effect]:
         """Broadcast this peer's progress after a round, and enter the "finished" state after the last round."""

@@ -24,6 +24,7 @@ FAST_RETRY_S = 1.0  # retry delay if no member is available, or if the member ma
 _LARGE_NETWORK_RETRY_S = 3.0  # a large network takes longer to drop an unresponsive member
 JOIN_TIMEOUT_S = 60.0  # time allowed without a connection to any member; equals the linger time of a finished peer
 _WAIT_WARNING_INTERVAL_S = 600.0  # interval between reminders that this peer is waiting for the others to catch up
+RUN_ENDED_ERROR = "the run ended before this peer could join it. Start a new run on all peers."
 
 
 class RunJoiner:
@@ -49,6 +50,7 @@ class RunJoiner:
         self._wait_warned_at: float | None = None
         self._connect_deadline: float | None = None  # deadline for finding out which members are reachable
         self._has_waited_for_links = False
+        self._have_members_finished = False  # at the last retry
         self.retry_at: float | None = None  # None while no request is pending
         self.contact: PeerId | None = None  # the member whose link the latest request needs
 
@@ -150,10 +152,14 @@ class RunJoiner:
         self.retry_at = None
 
     def timeout_error(self, now: float) -> str:
-        """Return an error message if no member has been reachable for a minute, otherwise an empty string.
+        """Return an error message if joining has become hopeless, otherwise an empty string.
 
-        Call this method at each retry. The minute starts at the first call that finds no reachable member.
+        Call this method at each retry. Joining is hopeless after a minute without a reachable member, or after a
+        request that only finished members could have answered.
         """
+        had_finished, self._have_members_finished = self._have_members_finished, self._members.have_all_finished()
+        if had_finished and self._have_members_finished:
+            return RUN_ENDED_ERROR
         if self._members.connected_members():
             self._isolated_since = None
         elif self._isolated_since is None:

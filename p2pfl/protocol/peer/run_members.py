@@ -58,6 +58,10 @@ class RunMembers:
         start = self._lobby.running.start if self._lobby.running else 0
         return [m.peer for m in established_members(self._messenger.connected_members(), self._table.me, start)]
 
+    def have_all_finished(self) -> bool:
+        """Return whether members are connected, and all of them have finished the run."""
+        return bool(members := self.connected_members()) and self._progress.all_done(members)
+
     def join_contacts(self, now: float, after_round: int) -> list[PeerId]:
         """Return the connected members that can answer a join request, excluding those that must rejoin themselves.
 

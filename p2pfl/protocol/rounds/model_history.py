@@ -34,8 +34,8 @@ class ModelHistory:
         self._first_incomplete_sum = inf
 
     def begin(self, round: int) -> None:
-        """Record the round of the peer's first model. The origin of a checkpoint's model is unknown."""
-        self.round, self._first_incomplete_sum = round, round or inf
+        """Record the round of the peer's first model. The senders of a checkpoint's model are unknown."""
+        self.round, self._first_incomplete_sum = round, 0 if round else inf
 
     def record(self, model: RoundModel, senders: tuple[PeerId, ...], *, is_complete_sum: bool | None) -> None:
         """Record a round's averaged model. `is_complete_sum` is None without secure aggregation."""

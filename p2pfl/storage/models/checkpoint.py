@@ -32,6 +32,7 @@ from p2pfl.storage.models.model_files import (
     encode_non_vector_names,
     load_frozen_parameters,
     model_buffers,
+    read_model_metadata,
     tensor_specs,
 )
 from p2pfl.storage.models.tensor_files import DTYPE_CODES, DTYPES, TensorFile, open_tensor_file, tensor_bytes
@@ -53,9 +54,7 @@ class CheckpointContents:
     vector: Vector  # the model at the start of the round
     learner: State | None = None  # None if the learner has no state that can be saved
     algorithm: State | None = None
-    model_metadata: ModelMetadata | None = (
-        None  # lets the checkpoint serve as a model file (written but never read back)
-    )
+    model_metadata: ModelMetadata | None = None  # lets the checkpoint serve as a model file
     selection: State | None = None  # the moving average and the best round of an unfinished run with `stop_after`
 
 
@@ -219,7 +218,8 @@ def _read_contents(path: Path, layout: ModelLayout) -> CheckpointContents:
             vector,
             _decode_state("learner", metadata, state_tensors),
             _decode_state("algorithm", metadata, state_tensors),
-            selection=_decode_state("selection", metadata, state_tensors),
+            read_model_metadata(path) if MODEL_METADATA_KEY in metadata else None,
+            _decode_state("selection", metadata, state_tensors),
         )
 
 

@@ -355,7 +355,8 @@ class SynchronousRound:
         effects: list[Effect] = [Emit(report)]
         if next_round > self.round + 1:
             effects.append(Emit(RoundsSkipped(peer=self._context.me, after=self.round, next=next_round)))
-        return [*effects, SaveCheckpoint(min(next_round, self._context.rules.rounds or next_round), model)]
+        rules = self._context.rules
+        return [*effects, SaveCheckpoint(rules.completed(next_round - 1), model, rules.completed(self.round))]
 
     def _build_report(self, current: RoundState, event: Mixed) -> RoundFinished:
         trained = current.trained

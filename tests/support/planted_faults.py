@@ -1,0 +1,76 @@
+"""Plants faults in the protocol, to show that the random scenarios find them.
+
+python -m tests.support.planted_faults    # print the first seed that finds each fault
+"""
+
+from itertools import pairwise
+from unittest.mock import patch
+
+from p2pfl.extensions.agreement.ending import Ending
+from p2pfl.extensions.agreement.notices import split_tags
+from p2pfl.extensions.agreement.protocol import Agreement
+from p2pfl.extensions.agreement.transfers import Transfers
+from p2pfl.extensions.agreement.voting import Voter
+from p2pfl.protocol.participant import AllowSnapshot, SnapshotAllowed
+from p2pfl.protocol.peer.run_starter import RunStarter
+from p2pfl.protocol.rounds.progress import PeerProgress
+from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
+from tests.support.scenarios import prepare_search, violation
+from tests.support.virtual_peer import payload_hash
+
+MAX_SEEDS = 1000
+
+
+def _wrap(owner, name, wrapper):
+    """Return a patch that calls `wrapper` with the original function and its arguments."""
+    original = getattr(owner, name)
+    return patch.object(owner, name, lambda *args, **kwargs: wrapper(original, *args, **kwargs))
+
+
+def _keep_own_model(final_model, agreement):
+    return None if agreement._components.table.me.since else final_model(agreement)
+
+
+def _drop_absent_voters(update, ending, now):
+    state = ending.voter.state
+    active = "".join(filter(ending._quorum.is_active, split_tags(state.voters)))
+    if active != state.voters and state.record is None:
+        ending.voter.state = state.followed_by(voters=active)
+    return update(ending, now)
+
+
+def _accept_without_weights(advance, voter, votes, wanted, leaders, has_weights, *rest):
+    return advance(voter, votes, wanted, leaders, lambda value: True, *rest)
+
+
+def _skip_gate(poll, transfers, model_for):
+    effects = poll(transfers, model_for)
+    for served, request in pairwise(effects):
+        if isinstance(request, AllowSnapshot):
+            digest = payload_hash(served.vector)
+            transfers.on_transfer(request.peer, SnapshotAllowed(request.token, request.peer, digest))
+    return [effect for effect in effects if not isinstance(effect, AllowSnapshot)] + poll(transfers, model_for)
+
+
+def _forget_snapshot_age(request, rounds, *args):
+    rounds._snapshots.model_round = None
+    return request(rounds, *args)
+
+
+PLANTED_FAULTS = {
+    "a late joiner keeps its own model": _wrap(Agreement, "final_model", _keep_own_model),
+    "a peer trains on without a majority": patch.object(Agreement, "review_round", lambda *_: ([], "continue")),
+    "different runs continue side by side": patch.object(RunStarter, "_meet_other_run", lambda *_: []),
+    "peers wait for one that has finished": patch.object(PeerProgress, "is_done_before", lambda *_: False),
+    "voters are removed without agreement": _wrap(Ending, "update", _drop_absent_voters),
+    "a voter accepts weights that it lacks": _wrap(Voter, "advance", _accept_without_weights),
+    "a final model bypasses the release gate": _wrap(Transfers, "poll", _skip_gate),
+    "a snapshot does not name its age": _wrap(SynchronousRound, "on_snapshot_request", _forget_snapshot_age),
+}
+
+if __name__ == "__main__":
+    prepare_search()
+    for name, fault in PLANTED_FAULTS.items():
+        with fault:
+            text = next(filter(None, map(violation, range(MAX_SEEDS))), "not found")
+        print(f"{name}: {text.splitlines()[0]}", flush=True)
