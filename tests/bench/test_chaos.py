@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch import nn
 from typer.testing import CliRunner
 
 from p2pfl.bench.chaos.guarantees import FaultRecord, GuaranteeChecker, ProcessRecord, ResourceSnapshot, find_leaks
 from p2pfl.bench.chaos.plan import FAULT_KINDS, Injection, plan_faults
+from p2pfl.bench.chaos.soak import read_common_models
 from p2pfl.bench.chaos.swarm import Swarm
 from p2pfl.cli import app
 from p2pfl.errors import UsageError
@@ -29,8 +31,10 @@ from p2pfl.events import (
     Warned,
 )
 from p2pfl.live.processes.pool import BaselineJob, PeerProcessPool, PeerSpec
+from p2pfl.storage.models.model_files import ModelMetadata
 from p2pfl.trust.network_key import NetworkKey
 from tests.support.messages import mentions
+from tests.support.saved_models import write_model
 
 LOOPBACK_FAULTS = [name for name, kind in FAULT_KINDS.items() if not kind.needs_hosts]
 
@@ -317,6 +321,30 @@ def test_accuracy_averages_last_rounds_of_all_peers() -> None:
         checker.handle_event(process, round_finished(round, test_accuracy=accuracy), round)
     checker.handle_event(other, round_finished(0, test_accuracy=0.6), 0.0)
     assert checker.accuracy == pytest.approx(0.7)
+
+
+@pytest.mark.parametrize(
+    ("common", "facts"),
+    [
+        ({"ann": 1.0, "ben": 1.0, "cem": 1.0}, ()),
+        ({"ann": 1.0, "ben": 1.0, "cem": 1.0000001}, ("ben", "cem", "differ")),
+        ({"ann": 1.0}, ("1 of 4",)),
+        ({}, ("0 of 4",)),
+    ],
+)
+def test_common_model_needs_two_or_more_identical_files(
+    tmp_path: Path, common: dict[str, float], facts: tuple[str, ...]
+) -> None:
+    claim = ModelMetadata(common_model="model 3fa9c2, the same at 3 of 4 members")
+    for name, weight in {**common, "dora": 2.0}.items():
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.constant_(model.weight, weight)
+        file = tmp_path / name / "models" / f"{name}.safetensors"
+        write_model(file, model, claim if name in common else ModelMetadata())
+    checker, _ = make_checker(4)
+    checker.check_common_model(read_common_models(tmp_path), 60.0)
+    assert checker.violations == ({"the common model is identical": 1} if facts else {})
+    assert all(mentions(message, *facts) for message in checker.violation_messages)
 
 
 def make_snapshots(

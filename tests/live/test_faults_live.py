@@ -211,6 +211,7 @@ def run_checked_soak(soak: SoakConfig, folder: Path) -> dict[str, Any]:
     report = run_soak_test(soak, folder, lines.append)
     assert report["told"] == [], "\n".join([*report["told"], *lines])
     assert report["held"]
+    assert report["common_model_files"] == soak.peers
     assert report["rows_summed"] == report["rounds_of_all"] > 20 * soak.peers
     assert report["accuracy"] > 0.8
     for row in report["faults"]:

@@ -8,11 +8,13 @@ The guarantees correspond to fault 48 in the fault table of tests/README.md:
 - A healthy peer never stalls for longer than the maximum wait of a round.
 - Only unreachable peers are declared dead, and no process exits unexpectedly.
 - Memory use and the numbers of tasks and file descriptors do not grow.
+- Peers that report the common model have saved identical weights.
 """
 
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from statistics import median
 
 from p2pfl.bench.chaos.plan import FAULT_KINDS, Injection
@@ -64,6 +66,7 @@ _DESCRIPTIONS = {
     "strangers are refused, and learn nothing": "unauthorized clients must receive no information",
     "each fault is counted": "every injected fault must have an observable effect",
     "the model is as good as without faults": "test accuracy must match that of a run without faults",
+    "the common model is identical": "peers that report the common model must have saved identical weights",
 }
 
 
@@ -380,6 +383,19 @@ class GuaranteeChecker:
                     self.record_violation(
                         "memory, tasks and descriptors are flat", f"{self._process_label(process)}: {text}", at_s
                     )
+
+    def check_common_model(self, weights: Mapping[str, Mapping[str, bytes]], at_s: float) -> None:
+        """Record a violation unless two or more peers have saved the common model, and their tensors are identical.
+
+        Args:
+            weights: The saved tensors of each peer that reports the common model.
+        """
+        if len(weights) < 2:
+            text = f"there is nothing to compare, because {len(weights)} of {len(self.names)} peers saved that model"
+            self.record_violation("the common model is identical", text, at_s)
+        for first, second in pairwise(weights):
+            if weights[first] != weights[second]:
+                self.record_violation("the common model is identical", f"{first} and {second} differ", at_s)
 
     @property
     def accuracy(self) -> float | None:

@@ -67,7 +67,7 @@ FAULT_KINDS: Mapping[str, FaultKind] = {
     ),
     "split": FaultKind(
         "5",
-        "both halves of the network continue training and merge again",
+        "a half without a majority pauses, and both halves merge again",
         (8.0, 20.0),
         True,
         needs_hosts=True,

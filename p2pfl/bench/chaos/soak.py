@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from safetensors.numpy import load_file
 
 from p2pfl.bench.chaos.guarantees import FaultRecord, GuaranteeChecker
 from p2pfl.bench.chaos.hosts import Host, namespace_blocker, virtual_lan
@@ -20,11 +21,14 @@ from p2pfl.bench.chaos.swarm import Swarm
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.live.processes.pool import PeerProcessPool
 from p2pfl.printable import without_period
+from p2pfl.storage.models.model_files import read_model_metadata
+from p2pfl.storage.run_layout import MODEL_SUFFIX, MODELS_DIR
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from p2pfl.trust.network_key import NetworkKey
 from p2pfl.types import Setting
 
 _START_TIMEOUT_S = 60.0  # time allowed for all peers to finish their first round
+_END_TIMEOUT_S = 30.0  # time allowed for all peers to agree on the common model and exit
 _SETTLE_S = (6.0, 25.0)  # minimum and maximum wait after the last fault for membership to converge
 _TICK_S = 0.05
 _MAX_ACCURACY_DROP = 0.02
@@ -90,6 +94,9 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
             f"injecting {', '.join(host_faults)} requires a separate emulated host for each peer. Add --hosts."
         )
     planned = plan_faults(config.seed, config.peers, config.seconds, kinds)
+    # Only the opener can end the run, so it must keep its identity. It suffers every other kind of fault.
+    opener = min(range(config.peers), key=[f.targets[0] for f in planned if f.kind == "replace"].count)
+    planned = tuple(fault for fault in planned if (fault.kind, fault.targets) != ("replace", (opener,)))
     names = [f"peer-{position + 1}" for position in range(config.peers)]
     checker = GuaranteeChecker(names, config.slack * (_MAX_WAIT_S + 1.0), config.slack * 10.0)
     key = NetworkKey(f"chaos-{os.getpid()}", os.urandom(32))
@@ -100,7 +107,8 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
         stack.callback(files.close)
         hosts: Sequence[Host] = stack.enter_context(virtual_lan(config.peers)) if config.hosts else ()
         processes = stack.enter_context(PeerProcessPool())
-        swarm = Swarm(processes, checker, key, soak_settings(config.peers, config.seed), folder, hosts, files)
+        settings = soak_settings(config.peers, config.seed) | {"common_model": True}
+        swarm = Swarm(processes, checker, key, settings, folder, hosts, files, opener)
         for position in range(config.peers):
             swarm.launch(position)
         _wait_for_first_round(swarm, config.slack)
@@ -123,21 +131,40 @@ def run_soak_test(config: SoakConfig, folder: Path, on_progress: Callable[[str],
         _wait_for_recovery(swarm, config.slack)
         checker.run_final_checks(swarm.now_s)
         rounds = min(swarm.checker.current_process(position).round for position in range(config.peers)) + 1
+        swarm.give_order("end")
+        _wait_for_exits(swarm, _END_TIMEOUT_S * config.slack)
         processes.stop()
-        deadline = time.monotonic() + 15.0
         for position in range(config.peers):
             checker.current_process(position).is_exit_expected = True
-        while swarm.running_positions and time.monotonic() < deadline:
-            swarm.poll_events(_TICK_S)
+        _wait_for_exits(swarm, 15.0)
+    weights = read_common_models(folder)
+    checker.check_common_model(weights, swarm.now_s)
     reference = _baseline_accuracy(config, min(rounds, _MAX_BASELINE_ROUNDS), on_progress) if config.reference else None
     report = _build_report(config, checker, reference, rounds, time.monotonic() - start_time)
+    report["common_model_files"] = len(weights)
     (folder / "chaos.json").write_bytes(msgspec.json.format(msgspec.json.encode(report)))
     return report
 
 
+def read_common_models(folder: Path) -> dict[str, dict[str, bytes]]:
+    """Return the tensors of each model file that claims to be the common model, by the name of its peer's folder."""
+    return {
+        path.parents[1].name: {name: tensor.tobytes() for name, tensor in load_file(path).items()}
+        for path in sorted(folder.glob(f"*/{MODELS_DIR}/*{MODEL_SUFFIX}"))
+        if read_model_metadata(path).common_model
+    }
+
+
+def _wait_for_exits(swarm: Swarm, seconds: float) -> None:
+    deadline_s = swarm.now_s + seconds
+    while swarm.running_positions and swarm.now_s < deadline_s:
+        swarm.poll_events(_TICK_S)
+
+
 def _wait_for_first_round(swarm: Swarm, slack: float) -> None:
-    """Wait until every peer has finished a round, or raise `P2pflError` on a violation or timeout."""
+    """Start the run and wait until every peer has finished a round. Raise `P2pflError` on a violation or timeout."""
     while not all(swarm.checker.current_process(position).rounds for position in range(len(swarm.checker.names))):
+        swarm.give_order("start")
         _poll_peers(swarm)
         if swarm.checker.violation_messages:
             raise P2pflError(

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 from p2pfl.bench.chaos.descriptors import count_descriptors
 from p2pfl.bench.chaos.guarantees import GuaranteeChecker, ProcessRecord, ResourceSnapshot
@@ -37,6 +38,7 @@ class Swarm:
         folder: Path | None,
         hosts: Sequence[Host] = (),
         sink: Sink | None = None,
+        opener: int | None = None,
     ) -> None:
         """Create the swarm without starting any process.
 
@@ -44,6 +46,7 @@ class Swarm:
             folder: Parent of the peers' output folders. If None, the peers write no files.
             hosts: Emulated host of each peer. If empty, all peers use the loopback interface.
             sink: Callback that receives the events of all peers.
+            opener: Position of the peer that holds the run, if any.
         """
         self.processes = processes
         self.checker = checker
@@ -51,6 +54,7 @@ class Swarm:
         self.hosts = tuple(hosts)
         self._settings = dict(settings)
         self._folder = folder
+        self._opener = opener
         self._sink = sink or (lambda event: None)
         self._start_time = time.monotonic()
         self._records: dict[int, ProcessRecord] = {}  # process records by task ID
@@ -95,6 +99,7 @@ class Swarm:
             own_model=PACED_MODEL,
             out=str(folder) if folder is not None else None,
             resume=folder is not None and any(folder.glob("checkpoints/*")),
+            hold=position == self._opener,
             namespace=self.hosts[host].namespace if self.hosts else None,
             interface="eth0" if self.hosts else "127.0.0.1",
         )
@@ -142,6 +147,11 @@ class Swarm:
         """Ask a peer to leave the network and shut down cleanly."""
         self.checker.current_process(position).is_exit_expected = True
         self.processes.send_command(self._task_ids[position], "stop")
+
+    def give_order(self, order: Literal["start", "end"]) -> None:
+        """Make the opener start or end the run. The order is lost if that peer has not opened the run yet."""
+        assert self._opener is not None
+        self.processes.send_command(self._task_ids[self._opener], order)
 
     def call(self, position: int, function: str) -> None:
         """Make a peer's process call a function, which is specified as `package.module:function`."""

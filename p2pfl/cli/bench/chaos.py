@@ -47,6 +47,8 @@ def command(
 ) -> None:
     """Train real peers on this machine while killing, pausing and disconnecting them and sending them invalid data.
 
+    The run ends with a common model, and the saved files must have identical weights.
+
     Exits with status 1 if a fault tolerance guarantee is violated.
     """
     from p2pfl.bench.chaos.soak import SoakConfig, run_soak_test
@@ -101,6 +103,7 @@ def _print_report(console: Console, report: dict[str, Any], folder: Path) -> Non
         f", compared with {format_percent(baseline_accuracy)} without faults" if baseline_accuracy is not None else ""
     )
     console.print(Text(f"Test accuracy {format_percent(report['accuracy'])}{baseline_text}."))
+    console.print(Text(f"{report['common_model_files']} of {report['peers']} peers saved the common model."))
     for line in report["told"]:
         console.print(Text(f"violated: {line}", style="red"))
     console.print(

@@ -110,6 +110,8 @@ def run_peers(connection: Connection, encoded: bytes) -> None:
         peer = peers[index]
         actions: dict[str, Callable[[], None]] = {
             "stop": peer.stop,
+            "start": lambda: peer.start_run() if peer.run_status.is_opener else None,
+            "end": lambda: peer.end_run() if peer.run_status.is_opener else None,
             "peer": lambda: peer.add_peer(words[1]),
             "pulse": lambda: pipe.send(index, PulseReply(len(asyncio.all_tasks(loop)))),
             "call": lambda: load_function(words[1])(),
@@ -143,6 +145,7 @@ def run_peers(connection: Connection, encoded: bytes) -> None:
             peers=spec.peers,
             out=spec.out,
             resume=spec.resume,
+            hold=spec.hold,
             sinks=(sink,),
             discovery=None if spec.mdns else no_discovery,
             facts=builder.facts,

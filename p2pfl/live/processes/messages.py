@@ -33,6 +33,7 @@ class PeerSpec(msgspec.Struct, frozen=True, kw_only=True):
     key: str | None = None  # network key as a token, or None for no encryption
     identity: str | None = None  # path of the identity file, or None for a temporary identity
     resume: bool = False  # whether to resume from the checkpoint in `out`
+    hold: bool = False  # whether the peer opens the run, which the commands "start" and "end" then control
     namespace: str | None = None  # network namespace that simulates a separate host (Linux, as root)
 
     def __repr__(self) -> str:

@@ -146,7 +146,10 @@ class PeerProcessPool:
         return bool(self._children)
 
     def send_command(self, task_id: int, *words: str) -> None:
-        """Send a command to a peer in a child process: "stop", "peer HOST:PORT", "pulse" or "call MODULE:FUNCTION"."""
+        """Send a command to a peer in a child process: "stop", "peer HOST:PORT", "pulse" or "call MODULE:FUNCTION".
+
+        The opener of a held run also accepts "start" and "end". Other peers ignore them.
+        """
         if task_id in self._children:
             group = self._children[task_id]
             group.child.send(" ".join((str(group.ids.index(task_id)), *words)).encode())
