@@ -33,12 +33,8 @@ def test_ring_saves_identical_weights(live):
         assert (
             peer.out[-1].strip() == metadata.common_model == f"model {outcome['hash'][:6]}, the same at 4 of 4 members"
         )
-    assert (
-        live.command(
-            "export", "export", str(live.folder / "n3"), "--card-only", "--out", str(live.folder / "n3.onnx")
-        ).wait_for_exit()
-        == 0
-    )
+    export = live.command("card", "export", str(live.folder / "n3"), "--card-only", "--out", f"{live.folder}/n3.onnx")
+    assert export.wait_for_exit() == 0, export.output_tail()
     assert metadata.common_model in (live.folder / "n3.card.md").read_text()
 
 

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import signal
 import subprocess
 import tarfile
 from pathlib import Path
@@ -11,11 +12,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from p2pfl.protocol.peer.lifecycle import LINGER_S
 from tests.support.frozen_models import FROZEN, TRAINED, digits
 from tests.support.live import Live, LiveProcess
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = {"0.1.0": "1c47bfa", "format 2": "5a42f74"}  # never remove a published release
+RELEASES = {"0.1.0": "1c47bfa", "format 2": "5a42f74", "0.2.0": "2f6c221"}  # never remove a published release
+BEFORE_0_2 = ("0.1.0", "format 2")
 
 
 @pytest.fixture(scope="module", params=["0.1.0"])
@@ -34,7 +37,7 @@ def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @pytest.mark.fault(58)
 @pytest.mark.parametrize("first", ["earlier", "current"])
-@pytest.mark.parametrize("earlier", RELEASES, indirect=True)
+@pytest.mark.parametrize("earlier", BEFORE_0_2, indirect=True)
 def test_earlier_and_current_release_train_all_rounds_together(live: Live, earlier: Path, first: str) -> None:
     """Both orders are tested because the peer with the lowest seat starts the run and determines the recipe."""
     packages = (earlier, None) if first == "earlier" else (None, earlier)
@@ -73,7 +76,7 @@ def test_frozen_parameters_are_sent_to_earlier_release(live: Live, earlier: Path
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("first", ["earlier", "current"])
-@pytest.mark.parametrize("earlier", RELEASES, indirect=True)
+@pytest.mark.parametrize("earlier", BEFORE_0_2, indirect=True)
 def test_initial_weights_are_used_unless_earlier_release_starts_run(live: Live, earlier: Path, first: str) -> None:
     state = {name: torch.full_like(tensor, 0.01) for name, tensor in digits().state_dict().items()}
     torch.save(state, live.folder / "weights.pt")
@@ -101,6 +104,40 @@ def test_run_omitting_frozen_parameters_excludes_earlier_release(live: Live, ear
     live.wait_until(
         "the current peers report the earlier release",
         lambda: all(peer.logged("late cannot join", "release 0.1.0") for peer in peers),
+    )
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("role", ["starts the run", "joins late"])
+@pytest.mark.parametrize("earlier", ["0.2.0"], indirect=True)
+def test_earlier_release_trains_in_auto_run_without_vote(live: Live, earlier: Path, role: str) -> None:
+    is_late = role == "joins late"
+    flags = ("--data", str(ROOT / "examples/own_model/diabetes.csv"), "--target", "progression", "--model", "auto")
+    flags += ("--stop-after", "40" if is_late else "5", "--alone", "no", "--min-peers", "2" if is_late else "3")
+    old = live.start("old", *flags, "--part", "1/3", package=earlier)
+    if is_late:  # suspended only now, so that its imports do not outlast the run
+        live.wait_until("the earlier release is waiting", lambda: old.output_contains("waiting"))
+        old.signal(signal.SIGSTOP)
+    peers = [live.start(name, *flags, "--part", f"{part}/3") for part, name in enumerate("ab", 2)]
+    live.wait_until("the run has started", lambda: peers[0].output_contains("round 3/"))
+    old.signal(signal.SIGCONT)
+    live.wait_until("a peer has exited", lambda: any(peer.ended for peer in (old, *peers)))
+    for peer in (old, *peers):
+        assert peer.wait_for_exit(LINGER_S / 3) == 0, peer.output_tail()
+    rows = {}
+    for name in ("old", "a", "b"):
+        with (live.folder / name / "metrics.csv").open(encoding="utf-8") as file:
+            rows[name] = list(csv.DictReader(file))
+    assert (rows["old"][0]["round"] != rows["a"][0]["round"]) == is_late
+    assert any(row["neighbors"] == "2" for row in rows["old"])
+    for name in "ab":
+        folder = live.folder / name
+        outcome = json.loads((folder / "summary.json").read_text(encoding="utf-8"))["common_model"]
+        assert sorted(signature["name"] for signature in outcome["signatures"]) == ["a", "b"]
+        last_round_at = (folder / "metrics.csv").stat().st_mtime
+        assert (folder / "summary.json").stat().st_mtime - last_round_at < LINGER_S / 3
+    torch.testing.assert_close(
+        *(load_file(live.folder / n / "models" / f"{n}.safetensors") for n in "ab"), rtol=0, atol=0
     )
 
 
