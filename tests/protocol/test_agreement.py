@@ -1,10 +1,13 @@
 """Tests how runs end, with and without a common model, on the virtual network."""
 
+import msgspec
 import pytest
 import torch
 
 from p2pfl.events import RoundFinished, Told, Warned
-from p2pfl.extensions.agreement.notices import split_tags, tag_of
+from p2pfl.extensions.agreement.notices import STATE_TOPIC, Record, State, Status, decode, join_tags, split_tags, tag_of
+from p2pfl.extensions.agreement.proposals import propose_result
+from p2pfl.extensions.agreement.protocol import _recipe_digest
 from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.trust.identity import is_valid_signature
 from tests.support.invariants import outcome
@@ -196,3 +199,112 @@ def test_run_without_the_setting_reports_whether_the_models_differ(peers, is_sam
         assert not result["required"]
         assert (result["same_at"] == peers) == is_same
         assert mentions(result["text"], "--common-model") != is_same
+
+
+def test_each_side_of_a_split_run_without_the_setting_reports_the_other():
+    net = network(3, topology="complete", rounds=15)
+    net.run_to_round(2)
+    net.links.partition(net[0])
+    net.run()
+    assert [(outcome(node)["same_at"], outcome(node)["members"]) for node in net.nodes] == [(1, 3), (2, 3), (2, 3)]
+    assert all(mentions(outcome(node)["text"], "--common-model") for node in net.nodes)
+
+
+def test_resumed_minority_waits_for_a_majority():
+    net = VirtualNetwork(min_peers=2, common_model=True)
+    for index in range(3):
+        net.add(index, at=30 * (index == 2), start_round=2, resumed_voters=5)
+    net.run(until=29)
+    assert not any(node.trains for node in net.nodes)
+    net.run()
+    common_weights(net.nodes)
+
+
+@pytest.mark.parametrize("withholding", [1, 3])
+def test_no_model_goes_to_a_peer_that_it_is_withheld_from(withholding):
+    net = network(4, topology="complete", common_model=True)
+    senders = []
+    net.download_filters.append(lambda owner, node, offer, body: (node is net[3] and senders.append(owner)) or body)
+    for node in net.nodes[:withholding]:
+        node.withheld = frozenset([net[3].peer])
+    net.run(until=30)
+    common_weights(net.nodes[:3])
+    assert not any(owner.withheld for owner in senders)
+    assert net[3].done
+    assert outcome(net[3])["agreed"] == (withholding == 1)
+
+
+def test_secure_result_is_not_from_a_round_with_a_partial_sum():
+    """The complete sum minus the partial sum would be the model whose share was lost."""
+    net = network(5, topology="complete", secure=True, recover=True, common_model=True)
+    lost = (net[1].peer, net[0].peer, 4, "share")
+    net.download_filters.append(
+        lambda a, b, offer, body: "gone" if (a.peer, b.peer, offer.round, offer.kind) == lost else body
+    )
+    net.run()
+    assert len(net[0].sums[4].parts) == 3
+    torch.testing.assert_close(common_weights(net.nodes), net[0].saves[4])
+
+
+def test_secure_result_is_from_the_best_round_although_earlier_sums_failed():
+    net = VirtualNetwork(min_peers=4, topology="complete", rounds=8, stop_after=99, secure=True, common_model=True)
+    for index in range(4):
+        net.add(index, validation_loss=lambda round: abs(round - 4) + 1)
+    net.download_filters.append(lambda owner, node, offer, body: "gone" if offer.masked and offer.round == 1 else body)
+    net.run()
+    torch.testing.assert_close(common_weights(net.nodes), net[0].saves[5])
+
+
+def delay_final_models(net, seconds):
+    fetch = net._fetch
+    net._fetch = lambda *args: net.at(net.now + seconds * ("extension" in args[2].token), lambda: fetch(*args))
+
+
+def test_slow_downloads_outlast_the_wait_for_a_quorum_and_the_usual_stay():
+    net = VirtualNetwork(min_peers=2, rounds=6, stop_after=99, common_model=True)
+    net.quorum_wait_s = 0
+    for index in range(3):
+        net.add(index, at=2.5 * (index == 2), validation_loss=lambda round: round + 1)
+    delay_final_models(net, 70)
+    net.run()
+    common_weights(net.nodes)
+
+
+def test_member_that_stays_serves_a_peer_that_returns_after_the_end():
+    net = network(3, topology="complete", common_model=True)
+    net[0].control.delays_leaving = lambda: True
+    net.run_to_round(2)
+    net.kill(net[2])
+    returned = net.add(2, at=30, start_round=2, init=net[2].saves[2].tolist())
+    net.run(until=60)
+    common_weights([net[1], returned])
+
+
+def test_robust_peers_with_distant_models_stop_with_the_reason():
+    net = VirtualNetwork(min_peers=3, topology="complete", robust=True, common_model=True)
+    for index in range(3):
+        net.add(index).stopping.final_model = lambda index=index: RoundModel(torch.eye(3)[index], 5)
+    net.run(until=60)
+    assert all(node.done and mentions(outcome(node)["text"], "near") for node in net.nodes)
+
+
+def test_model_of_the_majority_beats_one_that_claims_more_contributors():
+    honest, forged = (Status("r", "closed", Record("r", 5, "a" * 12 * n, bytes([n]))) for n in (1, 2))
+    state = State("r", "", 3, "", closers="a")
+    assert propose_result(state, {"a": honest, "b": honest, "c": forged}, may_average=True).record.hash == b"\1"
+
+
+@pytest.mark.parametrize("settings", [{}, {"secure": True, "common_model": True}])
+def test_forged_state_starts_no_closing_rounds_in_a_plain_or_secure_run(settings):
+    net = network(4, topology="complete", **settings)
+    net.run_to_round(2)
+    components, tags = net[0].core._components, join_tags(tag_of(node.peer) for node in net.nodes)
+    forged = State("x", _recipe_digest(components.lobby.running), 9, tags, 1, closers=tags)
+    components.notices.post(STATE_TOPIC, msgspec.msgpack.encode(forged))
+    net.run(until=20)
+    assert not [token for node in net.nodes for token in node.bodies if "extension" in token]
+    assert settings or all(node.done.round == 5 for node in net.nodes)
+
+
+def test_contributors_that_are_no_tags_are_rejected():
+    assert decode(msgspec.msgpack.encode(Record("r", 5, "\U00010000" * 12, b"")), Record) is None

@@ -54,14 +54,14 @@ def _check_one_model(play: Play, agreed: list[VirtualPeer]) -> None:
     for node in agreed:
         results[outcome(node)["run"]].add((_weights_hash(node), outcome(node)["signed"]))
     assert all(len(each) == 1 for each in results.values()), "one run has two results"
-    assert len(results) <= 1 or play.scenario.second_site or play.affected, "one start has led to two runs"
+    assert len(results) <= 1 or play.scenario.second_site, "one start has led to two runs"
     assert len(play.after_meeting) <= 1, "two runs that have met continue side by side"
 
 
 def _check_majority_has_result(play: Play, members: list[VirtualPeer], agreed: list[VirtualPeer]) -> None:
     """All faults but the loss of a process are shorter than the wait for a quorum."""
     survivors = [node for node in members if node not in play.lost and not node.done.error and node.agreement.ending]
-    if not survivors or play.scenario.second_site or _may_lack_models(play, survivors):
+    if not survivors or play.scenario.second_site or play.scenario.withholding or _may_lack_models(play, survivors):
         return
     state = max((n.agreement.ending.voter.state for n in play.net.nodes if n.agreement.ending), key=lambda s: s.slot)
     voters = {tag_of(node.peer) for node in survivors} & {*split_tags(state.voters)}
@@ -94,11 +94,13 @@ def _check_waits(play: Play, members: list[VirtualPeer], agreed: list[VirtualPee
         if node in agreed or not (node.agreement.ending or node.done.error):
             changes = [time for time, event in node.events if isinstance(event, StateChanged | RoundFinished)]
             times = [max(time, play.quiet_from) for time in changes]
-            assert all(b - a < MAX_IDLE_S for a, b in pairwise(times)), f"{node.name} waits although no fault remains"
+            assert all(b - a < MAX_IDLE_S + 10 * play.scenario.download_s for a, b in pairwise(times)), (
+                f"{node.name} waits although no fault remains"
+            )
 
 
 def _check_report(play: Play, node: VirtualPeer) -> None:
-    report, final = outcome(node), node.core.final_model
+    report, final, last = outcome(node), node.core.final_model, play.scenario.settings["rounds"]
     if final is None or not final.round:
         return
     models, own_hash = play.averaged[final.round], _weights_hash(node)
@@ -107,14 +109,20 @@ def _check_report(play: Play, node: VirtualPeer) -> None:
     assert report.get("same_at", 1) <= len(same), "a member with other weights is counted"
     if not report.get("agreed"):
         assert bytes.fromhex(own_hash) in models, "the weights are from another round"
+        if "--common-model" not in report.get("text", "") and not report.get("required"):
+            ends = {
+                _weights_hash(n) for n in play.net.nodes[: play.scenario.peers] if n not in play.lost and n.rounds()
+            }
+            assert ends <= {own_hash} or play.scenario.second_site, "the last line hides that the models differ"
         return
     assert report["round"] == final.round, "the summary and the file name different rounds"
+    partial = (min(e.round + 1, last) for e in node.find_events(RoundFinished) if 0 < e.missing < e.neighbors)
+    assert not (play.scenario.settings.get("secure") and final.round in partial), "the result reveals one model"
     values = torch.stack([*models.values()])
     is_average = (values.amin(0) - 1e-4 <= final.vector) & (final.vector <= values.amax(0) + 1e-4)
     assert is_average.all(), "the result is no average of that round's models"
-    last = play.scenario.settings["rounds"]
     trained = {tag_of(n.peer) for n in play.net.nodes if final.round in (min(round + 1, last) for round in n.trains)}
     contributors = {*split_tags(node.agreement.ending.voter.state.record.contributors)}
     assert contributors <= trained, "a contributor did not train in that round"
-    if not (play.quiet_from or play.scenario.is_held):
+    if not (play.quiet_from or play.scenario.is_held or play.scenario.withholding):
         assert report["same_at"] == report["members"] == play.scenario.peers, "a member is not counted"

@@ -16,10 +16,12 @@ import torch
 
 from p2pfl.events import Finished, Started, StateChanged, Told, Warned
 from p2pfl.extensions.agreement.notices import split_tags
+from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN
 from p2pfl.protocol.membership import notices
+from p2pfl.protocol.messages import ModelOffer
 from p2pfl.protocol.participant import Mixed
 from tests.support import invariants
-from tests.support.virtual import VirtualNetwork
+from tests.support.virtual import VirtualNetwork, identity
 from tests.support.virtual_gates import release_gates
 from tests.support.virtual_peer import VirtualPeer, payload_hash
 
@@ -41,6 +43,8 @@ class Scenario:
     faults: list = field(default_factory=list)  # (trigger, delay, kind, peer indices, duration)
     leader_fault: tuple[float, str, float] | None = None  # (delay, kind, duration), for the first to propose a result
     rollback: tuple[int, int] | None = None  # the peer and the round whose training is repeated three times
+    withholding: list[int] | None = None  # a peer, and the one that it may send no model to
+    download_s: float = 0.0  # the time that a final model takes to arrive
     second_site: int = 0  # the number of peers that start a run of their own
     has_tables: bool = False  # whether each run agrees on the scales of its own members' data
 
@@ -73,6 +77,10 @@ def draw(seed: int) -> Scenario:
         scenario.train_s, settings["min_peers"], settings["rounds"] = 2.0, 2, 20
     if rng.random() < 0.3 and "common_model" in settings:
         scenario.leader_fault = rng.uniform(0, 0.05), rng.choice([*FAULTS[:5], "partition"]), rng.choice([4, 25])
+    if rng.random() < 0.4 and scenario.is_private and "secure" not in settings:
+        scenario.withholding = rng.sample(range(peers), 2)
+    if rng.random() < 0.1:
+        scenario.download_s = rng.choice([0.5, 5.0])
     return scenario
 
 
@@ -104,6 +112,7 @@ class Play:
         self.after_meeting: set[str] = set()
         self._current = {index: self._add(index) for index in range(scenario.peers)}
         self._feed, self.net.feed = self.net.feed, self._observe
+        self._fetch, self.net._fetch = self.net._fetch, self._download
 
     def _add(self, index: int, **attributes) -> VirtualPeer:
         scenario, noise = self.scenario, random.Random(f"{self.scenario.seed} {index}")
@@ -119,6 +128,9 @@ class Play:
             weights=[1.0, 2.0, 3.0] if scenario.has_initial_weights and index == 1 and not attributes else None,
             ages=(20.0 + index, 40.0, 60.0) if scenario.has_tables else (),
             wait_s=60,
+            withheld=frozenset(
+                identity(receiver).peer for sender, receiver in filter(None, [scenario.withholding]) if sender == index
+            ),
             **attributes,
         )
 
@@ -135,6 +147,11 @@ class Play:
         if self._leader_fault and proposal and proposal.record:
             (delay, kind, duration), self._leader_fault = self._leader_fault, None
             self._add_fault(delay, kind, [int(node.name[1:])], duration)
+
+    def _download(self, node: VirtualPeer, sender: str, offer: ModelOffer) -> None:
+        assert node.peer not in self.net.find_node(sender).withheld, "a withheld model is offered"
+        delay = self.scenario.download_s * offer.token.startswith(EXTENSION_TOKEN)
+        self.net.at(self.net.now + delay, lambda: self._fetch(node, sender, offer))
 
     def run(self) -> None:
         """Play the scenario, and check all invariants."""
@@ -208,7 +225,8 @@ class Play:
         old = self._current[index]
         round, vector = max(old.saves.items(), default=(old.start_round, old.init))
         checkpoint = {"start_round": round, "init": vector.tolist(), "model_round": old.model_round} if round else {}
-        self._current[index] = self._add(index, **checkpoint)
+        voters = len(split_tags(old.agreement.ending.voter.state.voters)) if round and old.agreement.ending else 0
+        self._current[index] = self._add(index, resumed_voters=voters, **checkpoint)
 
     def history(self) -> str:
         """Return the faults, and each peer's changes of state and messages."""

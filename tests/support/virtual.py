@@ -137,6 +137,7 @@ class VirtualNetwork:
         admissions: Iterable[AdmissionRecord] | None = None,
         code: tuple[str, ...] = (),
         control: Mapping[str, int] | None = None,
+        resumed_voters: int = 0,
         **attributes: object,
     ) -> VirtualPeer:
         """Add a peer that starts at virtual time `at`, and return it.
@@ -190,7 +191,9 @@ class VirtualNetwork:
             votes[saved.state.run] = saved
             return True
 
-        agreement = AgreementConfig(SharedWeights(payload_hash), common_model, self.quorum_wait_s, votes, save_vote)
+        agreement = AgreementConfig(
+            SharedWeights(payload_hash), common_model, self.quorum_wait_s, votes, save_vote, resumed_voters
+        )
         initial_vector = torch.tensor(init or [0.0, 0.0, 0.0])
         target_vector = torch.tensor(target or [float(index + 1), float(index % 2), 1.0])
         node = VirtualPeer(

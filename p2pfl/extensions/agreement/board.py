@@ -17,6 +17,7 @@ from p2pfl.extensions.agreement.notices import (
     decode,
     tag_of,
 )
+from p2pfl.protocol.membership.notices import MAX_NOTICE_BYTES
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.types import PeerId
@@ -56,7 +57,7 @@ class Board:
         return {tag: self.statuses[tag] for tag in tags if tag in self.statuses}
 
     def post(self, topic: str, body: bytes) -> None:
-        if self._posted.get(topic) != body:
+        if self._posted.get(topic) != body and len(body) <= MAX_NOTICE_BYTES:  # only a forged state is longer
             self._posted[topic], self._has_news = body, True
             self._components.notices.post(topic, body)
 

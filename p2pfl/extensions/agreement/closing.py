@@ -65,7 +65,7 @@ class ClosingRounds:
         names = {tag: self._name(round, tag) for tag in self._mixing[round]}
         is_waiting = False
         for tag, name in names.items():
-            if name not in transfers.received and tag in senders:
+            if name not in transfers.received and tag in senders and senders[tag] not in transfers.withholding:
                 transfers.request(name, [senders[tag]], now)
                 wait_s = _OFFER_WAIT_S if is_linked(senders[tag]) else _LINK_WAIT_S
                 is_waiting |= transfers.is_downloading(name) or now < self._started_at + wait_s

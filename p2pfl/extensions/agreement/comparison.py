@@ -19,7 +19,7 @@ class Comparison:
     """The exchange of the hashes of the final models.
 
     Attributes:
-        members: The members of the last round.
+        members: The members of the last round, and those that have failed. They may have gone on without this peer.
         is_over: Whether the peer has nothing more to wait for.
         deadline: The time at which it stops waiting.
     """
@@ -28,6 +28,7 @@ class Comparison:
         self._components, self._context, self._board = components, context, board
         self._models = FinalModels(context, weights)
         self.members = {tag_of(peer) for peer in context.view(components.lifecycle.round - 1).positions}
+        self.members |= {tag_of(m.peer) for m in components.table if m.state == "dead" and m.since is not None}
         self.is_over, self.deadline = False, inf
 
     @property

@@ -14,10 +14,21 @@ import msgspec
 from p2pfl.extensions.agreement.board import Board
 from p2pfl.extensions.agreement.closing import ClosingRounds
 from p2pfl.extensions.agreement.final_models import FinalModels
-from p2pfl.extensions.agreement.notices import STATUS_TOPIC, Phase, Record, State, Status, Tag, split_tags, tag_of
+from p2pfl.extensions.agreement.notices import (
+    MAX_LISTED,
+    STATUS_TOPIC,
+    Phase,
+    Record,
+    State,
+    Status,
+    Tag,
+    split_tags,
+    tag_of,
+)
 from p2pfl.extensions.agreement.proposals import (
     has_majority_finished,
     is_anyone_busy,
+    is_refused,
     propose_result,
     propose_voters,
     reveals_one_model,
@@ -72,12 +83,14 @@ class Ending:
     ) -> None:
         self._components, self._lifecycle, self._rules = components, components.lifecycle, context.rules
         self._board, self._quorum, self._weights, self._limit_s = board, quorum, weights, limit_s
-        self._me = tag_of(context.me)
+        self._me, self._history = tag_of(context.me), context.history
         self._models = FinalModels(context, weights)
         self._closing: ClosingRounds | None = None
         self._is_offering_average = self._is_satisfied = False
         self._released: set[bytes] = set()  # hashes of the models that have been proposed as the result
-        self._idle, self._overdue, self._stalled, self._unlinked, self._signed = (_Timer() for _ in range(5))
+        self._idle, self._overdue, self._stalled, self._unlinked, self._signed, self._unserved = (
+            _Timer() for _ in range(6)
+        )
         self.voter = voter
         self.transfers = Transfers(components, context)
         self.signatures: dict[PeerId, bytes] = {}
@@ -110,7 +123,11 @@ class Ending:
             self._collect_signatures(state.record, others, now)
         self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._status()))
         self._give_up_if_due(statuses, now)
-        return effects + self.transfers.poll(self._model_for)
+        return effects + self.serve()
+
+    def serve(self) -> list[Effect]:
+        """Answer the requests for models. A peer that stays after `is_over` keeps doing so."""
+        return self.transfers.poll(self._model_for)
 
     def _status(self) -> Status:
         models, run = self._models, self.voter.state.run
@@ -118,9 +135,13 @@ class Ending:
         phase = _PHASES.get(
             self._lifecycle.state, "closed" if is_closed else "finished" if models.is_ready else "training"
         )
-        holds = tuple(sorted(self._released & models.by_hash.keys()))[-16:]
+        holds, refuses = (
+            tuple(sorted(hashes))[:MAX_LISTED] for hashes in (self._released & models.by_hash.keys(), models.refused)
+        )
+        sums = self._history.partial_sums
+        partial_sums = (*sums[:1], *sums[1:][1 - MAX_LISTED :])
         signature = self.signatures.get(self._components.table.me.peer, b"")
-        return Status(run, phase, models.record(run), holds, signature, self._is_satisfied)
+        return Status(run, phase, models.record(run), holds, refuses, partial_sums, signature, self._is_satisfied)
 
     def _finish_if_due(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Stop training once the end is agreed. Stop joining once no member trains, and so none admits a peer."""
@@ -133,7 +154,7 @@ class Ending:
 
     def _close(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         state, own = self.voter.state, self._models.own
-        if self._me not in split_tags(state.closers) or own is None or not self._models.is_ready:
+        if self._me not in split_tags(state.closers) or own is None or not self._models.is_ready or self._rules.secure:
             return []
         closing = self._closing or ClosingRounds(state, self._me, own, self._weights, is_robust=self._rules.is_robust)
         self._closing = closing
@@ -162,9 +183,13 @@ class Ending:
         return {
             tag: status
             for tag, status in statuses.items()
-            if status.model and status.model.hash not in self._models.refused
-            if not (self._rules.secure and reveals_one_model(status.model, {**self._board.statuses, **statuses}))
+            if status.model and self._is_acceptable(status.model, statuses)
         }
+
+    def _is_acceptable(self, model: Record, statuses: Mapping[Tag, Status]) -> bool:
+        if self._rules.secure:
+            return not reveals_one_model(model, {**self._board.statuses, **statuses})
+        return not is_refused(model.hash, self.voter.state, statuses)
 
     def _vote(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
         models, wanted = self._models, self._wanted(statuses, now)
@@ -183,7 +208,9 @@ class Ending:
 
         def is_viable(value: State) -> bool:
             record = value.record
-            return record is None or (record.hash not in models.refused and bool(self._holders(record.hash, statuses)))
+            return record is None or (
+                self._is_acceptable(record, statuses) and bool(self._holders(record.hash, statuses))
+            )
 
         return self.voter.advance(self._board.votes, wanted, leaders, has_weights, is_viable, now)
 
@@ -199,6 +226,8 @@ class Ending:
         self._released.add(record.hash)
         if any(record.hash in known for known in (models.by_hash, models.refused, models.unchecked)):
             return []
+        if self._would_reveal(record):
+            return []
         if (model := self.transfers.received.pop(name := record.hash[:_NAME_BYTES].hex(), None)) is not None:
             return models.check(record.hash, model, local)
         holders = [self._peer(tag) for tag in self._holders(record.hash, statuses)]
@@ -206,6 +235,10 @@ class Ending:
         if self._unlinked.has_held(not any(map(self._components.links.is_connected, holders)), _SPREAD_S, now):
             self.links += holders[:1]
         return []
+
+    def _would_reveal(self, record: Record) -> bool:
+        """Return whether a result would show this peer one member's model, as the others did not know its sums."""
+        return self._rules.secure and reveals_one_model(record, {self._me: self._status()})
 
     def _model_for(self, name: str, receiver: PeerId) -> NamedModel | None:
         for digest in self._released:
@@ -230,21 +263,50 @@ class Ending:
         self._is_satisfied = all(self._peer(tag) in self.signatures for tag in (*awaited, self._me))
         # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
         self.is_over = self._is_satisfied and all(status.is_satisfied for status in others.values())
-        self.is_over |= self._signed.has_held(me.peer in self.signatures, LINGER_S, now)
+        is_downloading = any(not status.signature and status.phase != "lobby" for status in others.values())
+        stay_s = max(LINGER_S, self._rules.max_wait_s if is_downloading else 0.0)
+        self.is_over |= self._signed.has_held(me.peer in self.signatures, stay_s, now)
+
+    def _why_agreed_model_is_missing(self, record: Record, statuses: Mapping[Tag, Status], now: float) -> str:
+        if record.hash in self._models.refused:
+            return "the model that the others agreed on is too far from this peer's to be trusted"
+        if self._would_reveal(record):
+            return "the agreed model and this peer's secure sum would together reveal another member's model"
+        quorum, withholding = self._quorum, self.transfers.withholding
+        sources = [member for tag in self.members - {self._me} if (member := quorum.members.get(tag))]
+        is_busy = self.transfers.is_busy or self.transfers.received or self._models.unchecked
+        if not is_busy and all(member.state == "left" or member.peer in withholding for member in sources):
+            return "the members have left or may not send the agreed model to this peer"
+        holders = {*map(self._peer, self._holders(record.hash, statuses))} - withholding
+        is_overdue = self._unserved.has_held(not is_busy and not holders, self._limit_s, now)
+        return f"no member with the agreed model was present for {self._limit_s:g} s" if is_overdue else ""
+
+    def _why_agreement_failed(self, statuses: Mapping[Tag, Status], now: float) -> str:
+        state, quorum = self.voter.state, self._quorum
+        if now >= quorum.lost_at + self._limit_s:
+            absent = quorum.names(quorum.absent_voters(state, now))
+            return f"a majority of the members was absent for {self._limit_s:g} s ({absent})"
+        if not (_is_idle(statuses) and has_majority_finished(state, statuses)) or self._offers(statuses):
+            return ""
+        if any(not is_refused(digest, state, statuses) for status in statuses.values() for digest in status.holds):
+            return ""
+        is_distant = any(status.refuses for status in statuses.values())
+        return "no member has a model that " + ("most others find near their own" if is_distant else "it may send")
 
     def _give_up_if_due(self, statuses: Mapping[Tag, Status], now: float) -> None:
-        state, quorum = self.voter.state, self._quorum
-        is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
-        has_ended = is_idle and state.record is None and has_majority_finished(state, statuses)
         if self.result is not None:
             return
-        if state.record is not None and state.record.hash in self._models.refused:
-            self.problem = "the model that the others agreed on is too far from this peer's to be trusted"
-        elif state.record is None and now >= quorum.lost_at + self._limit_s:
-            absent = quorum.names(quorum.absent_voters(state, now))
-            self.problem = f"a majority of the members was absent for {self._limit_s:g} s ({absent})"
-        elif self._stalled.has_held(is_idle and (quorum.lost_at == inf or bool(state.record)), self._limit_s, now):
-            self.problem = f"no agreed model arrived within {self._limit_s:g} s"
-        elif has_ended and not self._offers(statuses) and not any(status.holds for status in statuses.values()):
-            self.problem = "no member has a model that it may send"
+        record, stall_s = self.voter.state.record, self._rules.max_wait_s + 2 * LINGER_S
+        self.problem = (
+            self._why_agreed_model_is_missing(record, statuses, now)
+            if record
+            else self._why_agreement_failed(statuses, now)
+        )
+        is_stalled = _is_idle(statuses) and not self.transfers.is_busy and (record or self._quorum.lost_at == inf)
+        if self._stalled.has_held(bool(is_stalled), stall_s, now):
+            self.problem = f"no agreed model arrived within {stall_s:g} s"
         self.is_over = bool(self.problem)
+
+
+def _is_idle(statuses: Mapping[Tag, Status]) -> bool:
+    return all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())

@@ -24,6 +24,7 @@ class FinalModels:
     def __init__(self, context: RoundContext, weights: SharedWeights) -> None:
         self._context, self._weights = context, weights
         self._local: RoundModel | None = None
+        self._is_smoothed = False
         self.own: NamedModel | None = None
         self.own_hash = b""
         self.by_hash: dict[bytes, NamedModel] = {}
@@ -37,7 +38,9 @@ class FinalModels:
 
     def record(self, run: str) -> Record | None:
         own = self.own
-        return Record(run, own.round, own.contributors, self.own_hash) if own is not None and self.own_hash else None
+        if own is None or not self.own_hash:
+            return None
+        return Record(run, own.round, own.contributors, self.own_hash, self._is_smoothed)
 
     def finish(self, local: RoundModel) -> list[Effect]:
         """Choose this peer's offer, given the model that it would save. Only the first call has an effect."""
@@ -47,7 +50,7 @@ class FinalModels:
         model = context.history.of_complete_sums(local) if context.rules.secure else local
         if model is None or not model.round:
             return []
-        is_copy = model.vector is context.history.downloaded
+        is_copy, self._is_smoothed = model.vector is context.history.downloaded, model.is_smoothed
         contributors = () if is_copy else (context.me, *context.history.senders(model.round))
         return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, contributors))))
 

@@ -4,11 +4,13 @@ import asyncio
 from dataclasses import replace
 from functools import partial
 from math import inf
+from typing import Any
 
 from msgspec import structs
 
 from p2pfl.errors import UsageError
 from p2pfl.events import Told
+from p2pfl.extensions.agreement.notices import split_tags
 from p2pfl.extensions.agreement.outcome import Outcome, describe_outcome
 from p2pfl.extensions.agreement.protocol import SETTING, Agreement, AgreementConfig
 from p2pfl.extensions.agreement.saved_votes import SavedVotes
@@ -49,12 +51,19 @@ class LiveAgreement(LiveExtension):
         return None if SETTING not in self.run.proposed_settings else bool(self.run.proposed_settings[SETTING])
 
     @property
-    def _has_common_model(self) -> bool:
-        return self._protocol is not None and self._protocol.ending is not None
+    def _resumed_voters(self) -> int:
+        checkpoint, files = self.run.config.checkpoint, self.run.config.output.files
+        return (
+            checkpoint.voters
+            if checkpoint and files and self._requested and files.lacks_common_model(checkpoint)
+            else 0
+        )
 
     def attach(self, core: PeerCore) -> None:
         run, weights = self.run, SharedWeights(self._digest, self._copy_private)
-        config = AgreementConfig(weights, self._requested, self.options["quorum_wait"])
+        config = AgreementConfig(
+            weights, self._requested, self.options["quorum_wait"], resumed_voters=self._resumed_voters
+        )
         if run.access.is_persistent or run.config.output.files or run.config.connection.identity:  # it can restart
             votes = SavedVotes(run.access.peer, run.warn)
             config = replace(config, saved_votes=votes.by_run, save_vote=votes.save)
@@ -62,15 +71,18 @@ class LiveAgreement(LiveExtension):
 
     async def run_beside(self) -> None:
         """Tell a resumed peer that finds no run how to get the model, in case the run has ended without it."""
-        run, checkpoint = self.run, self.run.config.checkpoint
-        if checkpoint is not None and self._requested:
-            await asyncio.sleep(_SEARCH_S)
-            if run.core is not None and run.core.state == "lobby" and len(run.members) == 1:
-                name = next(
-                    (seat for seat in checkpoint.seats if seat != checkpoint.seat and not is_index(seat)), "NAME"
-                )
-                text = f"no member has answered yet. If the run has ended, ask {name} for {_model_file(name)}."
-                run.driver.reporter.emit(Told(peer=run.access.peer, text=text.replace("ask NAME", "ask a member")))
+        run, checkpoint, voters = self.run, self.run.config.checkpoint, self._resumed_voters
+        if checkpoint is None or not voters:
+            return
+        await asyncio.sleep(_SEARCH_S)
+        if self._protocol and self._protocol.delays_start and run.core is not None and run.core.state == "lobby":
+            name = next((seat for seat in checkpoint.seats if seat != checkpoint.seat and not is_index(seat)), "")
+            text = (
+                f"the run resumes once {voters // 2 + 1} of its {voters} members are present. If it has ended, ask "
+                f"{name or 'a member'} for {_model_file(name or 'NAME')}. To continue without the others, add "
+                "--no-common-model."
+            )
+            run.driver.reporter.emit(Told(peer=run.access.peer, text=text))
 
     def _digest(self, vector: Vector) -> bytes:
         shared = self.run.driver.averaging.shared
@@ -86,8 +98,10 @@ class LiveAgreement(LiveExtension):
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:
         settings = {name: value for name, value in saved.metadata.settings.items() if name != SETTING}
-        settings |= {SETTING: True} if self._has_common_model else {}
-        return replace(saved, metadata=structs.replace(saved.metadata, settings=settings))
+        ending = self._protocol.ending if self._protocol else None
+        settings |= {SETTING: True} if ending else {}
+        voters = len(split_tags(ending.voter.state.voters)) if ending else 0
+        return replace(saved, metadata=structs.replace(saved.metadata, settings=settings, voters=voters))
 
     def describe_model(self, metadata: ModelMetadata) -> ModelMetadata:
         outcome = self._read_outcome()
@@ -100,13 +114,13 @@ class LiveAgreement(LiveExtension):
         return self._outcome
 
     def on_result(self, result: Result) -> Result:
-        outcome = self._read_outcome()
-        extras = {**result.extras, "common_model": outcome}
-        if outcome is None or not self._has_common_model:
-            return replace(result, extras=extras)  # type: ignore[arg-type]  # a TypedDict of JSON values
-        if self._protocol and self._protocol.ending and self._protocol.ending.problem:
+        ending = self._protocol.ending if self._protocol else None
+        extras: dict[str, Any] = {**result.extras, "common_model": self._read_outcome()}
+        if ending and ending.problem:
             extras["stopped_by"] = "the end of the wait for a common model"
-        return replace(result, extras=extras, settings={**result.settings, SETTING: True})  # type: ignore[arg-type]
+        return replace(
+            result, extras=extras, settings={**result.settings, SETTING: True} if ending else result.settings
+        )
 
 
 def _model_file(name: str) -> str:

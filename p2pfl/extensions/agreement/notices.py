@@ -17,12 +17,14 @@ from p2pfl.types import PeerId
 
 STATE_TOPIC, VOTE_TOPIC, STATUS_TOPIC = "agreed state", "vote", "final model"
 MAX_VOTERS = 150  # two lists of this length fit into a notice
+MAX_LISTED = 16  # entries of each list in a status
 _DOMAIN = "p2pfl result"
 
 Tag: TypeAlias = str
-Tags: TypeAlias = Annotated[str, msgspec.Meta(max_length=ID_PREFIX_CHARS * MAX_VOTERS)]
+Tags: TypeAlias = Annotated[str, msgspec.Meta(max_length=ID_PREFIX_CHARS * MAX_VOTERS, pattern="^[0-9a-z]*$")]
 Ballot: TypeAlias = tuple[Count, ShortText]  # a number, and the tag of the leader
 Phase: TypeAlias = Literal["lobby", "joining", "training", "finished", "closed"]
+Digests: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_LISTED)]
 _Notice = TypeVar("_Notice", bound=msgspec.Struct)
 
 
@@ -33,12 +35,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
         round: The number of rounds that were complete when the weights were averaged.
         contributors: The members whose models of that round went into the weights, at most `MAX_VOTERS`.
         hash: The SHA-256 hash of the shared tensors in their wire format.
+        is_smoothed: Whether the weights are a moving average, which also contains the models of earlier rounds.
     """
 
     run: ShortText
     round: Count
     contributors: Tags
     hash: Digest
+    is_smoothed: bool = False
 
     def signed_bytes(self) -> bytes:
         return msgspec.msgpack.encode((_DOMAIN, self))
@@ -92,6 +96,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         phase: "closed" follows "finished" for a member that has completed the closing rounds.
         model: The member's final model, which it offers as the result.
         holds: The hashes of the proposed results that the member can send.
+        refuses: The hashes of the proposed results that are too far from the member's model.
+        partial_sums: The first and the latest rounds in which the member recovered a secure sum without some senders.
         signature: The member's signature of the agreed record.
         is_satisfied: Whether the member has the signatures of all that it waits for.
     """
@@ -99,7 +105,9 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     run: ShortText
     phase: Phase
     model: Record | None = None
-    holds: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
+    holds: Digests = ()
+    refuses: Digests = ()
+    partial_sums: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_LISTED)] = ()
     signature: Signature = b""
     is_satisfied: bool = False
 

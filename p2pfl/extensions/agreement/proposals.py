@@ -34,6 +34,12 @@ def propose_voters(state: State, statuses: Mapping[Tag, Status], active: Collect
     return None if tags == state.voters else state.followed_by(voters=tags)
 
 
+def is_refused(digest: bytes, state: State, statuses: Mapping[Tag, Status]) -> bool:
+    """Return whether so many voters refuse a model that no majority can accept it."""
+    voters = split_tags(state.voters)
+    return 2 * sum(digest in statuses[tag].refuses for tag in voters if tag in statuses) >= len(voters)
+
+
 def has_safe_model(topology: Topology) -> bool:
     """Return whether some member's average of secure sums passes `reveals_one_model` when all sums are complete."""
     sums = [{node, *topology.sources(node)} for node in range(topology.nodes)]
@@ -43,6 +49,9 @@ def has_safe_model(topology: Topology) -> bool:
 def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
     """Return whether a member could subtract its own secure sum from a model and be left with one peer's model."""
     senders = set(split_tags(model.contributors))
+    partial_sums = {round for status in statuses.values() for round in status.partial_sums}
+    if any(round <= model.round if model.is_smoothed else round == model.round for round in partial_sums):
+        return True
     sums = ((tag, s.model.contributors) for tag, s in statuses.items() if s.model and s.model.round == model.round)
     return any(len((senders ^ set(split_tags(others))) - {tag}) == 1 for tag, others in sums)
 
@@ -53,7 +62,11 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     The result is from the round that most members have chosen, or from the later one in a tie.
     """
     closed = {tag: status for tag, status in statuses.items() if status.phase == "closed" and status.model}
-    models = {tag: status.model for tag, status in sorted((closed or statuses).items()) if status.model}
+    models = {
+        tag: status.model
+        for tag, status in sorted((closed if closed and state.closers else statuses).items())
+        if status.model
+    }
     models = {tag: model for tag, model in models.items() if model.contributors} or models  # a copy adds nothing
     if not models:
         return None
@@ -63,7 +76,7 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     hashes = Counter(model.hash for model in models.values())
     if may_average and not state.closers and len(hashes) > 1:
         return state.followed_by(closers=join_tags(models))
-    chosen = max(models.values(), key=lambda model: (len(model.contributors), hashes[model.hash]))
+    chosen = max(models.values(), key=lambda m: (2 * hashes[m.hash] > len(models), len(m.contributors), hashes[m.hash]))
     return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))
 
 

@@ -54,6 +54,7 @@ class AgreementConfig:
     quorum_wait_s: float = 600.0
     saved_votes: Mapping[str, SavedVote] = field(default_factory=dict)  # by run
     save_vote: Callable[[SavedVote], bool] = lambda saved: True  # see `Voter`
+    resumed_voters: int = 0  # the number of voters of the unfinished run that this peer resumes
 
 
 class Agreement(ProtocolExtension):
@@ -86,6 +87,11 @@ class Agreement(ProtocolExtension):
             self.deadline = max(self._updated_at + _LARGE_NETWORK_INTERVAL_S, self._polled_at)
 
     # The start
+
+    @property
+    def delays_start(self) -> bool:  # type: ignore[override]  # the lobby only reads it
+        """Whether too few members have resumed. A minority would agree on a second result of their run."""
+        return 2 * self._components.table.active_count <= self._config.resumed_voters
 
     def on_model_built(self, prepared: Prepared) -> Prepared | None:
         self._is_implied |= prepared.rules.common_model
@@ -165,7 +171,13 @@ class Agreement(ProtocolExtension):
         own = None if self.ending is None else self.ending.voter.state
         states = [state for state in self._board.states.values() if state.recipe == _recipe_digest(running)]
         largest = max(states, key=lambda state: (state.size, state.run), default=None)
-        if largest and (own is None or (own.record is None and (largest.size, largest.run) > (own.size, own.run))):
+        if largest is None:
+            return
+        if own is None:
+            may_merge = not running.size and self._config.requested is not False  # see `_initial_state`
+        else:
+            may_merge = own.record is None and (largest.size, largest.run) > (own.size, own.run)
+        if may_merge:
             self._begin(largest)
 
     # During the run
@@ -233,7 +245,9 @@ class Agreement(ProtocolExtension):
             if ending.links != self._links:
                 self._links = ending.links
                 self._components.overlay.invalidate(is_urgent=True)
-        elif ending is None and was_delaying:
+        elif ending is not None:
+            effects = ending.serve()
+        elif was_delaying:
             self.comparison = self.comparison or Comparison(
                 self._components, self._context, self._board, self._config.weights
             )

@@ -28,6 +28,7 @@ class _Message(msgspec.Struct, array_like=True):
     name: ShortText
     needs_frozen: bool = False  # in a request: whether the sender's frozen parameters differ from the run's
     contributors: Tags = ""  # in the message that precedes an offer
+    is_withheld: bool = False  # in that message: whether the sender may send no model to the receiver
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,6 +51,7 @@ class Transfers:
 
     Attributes:
         received: The completed downloads, for the caller to take out.
+        withholding: The peers that may send no model to this one.
     """
 
     def __init__(self, components: PeerComponents, context: RoundContext) -> None:
@@ -60,6 +62,11 @@ class Transfers:
         self._attempts: Counter[PeerId] = Counter()
         self._effects: list[Effect] = []
         self.received: dict[str, NamedModel] = {}
+        self.withholding: set[PeerId] = set()
+
+    @property
+    def is_busy(self) -> bool:
+        return any(download.token for download in self._downloads.values())
 
     @property
     def _missing_frozen(self) -> str:
@@ -73,7 +80,9 @@ class Transfers:
     def request(self, name: str, holders: Sequence[PeerId], now: float) -> None:
         """Ask a linked holder for a model. Call this until the model is received, so that others are asked in turn."""
         download = self._downloads.setdefault(name, _Download())
-        linked = [peer for peer in holders if self._components.links.is_connected(peer)]
+        linked = [
+            peer for peer in holders if self._components.links.is_connected(peer) and peer not in self.withholding
+        ]
         if linked and name not in self.received and not download.token and now >= download.asked_at + _RETRY_S:
             download.source, download.asked_at = min(linked, key=self._attempts.__getitem__), now
             self._attempts[download.source] += 1
@@ -86,6 +95,8 @@ class Transfers:
         if kind == MODEL_REQUEST:
             if sum(other == peer for other, _ in self._requests) < _MAX_REQUESTS:
                 self._requests[peer, message.name] = message
+        elif message.is_withheld:
+            self.withholding.add(peer)
         elif (download := self._downloads.get(message.name)) is not None and download.source == peer:
             download.contributors = message.contributors
 
@@ -126,6 +137,10 @@ class Transfers:
             if (model := model_for(request.name, peer)) is None:
                 continue
             del self._requests[peer, request.name]
+            if self._context.withholds(peer):
+                refusal = msgspec.msgpack.encode(_Message(request.name, is_withheld=True))
+                self._effects += self._context.send(peer, Extension(MODEL_ORIGIN, refusal))
+                continue
             is_complete = request.needs_frozen and bool(self._context.prepared.frozen.digest)
             token = f"{EXTENSION_TOKEN}{request.name}.{is_complete:d}.{self._context.instance}"
             if (token, peer) in self._offers:

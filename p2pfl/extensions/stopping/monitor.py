@@ -38,6 +38,7 @@ class ConvergenceMonitor:
 
     Attributes:
         rule: The stopping rule, which holds the best round and this peer's model of that round.
+        best_average: With secure aggregation, the plain average of the best round, if this process has computed it.
         deadline: The time until which the held round waits for reports, or None if no round is held.
     """
 
@@ -50,6 +51,7 @@ class ConvergenceMonitor:
         if (saved := context.prepared.selection) is not None:
             self.rule.best_round, self.rule.best_losses = saved.facts["best_round"], saved.facts["best_losses"]
             self.rule.best_model = saved.tensors["best"]
+        self.best_average: Vector | None = None
         self.deadline: float | None = None
         self._reports: dict[int, dict[PeerId, LossReport]] = {}
         self._undecided: tuple[Mixed, RoundView] | None = None  # the last reported round and its members
@@ -135,6 +137,8 @@ class ConvergenceMonitor:
         self._late, self._undecided = self._late | missing, None
         local = {} if own_loss is None else {LOCAL: own_loss}
         self.rule.record(round, {**self._losses(round, reports, view), **local}, event.candidate)
+        if self._context.rules.secure and self.rule.best_round == round:
+            self.best_average = event.vector if event.average is None else event.average
         return True
 
     def _have_most_finished(self, rounds: int, view: RoundView) -> bool:

@@ -59,9 +59,10 @@ class StoppingExtension(ProtocolExtension):
 
     def final_model(self) -> RoundModel | None:
         rule, prepared = self.rule, self._components.lobby.prepared
-        if rule is None or rule.best_model is None or prepared is None:
+        if self._monitor is None or rule is None or rule.best_model is None or prepared is None:
             return None
-        return RoundModel(rule.best_model, prepared.rules.completed(rule.best_round), is_smoothed=True)
+        round = prepared.rules.completed(rule.best_round)
+        return RoundModel(rule.best_model, round, is_smoothed=True, unsmoothed=self._monitor.best_average)
 
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
         if kind == VALIDATION_LOSS:

@@ -16,6 +16,7 @@ class RoundModel:
     vector: Vector
     round: int
     is_smoothed: bool = False  # whether it is a moving average, which also contains the models of earlier rounds
+    unsmoothed: Vector | None = None  # with secure aggregation, the plain average of the round of a moving average
 
 
 class ModelHistory:
@@ -24,11 +25,13 @@ class ModelHistory:
     Attributes:
         round: The round that the current weights are from. It is behind the peer's round after skipped rounds.
         downloaded: The last model that the peer has taken over from a member, until it averages another.
+        partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
     """
 
     def __init__(self) -> None:
         self.round = 0
         self.downloaded: Vector | None = None
+        self.partial_sums: list[int] = []
         self._senders: dict[int, tuple[PeerId, ...]] = {}
         self._last_complete_sum: RoundModel | None = None
         self._first_incomplete_sum = inf
@@ -46,12 +49,16 @@ class ModelHistory:
             self._last_complete_sum = model
         elif is_complete_sum is not None:
             self._first_incomplete_sum = min(self._first_incomplete_sum, model.round)
+            self.partial_sums += [model.round] if senders else []
 
     def senders(self, round: int) -> tuple[PeerId, ...]:
         """Return the other peers whose models this peer averaged into its model of a round, as far as it remembers."""
         return self._senders.get(round, ())
 
     def of_complete_sums(self, model: RoundModel) -> RoundModel | None:
-        """Return a model that reveals no single peer's training: the given one, or else the last complete sum."""
-        is_safe = model.is_smoothed and model.round < self._first_incomplete_sum
-        return model if is_safe else self._last_complete_sum
+        """Return a model that reveals no single peer's training: the given one, its round's sum, or the last sum."""
+        if model.is_smoothed and model.round < self._first_incomplete_sum:
+            return model
+        if model.unsmoothed is not None and self.senders(model.round) and model.round not in self.partial_sums:
+            return RoundModel(model.unsmoothed, model.round)
+        return self._last_complete_sum
