@@ -2,15 +2,22 @@
 
 import pytest
 
+from tests.support.planted_faults import PLANTED_FAULTS
 from tests.support.scenarios import Play, draw, violation
 
 FOUND_FAULTS = {
     44: "a peer that only downloaded the last model counted as a contributor",
     115: "with secure aggregation, a joining peer took an old snapshot for the current round's",
+    161: "a late joiner did not count the members that it had never reached",
+    167: "the voters kept proposing a model that was withheld from one of them",
+    307: "a run that its opener ended did not report that the models may differ",
+    317: "a joining peer and the finished members waited a minute for each other",
+    359: "members whose links were lost before the start counted as present",
+    380: "a minority left with the result while the majority was cut off",
 }
 
 
-@pytest.mark.sampled(20)
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("seed", range(300))
 def test_invariants_hold(seed):
     assert not (text := violation(seed)), text

@@ -91,7 +91,8 @@ def _check_pauses(play: Play) -> None:
 def _check_waits(play: Play, members: list[VirtualPeer], agreed: list[VirtualPeer]) -> None:
     """Only a peer that lacks the members that it needs may sit out a time limit."""
     for node in members:
-        if node in agreed or not (node.agreement.ending or node.done.error):
+        is_in_majority = node in agreed and 2 * outcome(node)["same_at"] > outcome(node)["members"]
+        if is_in_majority or not (node.agreement.ending or node.done.error):
             changes = [time for time, event in node.events if isinstance(event, StateChanged | RoundFinished)]
             times = [max(time, play.quiet_from) for time in changes]
             assert all(b - a < MAX_IDLE_S + 10 * play.scenario.download_s for a, b in pairwise(times)), (

@@ -92,7 +92,7 @@ class Play:
         affected: The initial members that a fault has touched.
         lost: The processes that were killed or stopped.
         averaged: The averaged models by hash, for each number of completed rounds.
-        cut_off: The rounds that each process has averaged without a link to another that trains, by address.
+        cut_off: The rounds that each process has averaged without a link to another member, by address.
         after_meeting: The runs of the peers that were training when two runs should have become one.
     """
 
@@ -139,7 +139,9 @@ class Play:
             completed = min(event.round + 1, self.scenario.settings["rounds"])
             vectors = (vector for vector in (event.vector, event.average) if vector is not None)
             self.averaged[completed] |= {payload_hash(vector): vector for vector in vectors}
-            others = (n for n in self.net.living if n.progress[0] in ("running", "finished") and not n.is_suspended)
+            others = (
+                n for n in self.net.living if n.core._components.table.me.since is not None and not n.is_suspended
+            )
             if all(not node.core.is_connected(n.peer) or self.net.links.is_partitioned(node, n) for n in others):
                 self.cut_off[node.address].add(event.round)
         self._feed(node, event)

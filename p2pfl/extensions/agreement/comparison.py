@@ -19,7 +19,6 @@ class Comparison:
     """The exchange of the hashes of the final models.
 
     Attributes:
-        members: The members of the last round, and those that have failed. They may have gone on without this peer.
         is_over: Whether the peer has nothing more to wait for.
         deadline: The time at which it stops waiting.
     """
@@ -27,8 +26,7 @@ class Comparison:
     def __init__(self, components: PeerComponents, context: RoundContext, board: Board, weights: SharedWeights) -> None:
         self._components, self._context, self._board = components, context, board
         self._models = FinalModels(context, weights)
-        self.members = {tag_of(peer) for peer in context.view(components.lifecycle.round - 1).positions}
-        self.members |= {tag_of(m.peer) for m in components.table if m.state == "dead" and m.since is not None}
+        self._members = {tag_of(peer) for peer in context.view(components.lifecycle.round - 1).positions}
         self.is_over, self.deadline = False, inf
 
     @property
@@ -58,5 +56,5 @@ class Comparison:
         self.deadline = min(self.deadline, now + _WAIT_S) if lifecycle.is_end_delayed else inf
         peers, progress = self._components.links.peers, self._components.progress
         linked = {tag_of(peer) for peer in peers if not lifecycle.is_end_delayed or progress.all_done([peer])}
-        self.is_over = now >= self.deadline or self.members & linked <= self._board.statuses.keys()
+        self.is_over = now >= self.deadline or self._members & linked <= self._board.statuses.keys()
         return effects

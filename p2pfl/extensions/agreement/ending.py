@@ -88,6 +88,7 @@ class Ending:
         self._closing: ClosingRounds | None = None
         self._is_offering_average = self._is_satisfied = False
         self._released: set[bytes] = set()  # hashes of the models that have been proposed as the result
+        self._withheld: set[bytes] = set()  # hashes of the offered models that no holder may send to this peer
         self._idle, self._overdue, self._stalled, self._unlinked, self._signed, self._unserved = (
             _Timer() for _ in range(6)
         )
@@ -114,6 +115,7 @@ class Ending:
             if status.run == state.run and quorum.is_present(tag, now)
         }
         self.links = []
+        self._withheld = self._find_withheld(others) if self.transfers.withholding else set()
         effects = self._finish_if_due(others, now) + self._close(others, now)
         statuses = {**others, self._me: self._status()}
         if state.record is None:
@@ -136,7 +138,8 @@ class Ending:
             self._lifecycle.state, "closed" if is_closed else "finished" if models.is_ready else "training"
         )
         holds, refuses = (
-            tuple(sorted(hashes))[:MAX_LISTED] for hashes in (self._released & models.by_hash.keys(), models.refused)
+            tuple(sorted(hashes))[:MAX_LISTED]
+            for hashes in (self._released & models.by_hash.keys(), models.refused | self._withheld)
         )
         sums = self._history.partial_sums
         partial_sums = (*sums[:1], *sums[1:][1 - MAX_LISTED :])
@@ -217,6 +220,10 @@ class Ending:
     def _holders(self, digest: bytes, statuses: Mapping[Tag, Status]) -> list[Tag]:
         return [tag for tag, s in statuses.items() if digest in s.holds or (s.model and s.model.hash == digest)]
 
+    def _find_withheld(self, others: Mapping[Tag, Status]) -> set[bytes]:
+        offered = {status.model.hash for status in others.values() if status.model} - self._models.by_hash.keys()
+        return {h for h in offered if self.transfers.withholding.issuperset(map(self._peer, self._holders(h, others)))}
+
     def _download(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Obtain the weights of the agreed result, or of the one that this peer is asked to accept."""
         models, local = self._models, self._lifecycle.final_model
@@ -249,8 +256,12 @@ class Ending:
     def _collect_signatures(self, record: Record, others: Mapping[Tag, Status], now: float) -> None:
         """Sign the record once this peer has its weights, and stay until the present members have done the same."""
         members, me = self._quorum.members, self._components.config.member.identity
-        self.members |= {*split_tags(self.voter.state.voters), *others, self._me}
-        self.members |= {tag for tag, member in members.items() if member.state == "member"}
+        voters = split_tags(self.voter.state.voters)
+        self.members |= {*voters, *others, self._me}
+        last_round = self._components.table.view(self._lifecycle.round - 1).positions
+        self.members |= {
+            tag for tag, m in members.items() if m.state == "member" or (m.state == "left" and m.peer in last_round)
+        }
         if self.result is not None and me.peer not in self.signatures:
             self.signatures[me.peer] = me.sign(record.signed_bytes())
         for tag, status in self._board.statuses.items():
@@ -259,8 +270,11 @@ class Ending:
             if is_new and member and is_valid_signature(member.key, record.signed_bytes(), status.signature):
                 self.signatures[member.peer] = status.signature
                 self.members.add(tag)
-        awaited = {*others, *(tag for tag in split_tags(self.voter.state.voters) if self._quorum.is_active(tag))}
+        awaited = {*others, *filter(self._quorum.is_active, voters)}
         self._is_satisfied = all(self._peer(tag) in self.signatures for tag in (*awaited, self._me))
+        # Failed voters may be a majority on the other side of a partition, which could decide no other result.
+        failed = sum(m.state == "dead" and m.peer not in self.signatures for t in voters if (m := members.get(t)))
+        self._is_satisfied &= 2 * failed < len(voters)
         # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
         self.is_over = self._is_satisfied and all(status.is_satisfied for status in others.values())
         is_downloading = any(not status.signature and status.phase != "lobby" for status in others.values())
@@ -290,19 +304,21 @@ class Ending:
             return ""
         if any(not is_refused(digest, state, statuses) for status in statuses.values() for digest in status.holds):
             return ""
-        is_distant = any(status.refuses for status in statuses.values())
-        return "no member has a model that " + ("most others find near their own" if is_distant else "it may send")
+        need = "most others find near their own" if self._rules.is_robust else "it may send"
+        return f"no member has a model that {need}"
 
     def _give_up_if_due(self, statuses: Mapping[Tag, Status], now: float) -> None:
         if self.result is not None:
             return
-        record, stall_s = self.voter.state.record, self._rules.max_wait_s + 2 * LINGER_S
+        record, stall_s = self.voter.state.record, max(self._limit_s, 2 * LINGER_S)
         self.problem = (
             self._why_agreed_model_is_missing(record, statuses, now)
             if record
             else self._why_agreement_failed(statuses, now)
         )
         is_stalled = _is_idle(statuses) and not self.transfers.is_busy and (record or self._quorum.lost_at == inf)
+        if is_anyone_busy(self.voter.state, statuses) and now < self._overdue.since + self._rules.max_wait_s:
+            is_stalled = False
         if self._stalled.has_held(bool(is_stalled), stall_s, now):
             self.problem = f"no agreed model arrived within {stall_s:g} s"
         self.is_over = bool(self.problem)

@@ -16,6 +16,7 @@ from p2pfl.extensions.agreement.protocol import SETTING, Agreement, AgreementCon
 from p2pfl.extensions.agreement.saved_votes import SavedVotes
 from p2pfl.extensions.agreement.weights import SharedWeights
 from p2pfl.learning.learner import Learner
+from p2pfl.live.driver.driver import RunOutcome
 from p2pfl.live.driver.model_transfer import payload_digest
 from p2pfl.live.extension import LiveExtension
 from p2pfl.live.result import Result
@@ -112,6 +113,11 @@ class LiveAgreement(LiveExtension):
         if self._outcome is None and self._protocol is not None and not is_tuned:
             self._outcome = describe_outcome(self._protocol, self.run.members, _model_file)
         return self._outcome
+
+    def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
+        """A peer that has missed all exchanges has not trained alone if it saves a model of several members."""
+        if len((self._read_outcome() or {}).get("contributors", ())) > 1:
+            self.run.isolation.record_common_model()
 
     def on_result(self, result: Result) -> Result:
         ending = self._protocol.ending if self._protocol else None

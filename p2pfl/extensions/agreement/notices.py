@@ -96,7 +96,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         phase: "closed" follows "finished" for a member that has completed the closing rounds.
         model: The member's final model, which it offers as the result.
         holds: The hashes of the proposed results that the member can send.
-        refuses: The hashes of the proposed results that are too far from the member's model.
+        refuses: The hashes of the proposed results that are too far from the member's model, or withheld from it.
         partial_sums: The first and the latest rounds in which the member recovered a secure sum without some senders.
         signature: The member's signature of the agreed record.
         is_satisfied: Whether the member has the signatures of all that it waits for.

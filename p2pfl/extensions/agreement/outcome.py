@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from typing import TypedDict
 
-from p2pfl.extensions.agreement.comparison import Comparison
 from p2pfl.extensions.agreement.notices import split_tags, tag_of
 from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.protocol.membership.table import display_names
@@ -35,8 +34,7 @@ def describe_outcome(
 ) -> Outcome | None:
     """Return the outcome of a run, or None if there is nothing to compare. `file_of` names a member's model file."""
     if (ending := agreement.ending) is None:
-        comparison = agreement.comparison
-        return None if comparison is None else _describe_comparison(comparison, agreement.saved_round)
+        return _describe_comparison(agreement, members)
     state, names = ending.voter.state, {tag_of(peer): name for peer, name in display_names(members).items()}
     if (record := state.record) is None or ending.result is None:
         others = [m for m in members if m.peer in ending.signatures or (not record and tag_of(m.peer) in state.voters)]
@@ -66,10 +64,13 @@ def describe_outcome(
     )
 
 
-def _describe_comparison(comparison: Comparison, round: int) -> Outcome | None:
-    own, hashes = comparison.own_hash, comparison.hashes
-    count, total = max(1, [*hashes.values()].count(own)), len(comparison.members | hashes.keys())
-    if total < 2:
+def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) -> Outcome | None:
+    """Members that have failed are counted, because they may have gone on without this peer."""
+    comparison, round = agreement.comparison, agreement.saved_round
+    own, hashes = (comparison.own_hash, comparison.hashes) if comparison else (b"", {})
+    tags = {tag_of(m.peer) for m in members if m.since is not None and (m.state != "left" or (m.until or 0) >= round)}
+    count, total = max(1, [*hashes.values()].count(own)), len(tags | hashes.keys())
+    if total < 2 or not round:
         return None
     if count == total:
         text = _sameness(own, count, total)

@@ -80,7 +80,7 @@ class Agreement(ProtocolExtension):
     @property
     def saved_round(self) -> int:
         """The round that the weights of this peer's final model are from."""
-        return 0 if (final := self._lifecycle.final_model) is None else final.round
+        return final.round if self._context and (final := self._lifecycle.final_model) else 0
 
     def _wake(self) -> None:
         if self._context is not None:

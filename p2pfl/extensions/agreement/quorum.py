@@ -28,8 +28,10 @@ class Quorum:
         self._components = components
         self._disconnected_at: dict[PeerId, float] = {}  # infinity until `is_present` provides the time
         self._is_reported = False
-        self.members: dict[Tag, MemberRecord] = {tag_of(member.peer): member for member in components.table}
+        self.members: dict[Tag, MemberRecord] = {}
         self.lost_at = inf
+        for member in components.table:
+            self._record_change(None, member)
         components.table.observers.append(self._record_change)
 
     def _record_change(self, old: MemberRecord | None, new: MemberRecord | None) -> None:
@@ -42,7 +44,7 @@ class Quorum:
             self._disconnected_at.pop(old.peer, None)
 
     def on_disconnected(self, peer: PeerId) -> None:
-        if self._components.overlay.needs_link(peer):
+        if self._components.overlay.needs_link(peer) and peer != self._components.table.me.peer:
             self._disconnected_at[peer] = inf
 
     def is_active(self, tag: Tag) -> bool:

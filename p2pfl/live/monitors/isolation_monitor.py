@@ -58,6 +58,10 @@ class IsolationMonitor:
         """The number of rounds in which this peer averaged with another peer."""
         return self._detector.mixed_rounds
 
+    def record_common_model(self) -> None:
+        """Count a final model of several members as a round of averaging, if there has been no other."""
+        self._detector.mixed_rounds = max(1, self.mixed_rounds)
+
     def is_undelivered(self, sent_bytes: int, ran_all_rounds: bool) -> bool:
         """Return whether no other peer downloaded this peer's models in the last rounds, or in any round.
 

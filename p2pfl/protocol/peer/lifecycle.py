@@ -499,10 +499,8 @@ class Lifecycle:
         has_pending_exchange = isinstance(self.rounds, PairwiseRounds) and not self.rounds.is_quiescent
         if self.state not in ("finished", "observer") or has_pending_exchange:
             return []
-        others = [
-            m.peer for m in self._messenger.connected_members() if m.peer != self._id and m.state in ("member", "lobby")
-        ]
-        return self.leave("rounds") if self._progress.all_done(others) else []
+        last_round = self.round if isinstance(self.rounds, SynchronousRound) else None
+        return [] if self._members.is_needed(last_round) else self.leave("rounds")
 
     def _delays_leaving(self) -> bool:
         return self.is_ready_to_leave or self.attached.delays_leaving()

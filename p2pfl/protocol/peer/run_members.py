@@ -62,6 +62,19 @@ class RunMembers:
         """Return whether members are connected, and all of them have finished the run."""
         return bool(members := self.connected_members()) and self._progress.all_done(members)
 
+    def is_needed(self, rounds: int | None) -> bool:
+        """Return whether a connected peer has neither finished nor trained past this peer's synchronous `rounds`."""
+        for member in self._messenger.connected_members():
+            peer, since = member.peer, member.since
+            is_past = rounds is not None and since is not None and since < rounds <= self._progress.last_round(peer)
+            if (
+                peer != self._table.me.peer
+                and member.state in ("member", "lobby")
+                and not (is_past or self._progress.all_done([peer]))
+            ):
+                return True
+        return False
+
     def join_contacts(self, now: float, after_round: int) -> list[PeerId]:
         """Return the connected members that can answer a join request, excluding those that must rejoin themselves.
 
