@@ -91,6 +91,7 @@ def test_survivor_of_two_continues_when_the_other_resumes():
     common_weights([net[0], resumed])
 
 
+@pytest.mark.exhaustive
 def test_members_that_leave_one_by_one_do_not_pause_the_run():
     net = network(7, rounds=20, topology="complete", common_model=True)
     for index in range(5):
@@ -100,6 +101,7 @@ def test_members_that_leave_one_by_one_do_not_pause_the_run():
     common_weights(net.nodes[5:])
 
 
+@pytest.mark.exhaustive
 def test_opener_ends_a_run_with_one_model():
     net = VirtualNetwork(rounds=0, common_model=True)
     teacher, *_ = (net.add(index, control={"holds": index == 0}) for index in range(5))
@@ -111,7 +113,7 @@ def test_opener_ends_a_run_with_one_model():
     common_weights(net.nodes)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("delay_s", [step / 50 for step in range(15)])
 def test_result_survives_the_loss_of_a_minority_with_the_leader(delay_s):
     net = network(5, common_model=True)
@@ -169,12 +171,14 @@ def start_apart(first, second):
     return net
 
 
+@pytest.mark.exhaustive
 def test_runs_with_one_recipe_that_meet_have_one_result():
     net = start_apart({"common_model": True}, {"common_model": True})
     common_weights(net.nodes)
     assert len(split_tags(net[0].agreement.ending.voter.state.voters)) == 5
 
 
+@pytest.mark.exhaustive
 def test_smaller_of_two_different_runs_stops_with_the_reason():
     net = start_apart({}, {"patience": 4.0})
     assert [node.done.round for node in net.nodes[:3]] == [40] * 3
@@ -260,6 +264,7 @@ def delay_final_models(net, seconds):
     net._fetch = lambda *args: net.at(net.now + seconds * ("extension" in args[2].token), lambda: fetch(*args))
 
 
+@pytest.mark.exhaustive
 def test_slow_downloads_outlast_the_wait_for_a_quorum_and_the_usual_stay():
     net = VirtualNetwork(min_peers=2, rounds=6, stop_after=99, common_model=True)
     net.quorum_wait_s = 0

@@ -28,6 +28,13 @@ def test_fault_that_a_seed_found_stays_fixed(seed):
     assert not (text := violation(seed)), text
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("seed", "fault"), zip([12, 65, 107, 66, 8, 313, 1, 115], PLANTED_FAULTS, strict=True))
+def test_planted_fault_is_found(seed, fault):
+    with PLANTED_FAULTS[fault]:
+        assert violation(seed)
+
+
 def test_seed_replays_exactly():
     first, second = Play(draw(44)), Play(draw(44))
     first.run()

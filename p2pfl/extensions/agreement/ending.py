@@ -297,7 +297,7 @@ class Ending:
 
     def _why_agreement_failed(self, statuses: Mapping[Tag, Status], now: float) -> str:
         state, quorum = self.voter.state, self._quorum
-        if now >= quorum.lost_at + self._limit_s:
+        if quorum.is_paused and now >= quorum.lost_at + self._limit_s:
             absent = quorum.names(quorum.absent_voters(state, now))
             return f"a majority of the members was absent for {self._limit_s:g} s ({absent})"
         if not (_is_idle(statuses) and has_majority_finished(state, statuses)) or self._offers(statuses):

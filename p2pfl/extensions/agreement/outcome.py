@@ -41,7 +41,8 @@ def describe_outcome(
         files = [f"{m.name} for {file_of(m.name)}" for m in others if m.peer != agreement.me][:_MAX_NAMES]
         advice = f" If the others have finished, ask {', or '.join(files)}." if files else ""
         cause = ending.problem or "it was stopped before the end of the run"
-        text = f"This peer has saved its own model of round {agreement.saved_round}, not a common one: {cause}.{advice}"
+        own = f"has saved its own model of round {agreement.saved_round}, not a common one"
+        text = f"This peer {own if agreement.saved_round else 'has no common model'}: {cause}.{advice}"
         return Outcome(
             required=True, agreed=False, text=text, hash="", same_at=1, members=len(split_tags(state.voters))
         )

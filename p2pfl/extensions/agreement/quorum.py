@@ -22,12 +22,13 @@ class Quorum:
     Attributes:
         members: The record of each known peer, by tag.
         lost_at: The time since which there is no majority, or infinity.
+        is_paused: Whether that has lasted long enough to be reported.
     """
 
     def __init__(self, components: PeerComponents) -> None:
         self._components = components
         self._disconnected_at: dict[PeerId, float] = {}  # infinity until `is_present` provides the time
-        self._is_reported = False
+        self.is_paused = False
         self.members: dict[Tag, MemberRecord] = {}
         self.lost_at = inf
         for member in components.table:
@@ -77,9 +78,9 @@ class Quorum:
         """Track `lost_at`, and return the messages for the user."""
         absent, voters = self.absent_voters(state, now), len(split_tags(state.voters))
         self.lost_at = min(self.lost_at, now) if absent else inf
-        if self._is_reported == (now >= self.lost_at + _REPORT_AFTER_S):
+        if self.is_paused == (now >= self.lost_at + _REPORT_AFTER_S):
             return []
-        self._is_reported = not self._is_reported
+        self.is_paused = not self.is_paused
         text = "a majority of the members is present again, and the run continues"
         if absent:
             text = (
