@@ -3,6 +3,8 @@
 python -m tests.support.planted_faults    # print the first seed that finds each fault
 """
 
+from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 from unittest.mock import patch
 
@@ -12,6 +14,7 @@ from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.transfers import Transfers
 from p2pfl.extensions.agreement.voting import Voter
 from p2pfl.protocol.participant import AllowSnapshot, SnapshotAllowed
+from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.peer.run_starter import RunStarter
 from p2pfl.protocol.rounds.progress import PeerProgress
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
@@ -57,20 +60,29 @@ def _forget_snapshot_age(request, rounds, *args):
     return request(rounds, *args)
 
 
-PLANTED_FAULTS = {
-    "a late joiner keeps its own model": _wrap(Agreement, "final_model", _keep_own_model),
-    "a peer trains on without a majority": patch.object(Agreement, "review_round", lambda *_: ([], "continue")),
-    "different runs continue side by side": patch.object(RunStarter, "_meet_other_run", lambda *_: []),
-    "peers wait for one that has finished": patch.object(PeerProgress, "is_done_before", lambda *_: False),
-    "voters are removed without agreement": _wrap(Ending, "update", _drop_absent_voters),
-    "a voter accepts weights that it lacks": _wrap(Voter, "advance", _accept_without_weights),
-    "a final model bypasses the release gate": _wrap(Transfers, "poll", _skip_gate),
-    "a snapshot does not name its age": _wrap(SynchronousRound, "on_snapshot_request", _forget_snapshot_age),
+@contextmanager
+def _wait_for_finished_peers():
+    with (
+        patch.object(PeerProgress, "is_done_before", lambda *_: False),
+        _wrap(RunMembers, "is_needed", lambda is_needed, members, rounds: is_needed(members, None)),
+    ):
+        yield
+
+
+PLANTED_FAULTS = {  # each function returns a context in which the fault exists
+    "a late joiner keeps its own model": partial(_wrap, Agreement, "final_model", _keep_own_model),
+    "a peer trains on without a majority": partial(_wrap, Agreement, "review_round", lambda *_: ([], "continue")),
+    "different runs continue side by side": partial(_wrap, RunStarter, "_meet_other_run", lambda *_: []),
+    "peers wait for one that has finished": _wait_for_finished_peers,
+    "voters are removed without agreement": partial(_wrap, Ending, "update", _drop_absent_voters),
+    "a voter accepts weights that it lacks": partial(_wrap, Voter, "advance", _accept_without_weights),
+    "a final model bypasses the release gate": partial(_wrap, Transfers, "poll", _skip_gate),
+    "a snapshot does not name its age": partial(_wrap, SynchronousRound, "on_snapshot_request", _forget_snapshot_age),
 }
 
 if __name__ == "__main__":
     prepare_search()
     for name, fault in PLANTED_FAULTS.items():
-        with fault:
+        with fault():
             text = next(filter(None, map(violation, range(MAX_SEEDS))), "not found")
         print(f"{name}: {text.splitlines()[0]}", flush=True)
