@@ -100,7 +100,7 @@ class BlockingCheckpoints:
         self.started, self.release = threading.Event(), threading.Event()
 
     def take(
-        self, round: int, vector: torch.Tensor, state: State | None, algorithm: State | None
+        self, round: int, vector: torch.Tensor, state: State | None, algorithm: State | None, model_round: int
     ) -> Callable[[], object]:
         def write() -> None:
             self.started.set()

@@ -14,6 +14,7 @@ FOUND_FAULTS = {
     317: "a joining peer and the finished members waited a minute for each other",
     359: "members whose links were lost before the start counted as present",
     380: "a minority left with the result while the majority was cut off",
+    865: "a pause tripled the wait for a lost validation loss",
 }
 
 

@@ -77,7 +77,9 @@ def _may_lack_models(play: Play, survivors: list[VirtualPeer]) -> bool:
     """Return whether the peers report that there is no model to agree on, and may be right."""
     is_reported = any("no member has a model" in node.agreement.ending.problem for node in survivors)
     is_secure = play.scenario.settings.get("secure") and bool(play.quiet_from or play.scenario.rollback)
-    return is_reported and (is_secure or not any(node.rounds() for node in survivors))
+    models = [node.core.final_model.vector for node in survivors if node.core.final_model]
+    is_far = play.scenario.settings.get("robust") and any((a - b).norm() > b.norm() / 2 for a in models for b in models)
+    return is_reported and (is_secure or is_far or not any(node.rounds() for node in survivors))
 
 
 def _check_pauses(play: Play) -> None:

@@ -59,7 +59,7 @@ class ConvergenceMonitor:
         self._late: set[PeerId] = set()
         self._last_rounds: dict[PeerId, int] = {}  # the round count of each member that has finished
         self._guard = DifferencingGuard()
-        self._round_start = inf
+        self._round_start = self._last_round_s = inf
 
     def on_report(self, peer: PeerId, report: LossReport, current_round: int) -> None:
         """Store a member's first report for a round that is still undecided."""
@@ -76,8 +76,10 @@ class ConvergenceMonitor:
 
     def hold(self, event: Mixed, now: float) -> None:
         """Hold the end of a round back until `advance` has the reports of the previous round."""
-        rules = self._context.rules
-        wait_s = max(rules.min_deadline_s, rules.patience * (now - self._round_start))
+        rules, round_s = self._context.rules, now - self._round_start
+        # One long round may have been a pause of the whole run, which is no reason for more patience.
+        wait_s = max(rules.min_deadline_s, rules.patience * min(round_s, self._last_round_s))
+        self._last_round_s = abs(round_s)
         self._held, self.deadline = event, now + min(wait_s, rules.max_wait_s)
 
     def drop_held_round(self) -> None:

@@ -318,7 +318,7 @@ class LearnerSetup:
             buffers = frozen_buffers(learner.model, shared.layout, learner.layout)
             revision = hub_revision(learner.model)
             frozen = replace(frozen, buffers=frozen_buffers_digest(buffers), revision=revision)
-        return Prepared(
+        prepared = Prepared(
             settings=settings,
             fingerprint=structs.replace(recipe, common_model=False).fingerprint,  # as earlier releases compute it
             rules=replace(build_protocol_rules(recipe), totals=learner.layout.digits, hides_size=hides_size),
@@ -329,21 +329,18 @@ class LearnerSetup:
             data="" if getattr(learner, "plan", None) or recipe.privacy else learner.data,
             vector=vector,
             init=vector_digest(shared.extract(vector)),
-            round=saved.metadata.round if saved else 0,
-            model_round=saved.model_metadata.round if saved and saved.model_metadata else None,
             effective_settings=effective_settings(settings),
             averaging=averaging,
             share_bytes=averaging.max_share_bytes,
             full_share_bytes=averaging.full_model_bytes,
             encoded=averaging.is_compressed,
             examples=sample_count,
-            seats=saved.metadata.seats if saved else (),
             relayed=averaging.forwarded_neighbors,
             local_schema=self.model.local_schema if isinstance(self.model, HasSchema) else None,
             frozen=frozen,
             code=self._code_digests(recipe),
-            selection=saved.selection if saved else None,
-        ), learner
+        )
+        return _with_checkpoint(prepared, saved), learner
 
     def module_examples(self) -> Examples | None:
         """Return the training and validation samples of a module, if they are split from the same data."""
@@ -422,3 +419,13 @@ class LearnerSetup:
         vector = torch.empty(learner.layout.size, dtype=learner.layout.torch_dtype)
         learner.parameters(vector)
         return vector, None
+
+
+def _with_checkpoint(prepared: Prepared, saved: CheckpointContents | None) -> Prepared:
+    """Add the progress of the run that the peer resumes, if any."""
+    if saved is None:
+        return prepared
+    metadata, model_round = saved.metadata, saved.model_metadata.round if saved.model_metadata else None
+    return replace(
+        prepared, round=metadata.round, model_round=model_round, seats=metadata.seats, selection=saved.selection
+    )
