@@ -23,6 +23,7 @@ _UNKNOWN = "not recorded"
 _MAX_NAMES = 30
 _MAIN_SETTINGS = ("topology", "algorithm", "optimizer", "lr", "batch_size", "seed")
 _OMITTED = ("model", "epsilon", "delta", "noise")  # the card takes these from the model file, not from the recipe
+_NO_COMMON_MODEL = "This is not an agreed common model. Other sites may have saved other weights."
 _NO_NOISE = "none, so the weights may reveal training samples"
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$]|(?<![^\W_])_|_(?![^\W_])|:(?=//)")  # an underscore inside a word is plain text
 _FOLDERS = re.compile(r"(?<![\w.])(?:~|\.\.?)?/[^,;:=]*/")
@@ -57,6 +58,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
     source = f"from round {best['round']} (the best by validation), " if best and best.get("final") else ""
     source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
+    is_live = bool(summary.get("common_model"))
     saved = f"saved after round {facts.rounds_done or _UNKNOWN}"
     sections: dict[str, list[Any]] = {
         "Data": [
@@ -71,7 +73,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
         "Sites": [
             f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",
             f"Names: {format_names(members, _MAX_NAMES) or _UNKNOWN} (saved by: {facts.peer or _UNKNOWN})",
-            facts.common_model and f"Agreed result: {facts.common_model}",
+            f"Agreed result: {facts.common_model}" if facts.common_model else is_live and _NO_COMMON_MODEL,
         ],
         "Settings": [
             f"Model: {_FOLDERS.sub('', facts.model) or _UNKNOWN}, {source}{saved}",

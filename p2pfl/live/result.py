@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 
@@ -101,6 +102,12 @@ class Result:
             return {**self.tuned.metrics, **self.budget}
         return {**(self.history[-1].metrics if self.history else {}), **self.budget}
 
+    @property
+    def common_model(self) -> Mapping[str, Any]:
+        """The entry `common_model` of summary.json, or an empty mapping. `agreed` is true for an agreed model."""
+        entry = self.extras.get("common_model")
+        return entry if isinstance(entry, Mapping) else {}
+
     def __repr__(self) -> str:
         """Return a one-line summary of the main metrics, without the history and the model."""
         return f"Result({', '.join(f'{title} {cell}' for title, cell in _table_cells(self).items() if cell)})"
@@ -128,6 +135,8 @@ def _table_cells(result: Result) -> dict[str, str]:
     """Return the table cells for a result by column title, with an empty string for each missing value."""
     metrics = {"test loss": result.loss, **result.metrics}
     delivery_note = "its models reached no other peer" if result.undelivered else ""
+    if result.common_model.get("required") and not result.common_model["agreed"]:
+        delivery_note = "ended without the common model"
     return {
         "peer": result.name,
         "rounds": str(result.round),

@@ -92,7 +92,9 @@ class RequestedSettings:
         check_topology(recipe.topology)
         check_mixing(recipe.mixing)
         # With `auto`, an explicit default prevents a choice. Earlier releases cannot take part in such a run anyway.
-        return RequestedSettings(requested if is_auto(recipe.model) else drop_new_defaults(requested))
+        # Nor do they receive `common_model`.
+        kept = {name: value for name, value in requested.items() if is_auto(recipe.model) or name == "common_model"}
+        return RequestedSettings(drop_new_defaults(requested) | kept)
 
     of = from_arguments  # name in release 0.1.0
 

@@ -49,3 +49,14 @@ def test_survivor_of_two_saves_its_own_model_and_exits_with_3(live):
     assert alice.logged("bob.safetensors")
     assert not summary(live, "alice")["common_model"]["agreed"]
     assert not read_model_metadata(model_file(live, "alice")).common_model
+
+    flags = ("--part", "1/2", "--resume", "--alone", "no", "--quorum-wait", "3")
+    alone = live.start("alice", *flags)
+    assert alone.wait_for_exit() == 3, alone.output_tail()
+    assert alone.logged("2 of", "--no-common-model", "--min-peers")
+    assert not summary(live, "alice")["common_model"]["agreed"]
+
+    rounds = summary(live, "alice")["rounds"] + 2
+    alone = live.start("alice", *flags, "--no-common-model", "--min-peers", "1", "--rounds", str(rounds))
+    assert alone.wait_for_exit() == 0, alone.output_tail()
+    assert read_model_metadata(model_file(live, "alice")).round == rounds

@@ -15,6 +15,9 @@ FOUND_FAULTS = {
     359: "members whose links were lost before the start counted as present",
     380: "a minority left with the result while the majority was cut off",
     865: "a pause tripled the wait for a lost validation loss",
+    1412: "a voter that resumed after its last round never counted as present",
+    1582: "a restarted member brought the model of another round into the closing rounds",
+    1833: "a member waited ten minutes for a newcomer whose snapshot was lost in the last round",
 }
 
 

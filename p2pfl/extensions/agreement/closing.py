@@ -76,6 +76,8 @@ class ClosingRounds:
         return [Compute(partial(self._average, self._models[-1], self._mixing[round], received), self._on_averaged)]
 
     def _average(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> NamedModel:
+        # A member that has restarted may offer the model of another round.
+        received = {tag: model for tag, model in received.items() if model.round == own.round}
         for model in received.values():
             self._weights.copy_private(own.vector, model.vector)
         if self._is_robust:

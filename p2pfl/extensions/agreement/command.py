@@ -4,10 +4,13 @@ from typing import TYPE_CHECKING
 
 from p2pfl.cli.output.printing import print_line
 from p2pfl.cli.peer.start_extension import CommandExtension
+from p2pfl.printable import format_names
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
     from p2pfl.live.result import Result
+
+_MAX_NAMES = 12
 
 
 class AgreementReport(CommandExtension):
@@ -17,6 +20,8 @@ class AgreementReport(CommandExtension):
         if outcome := summary.get("common_model"):
             if outcome["agreed"] and not result.history:
                 print_line(self.console, f"model: {summary['model']}")
+            if names := format_names(outcome.get("unconfirmed", ()), _MAX_NAMES):
+                print_line(self.console, f"not confirmed by {names}; send the model file to those that lack it")
             print_line(self.console, outcome["text"], style="bold red" if self.is_incomplete(summary) else "")
 
     def is_incomplete(self, summary: PeerSummary) -> bool:

@@ -29,10 +29,11 @@ from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.storage.models.checkpoint import CheckpointContents
 from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.run_layout import MODEL_SUFFIX, MODELS_DIR
-from p2pfl.types import is_index
 from p2pfl.vectors.layout import Vector
 
 _SEARCH_S = 10.0  # time allowed for finding a member
+_ENDED_ADVICE = f"If the run has ended, ask a member for the file in its folder {MODELS_DIR}."
+_STOPPED_BY = "a timeout while waiting for the common model"
 
 
 class LiveAgreement(LiveExtension):
@@ -70,20 +71,26 @@ class LiveAgreement(LiveExtension):
             config = replace(config, saved_votes=votes.by_run, save_vote=votes.save)
         self._protocol = core.attach(partial(Agreement, config))
 
+    @property
+    def _is_waiting_to_resume(self) -> bool:
+        return bool(self._resumed_voters) and not (self.run.core and self.run.core.has_entered_run)
+
     async def run_beside(self) -> None:
-        """Tell a resumed peer that finds no run how to get the model, in case the run has ended without it."""
-        run, checkpoint, voters = self.run, self.run.config.checkpoint, self._resumed_voters
-        if checkpoint is None or not voters:
+        """Limit the wait of a resumed peer for the others, and say what to do if the run has ended without it."""
+        run, protocol, wait_s = self.run, self._protocol, self.options["quorum_wait"]
+        if protocol is None or not self._resumed_voters:
             return
         await asyncio.sleep(_SEARCH_S)
-        if self._protocol and self._protocol.delays_start and run.core is not None and run.core.state == "lobby":
-            name = next((seat for seat in checkpoint.seats if seat != checkpoint.seat and not is_index(seat)), "")
+        if self._is_waiting_to_resume and protocol.delays_start:
             text = (
-                f"the run resumes once {voters // 2 + 1} of its {voters} members are present. If it has ended, ask "
-                f"{name or 'a member'} for {_model_file(name or 'NAME')}. To continue without the others, add "
-                "--no-common-model."
+                f"resuming needs {self._resumed_voters // 2 + 1} of the run's {self._resumed_voters} members, and at "
+                f"least --min-peers. Waiting up to {wait_s:g} s. {_ENDED_ADVICE} To continue with fewer members, add "
+                "--no-common-model and lower --min-peers."
             )
             run.driver.reporter.emit(Told(peer=run.access.peer, text=text))
+        await asyncio.sleep(wait_s - _SEARCH_S)
+        if self._is_waiting_to_resume and protocol.delays_start:
+            run.driver.stop(_STOPPED_BY)
 
     def _digest(self, vector: Vector) -> bytes:
         shared = self.run.driver.averaging.shared
@@ -112,6 +119,14 @@ class LiveAgreement(LiveExtension):
         is_tuned = self.run.recipe is not None and self.run.recipe.tune  # the saved models differ by design
         if self._outcome is None and self._protocol is not None and not is_tuned:
             self._outcome = describe_outcome(self._protocol, self.run.members, _model_file)
+            is_same = self._outcome and self._outcome["text"].startswith("model ")
+            if self._outcome and is_same and not self.run.driver.averaging.shared.is_full_model:
+                self._outcome["text"] += ", apart from the layers that stay local"
+            if self._is_waiting_to_resume:
+                text = f"This peer has no common model: too few members have resumed the run. {_ENDED_ADVICE}"
+                self._outcome = Outcome(
+                    required=True, agreed=False, text=text, hash="", same_at=1, members=self._resumed_voters
+                )
         return self._outcome
 
     def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
@@ -123,7 +138,7 @@ class LiveAgreement(LiveExtension):
         ending = self._protocol.ending if self._protocol else None
         extras: dict[str, Any] = {**result.extras, "common_model": self._read_outcome()}
         if ending and ending.problem:
-            extras["stopped_by"] = "the end of the wait for a common model"
+            extras["stopped_by"] = _STOPPED_BY
         return replace(
             result, extras=extras, settings={**result.settings, SETTING: True} if ending else result.settings
         )

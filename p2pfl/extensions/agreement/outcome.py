@@ -25,6 +25,7 @@ class Outcome(TypedDict, total=False):
     run: str
     round: int
     contributors: list[str]
+    unconfirmed: list[str]  # the members whose signature has not arrived
     signed: str  # the signed record, in hexadecimal
     signatures: list[dict[str, str]]  # each member's name, Ed25519 key and signature
 
@@ -58,6 +59,7 @@ def describe_outcome(
         run=record.run,
         round=record.round,
         contributors=sorted(names.get(tag, tag) for tag in split_tags(record.contributors)),
+        unconfirmed=sorted(names.get(tag, tag) for tag in ending.members - {*map(tag_of, ending.signatures)}),
         signed=record.signed_bytes().hex(),
         signatures=[
             {"name": m.name, "key": m.key.hex(), "signature": ending.signatures[m.peer].hex()} for m in signers

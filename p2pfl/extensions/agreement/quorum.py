@@ -64,11 +64,15 @@ class Quorum:
     def absent_voters(self, state: State, now: float) -> list[Tag]:
         """Return the absent voters if the others are no majority, or else an empty list.
 
-        While this peer trains, a voter that has returned is absent until it has been granted a first round.
+        While this peer trains, a voter that has returned is absent until it has been granted a first round, or has
+        finished.
         """
         voters, is_training = split_tags(state.voters), self._components.lifecycle.state == "running"
-        absent = [t for t in voters if not self.is_present(t, now) or (is_training and self.members[t].since is None)]
+        absent = [t for t in voters if not self.is_present(t, now) or (is_training and self._is_unadmitted(t))]
         return absent if 2 * len(absent) >= len(voters) else []
+
+    def _is_unadmitted(self, tag: Tag) -> bool:
+        return self.members[tag].since is None and not self._components.progress.all_done([self.members[tag].peer])
 
     def names(self, tags: list[Tag]) -> str:
         peers = (self.members[tag].peer if tag in self.members else tag for tag in tags)

@@ -219,7 +219,8 @@ def handle_join_request(components: PeerComponents, peer: PeerId, request: Join)
     if member.state in ("dead", "left"):
         # Only the peer itself can refute this state. It then repeats its request.
         return messenger.send(peer, MembershipUpdate((member,)))
-    if lifecycle.attached.reviewers() and lifecycle.rounds.finished:
+    # A round that was granted earlier is still postponed, because slower members would wait for the newcomer in it.
+    if lifecycle.attached.reviewers() and lifecycle.rounds.finished and member.since is None:
         return messenger.send(peer, ProgressUpdate(lifecycle.rounds.round, finished=True))
     since = assign_first_round(
         member, max(lifecycle.earliest_change_round(), request.round), prepared.rules.exchange_rounds

@@ -196,7 +196,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             TRAINING,
             LIVE_COMMANDS,
             changeable=("live", "simulated"),
-            since="0.3.0",
+            since="0.2.1",
         ),
     ] = False
     rollback: Annotated[
