@@ -18,6 +18,8 @@ FOUND_FAULTS = {
     1412: "a voter that resumed after its last round never counted as present",
     1582: "a restarted member brought the model of another round into the closing rounds",
     1833: "a member waited ten minutes for a newcomer whose snapshot was lost in the last round",
+    1935: "a pause in the first round tripled the wait for a lost validation loss",
+    2048: "all peers waited forever if the source of the initial weights failed at the start",
 }
 
 

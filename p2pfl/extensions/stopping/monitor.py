@@ -40,6 +40,7 @@ class ConvergenceMonitor:
         rule: The stopping rule, which holds the best round and this peer's model of that round.
         best_average: With secure aggregation, the plain average of the best round, if this process has computed it.
         deadline: The time until which the held round waits for reports, or None if no round is held.
+        round_start: The time at which the current round started. The wait for reports grows with a round's duration.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class ConvergenceMonitor:
         self._late: set[PeerId] = set()
         self._last_rounds: dict[PeerId, int] = {}  # the round count of each member that has finished
         self._guard = DifferencingGuard()
-        self._round_start = self._last_round_s = inf
+        self.round_start = inf
 
     def on_report(self, peer: PeerId, report: LossReport, current_round: int) -> None:
         """Store a member's first report for a round that is still undecided."""
@@ -76,15 +77,13 @@ class ConvergenceMonitor:
 
     def hold(self, event: Mixed, now: float) -> None:
         """Hold the end of a round back until `advance` has the reports of the previous round."""
-        rules, round_s = self._context.rules, now - self._round_start
-        # One long round may have been a pause of the whole run, which is no reason for more patience.
-        wait_s = max(rules.min_deadline_s, rules.patience * min(round_s, self._last_round_s))
-        self._last_round_s = abs(round_s)
+        rules = self._context.rules
+        wait_s = max(rules.min_deadline_s, rules.patience * (now - self.round_start))
         self._held, self.deadline = event, now + min(wait_s, rules.max_wait_s)
 
     def drop_held_round(self) -> None:
         """Discard the held round, because this peer has fallen behind and rejoins the run."""
-        self._held, self.deadline, self._undecided = None, None, None
+        self._held, self.deadline, self._undecided, self.round_start = None, None, None, inf
 
     def advance(self, now: float) -> tuple[list[Effect], Mixed | None]:
         """Decide on the previous round if its reports are complete or overdue, and then report the held round.
@@ -109,7 +108,7 @@ class ConvergenceMonitor:
             if is_last:
                 self.hold(replace(event, candidate=None), now)
                 return effects, self.advance(now)[1]
-        self._held, self.deadline, self._round_start = None, None, now
+        self._held, self.deadline, self.round_start = None, None, now
         return effects, event
 
     def _report(self, event: Mixed, view: RoundView, reporters: RoundView) -> list[Effect]:

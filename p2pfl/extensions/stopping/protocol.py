@@ -57,6 +57,11 @@ class StoppingExtension(ProtocolExtension):
         self.deadline = self._monitor.deadline
         return reports, "wait" if event is None else "end" if self._monitor.rule.has_converged else "continue"
 
+    def poll(self, effects: list[Effect], now: float) -> list[Effect]:
+        if self._monitor and self._monitor.deadline is None and self._components.lifecycle.attached.review:
+            self._monitor.round_start = now  # another extension has paused the run
+        return effects
+
     def final_model(self) -> RoundModel | None:
         rule, prepared = self.rule, self._components.lobby.prepared
         if self._monitor is None or rule is None or rule.best_model is None or prepared is None:

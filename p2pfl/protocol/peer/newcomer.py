@@ -160,13 +160,24 @@ class RunJoiner:
         had_finished, self._have_members_finished = self._have_members_finished, self._members.have_all_finished()
         if had_finished and self._have_members_finished:
             return RUN_ENDED_ERROR
-        if self._members.connected_members():
+        is_connected = bool(self._members.connected_members())
+        if is_connected and not self._has_lost_initial_weights():
             self._isolated_since = None
         elif self._isolated_since is None:
             self._isolated_since = now
         if self._isolated_since is None or now < self._isolated_since + JOIN_TIMEOUT_S:
             return ""
+        if is_connected:
+            return "the peer with the run's initial weights failed before it had sent them. Start all peers again."
         return f"the run has ended without this peer: no member was reachable for {JOIN_TIMEOUT_S:g} s"
+
+    def _has_lost_initial_weights(self) -> bool:
+        """Return whether the source of the run's first model is gone, and no member is known to have that model."""
+        running = self._lobby.running
+        if running is None or not running.init_from or self._table.me.since not in (None, running.start):
+            return False
+        source = self._table.get(running.init_from)
+        return (source is None or source.state != "member") and max(self._members.reported_rounds()) <= running.start
 
 
 def observer_warning(prepared: Prepared, running: RunDescriptor) -> str:
