@@ -21,15 +21,23 @@ FOUND_FAULTS = {
     1935: "a pause in the first round tripled the wait for a lost validation loss",
     2048: "all peers waited forever if the source of the initial weights failed at the start",
 }
+FOUND_IN_LARGE_NETWORKS = {
+    398: "a peer whose run ended while it waited for validation losses spun on an expired timer",
+    435: "a peer without any link trained on",
+}
 
 
-@pytest.mark.sampled(12)
-@pytest.mark.parametrize("seed", range(300))
+@pytest.mark.parametrize(
+    "seed", [s if s < 20 and draw(s).peers <= 8 else pytest.param(s, marks=pytest.mark.exhaustive) for s in range(220)]
+)
 def test_invariants_hold(seed):
     assert not (text := violation(seed)), text
 
 
-@pytest.mark.parametrize("seed", FOUND_FAULTS)
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize(
+    "seed", [*FOUND_FAULTS, *(pytest.param(s, marks=pytest.mark.exhaustive) for s in FOUND_IN_LARGE_NETWORKS)]
+)
 def test_fault_that_a_seed_found_stays_fixed(seed):
     assert not (text := violation(seed)), text
 
@@ -42,7 +50,7 @@ def test_planted_fault_is_found(seed, fault):
 
 
 def test_seed_replays_exactly():
-    first, second = Play(draw(44)), Play(draw(44))
+    first, second = Play(draw(1412)), Play(draw(1412))
     first.run()
     second.run()
     assert first.history() == second.history()

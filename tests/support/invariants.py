@@ -93,7 +93,8 @@ def _check_pauses(play: Play) -> None:
 def _check_waits(play: Play, members: list[VirtualPeer], agreed: list[VirtualPeer]) -> None:
     """Only a peer that lacks the members that it needs may sit out a time limit."""
     for node in members:
-        is_in_majority = node in agreed and 2 * outcome(node)["same_at"] > outcome(node)["members"]
+        voters = split_tags(node.agreement.ending.voter.state.voters) if node in agreed else ()
+        is_in_majority = 2 * sum(tag_of(n.peer) in voters for n in agreed if n not in play.lost) > len(voters) > 0
         if is_in_majority or not (node.agreement.ending or node.done.error):
             changes = [time for time, event in node.events if isinstance(event, StateChanged | RoundFinished)]
             times = [max(time, play.quiet_from) for time in changes]

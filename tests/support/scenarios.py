@@ -139,9 +139,7 @@ class Play:
             completed = min(event.round + 1, self.scenario.settings["rounds"])
             vectors = (vector for vector in (event.vector, event.average) if vector is not None)
             self.averaged[completed] |= {payload_hash(vector): vector for vector in vectors}
-            others = (
-                n for n in self.net.living if n.core._components.table.me.since is not None and not n.is_suspended
-            )
+            others = filter(_may_forward, self.net.living)
             if all(not node.core.is_connected(n.peer) or self.net.links.is_partitioned(node, n) for n in others):
                 self.cut_off[node.address].add(event.round)
         self._feed(node, event)
@@ -243,6 +241,11 @@ class Play:
                     lines.append((time, f"{node.name}: {getattr(event, 'state', type(event).__name__)} {event.round}"))
         ends = [f"{node.name}: {_describe_end(node)}" for node in self.net.nodes]
         return "\n".join([str(self.scenario), *(f"{time:8.2f} {text}" for time, text in sorted(lines)[-80:]), *ends])
+
+
+def _may_forward(node: VirtualPeer) -> bool:
+    """Return whether a link to a peer may be a way to the majority. Partitions do not apply to later joiners."""
+    return not node.is_suspended and (int(node.name[1:]) >= 100 or node.core._components.table.me.since is not None)
 
 
 def _describe_end(node: VirtualPeer) -> str:

@@ -69,6 +69,9 @@ class Quorum:
         """
         voters, is_training = split_tags(state.voters), self._components.lifecycle.state == "running"
         absent = [t for t in voters if not self.is_present(t, now) or (is_training and self._is_unadmitted(t))]
+        if not any(self.is_present(tag_of(peer), now) for peer in self._components.links.peers):
+            # A large network reports failures only through links.
+            absent = [tag for tag in voters if tag != tag_of(self._components.table.me.peer)]
         return absent if 2 * len(absent) >= len(voters) else []
 
     def _is_unadmitted(self, tag: Tag) -> bool:

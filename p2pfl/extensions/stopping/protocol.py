@@ -58,7 +58,9 @@ class StoppingExtension(ProtocolExtension):
         return reports, "wait" if event is None else "end" if self._monitor.rule.has_converged else "continue"
 
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
-        if self._monitor and self._monitor.deadline is None and self._components.lifecycle.attached.review:
+        if self._components.lifecycle.attached.review is None:
+            self.deadline = None  # also if the run has ended in the middle of a review
+        elif self._monitor is not None and self._monitor.deadline is None:
             self._monitor.round_start = now  # another extension has paused the run
         return effects
 

@@ -177,7 +177,8 @@ class RunJoiner:
         if running is None or not running.init_from or self._table.me.since not in (None, running.start):
             return False
         source = self._table.get(running.init_from)
-        return (source is None or source.state != "member") and max(self._members.reported_rounds()) <= running.start
+        is_gone = source is None or source.state != "member" or source.peer == self._table.me.peer  # after a restart
+        return is_gone and max(self._members.reported_rounds()) <= running.start
 
 
 def observer_warning(prepared: Prepared, running: RunDescriptor) -> str:
