@@ -20,6 +20,7 @@ FOUND_FAULTS = {
     1833: "a member waited ten minutes for a newcomer whose snapshot was lost in the last round",
     1935: "a pause in the first round tripled the wait for a lost validation loss",
     2048: "all peers waited forever if the source of the initial weights failed at the start",
+    3115: "after two outages, every peer waited for a model from the others",
 }
 FOUND_IN_LARGE_NETWORKS = {
     398: "a peer whose run ended while it waited for validation losses spun on an expired timer",

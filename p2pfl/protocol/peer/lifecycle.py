@@ -293,6 +293,8 @@ class Lifecycle:
         return self._joiner.request_snapshot(since, self.attached.model_source(self._lobby.running), now)
 
     def _retry_join(self, now: float) -> list[Effect]:
+        if effects := self.resume_if_others_caught_up(now):
+            return effects
         error = self._joiner.timeout_error(now)
         if error and not self.attached.delays_end():
             return self.leave("rounds") if self._is_rejoining and error == RUN_ENDED_ERROR else self.fail(error)
@@ -344,15 +346,14 @@ class Lifecycle:
     def resume_if_others_caught_up(self, now: float) -> list[Effect]:
         """Resume training with the local model if this peer is rejoining and the others have reached its first round.
 
-        This only applies if the recipe heals network partitions by averaging.
+        This applies if the recipe heals network partitions by averaging, or if all others wait for this peer's model.
         """
-        since, rounds, prepared = self._table.me.since, self.rounds, self._lobby.prepared
-        if self.state != "joining" or not self._is_rejoining or since is None or rounds is None or prepared is None:
+        since, model, prepared = self._table.me.since, self.model, self._lobby.prepared
+        if self.state != "joining" or not self._is_rejoining or since is None or model is None or prepared is None:
             return []
         others_are_close = any(round + 1 >= since for round in self._members.reported_rounds())
-        if prepared.rules.healing != "average" or rounds.model is None or not others_are_close:
-            return []
-        return self._start_training(since, rounds.model, now, alone=True)
+        may_resume = (prepared.rules.healing == "average" and others_are_close) or self._members.is_awaited_by_all()
+        return self._start_training(since, model, now, alone=True) if may_resume else []
 
     def is_far_behind(self) -> bool:
         """Return whether most members are so many rounds ahead that this peer should adopt their model and rejoin."""

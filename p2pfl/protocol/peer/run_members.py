@@ -58,6 +58,11 @@ class RunMembers:
         start = self._lobby.running.start if self._lobby.running else 0
         return [m.peer for m in established_members(self._messenger.connected_members(), self._table.me, start)]
 
+    def is_awaited_by_all(self) -> bool:
+        """Return whether other peers are connected, but no member is left from before this peer's first round."""
+        others = (m for m in self._messenger.connected_members() if m.state in ("member", "lobby"))
+        return not self.earlier_members() and any(others)
+
     def have_all_finished(self) -> bool:
         """Return whether members are connected, and all of them have finished the run."""
         return bool(members := self.connected_members()) and self._progress.all_done(members)
