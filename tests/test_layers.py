@@ -331,6 +331,7 @@ def test_command_is_imported_on_first_use_and_loads_no_heavy_library() -> None:
     assert (process.stdout, process.stderr) == ("[True, False]\n[]\n", "")
 
 
+@pytest.mark.exhaustive
 def test_importing_a_peer_loads_no_analysis_library_private_training_or_secure_round() -> None:
     secure = ("protocol.rounds.secure", "protocol.rounds.synchronous.secure_round", "privacy.aggregation.recovery")
     optional = [f"p2pfl.{name}" for name in ("learning.dp", *secure)]

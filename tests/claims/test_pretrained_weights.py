@@ -100,7 +100,8 @@ def run_peer(out, rounds, **options):
     return out / "models/a.safetensors"
 
 
-@pytest.mark.parametrize("run", [simulate, pytest.param(run_peer, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("run", [simulate, run_peer])
 def test_revision_is_recorded_and_resumed_run_keeps_its_weights(run, publish, tmp_path):
     published = publish("first")
     assert read_model_metadata(run(tmp_path / "run", rounds=1)).revision == "timm/test_resnet.r160_in1k@first"

@@ -25,6 +25,7 @@ FOUND_FAULTS = {
 FOUND_IN_LARGE_NETWORKS = {
     398: "a peer whose run ended while it waited for validation losses spun on an expired timer",
     435: "a peer without any link trained on",
+    992: "a peer whose links had fallen silent trained on",
 }
 
 

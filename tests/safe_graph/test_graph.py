@@ -70,6 +70,7 @@ def test_exported_graph_is_small_and_does_not_mix_samples(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["cnn", "resnet", "language", "transformer"])
+@pytest.mark.sampled(1)
 def test_dp_sgd_clips_per_sample_gradients_of_all_parameters(kind: str) -> None:
     _, graph, weights = exported(kind)
     text = re.sub(rb"\b0\.1\b", b"0.0", graph.to_json())  # disable dropout, so that gradients are comparable

@@ -183,11 +183,10 @@ class Ending:
 
     def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:
         """Return the statuses whose models may become the result."""
-        return {
-            tag: status
-            for tag, status in statuses.items()
-            if status.model and self._is_acceptable(status.model, statuses)
-        }
+        offers = {tag: status for tag, status in statuses.items() if status.model}
+        if not (self._rules.secure or any(status.refuses for status in statuses.values())):
+            return offers  # the check below visits every pair of members
+        return {tag: s for tag, s in offers.items() if s.model and self._is_acceptable(s.model, statuses)}
 
     def _is_acceptable(self, model: Record, statuses: Mapping[Tag, Status]) -> bool:
         if self._rules.secure:

@@ -12,6 +12,7 @@ from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.types import PeerId
 
 _VERDICT_S = 15.0  # a member that has not been declared dead this long after its link was lost is reachable by others
+_SILENT_PINGS = 3  # periods of the failure detector without any message
 _REPORT_AFTER_S = 1.0
 _MAX_NAMES = 12
 
@@ -69,10 +70,15 @@ class Quorum:
         """
         voters, is_training = split_tags(state.voters), self._components.lifecycle.state == "running"
         absent = [t for t in voters if not self.is_present(t, now) or (is_training and self._is_unadmitted(t))]
-        if not any(self.is_present(tag_of(peer), now) for peer in self._components.links.peers):
-            # A large network reports failures only through links.
+        if self._is_isolated(now):
             absent = [tag for tag in voters if tag != tag_of(self._components.table.me.peer)]
         return absent if 2 * len(absent) >= len(voters) else []
+
+    def _is_isolated(self, now: float) -> bool:
+        """Return whether no peer is heard. In a large network, most members are only ever reported dead by others."""
+        components = self._components
+        silence_s = now - components.prober.last_message_at
+        return not components.links.peers or silence_s > _SILENT_PINGS * components.config.swim.period_s
 
     def _is_unadmitted(self, tag: Tag) -> bool:
         return self.members[tag].since is None and not self._components.progress.all_done([self.members[tag].peer])

@@ -79,6 +79,11 @@ class Prober:
 
     # Messages
 
+    @property
+    def last_message_at(self) -> float:
+        """The time of the last message from any member."""
+        return max(self._last_message_at.values(), default=-inf)
+
     def record_activity(self, peer: PeerId, now: float) -> None:
         """Record that a message arrived from a peer, which shows that the peer is alive."""
         self._last_message_at[peer] = now
