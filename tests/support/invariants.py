@@ -64,7 +64,9 @@ def _check_majority_has_result(play: Play, members: list[VirtualPeer], agreed: l
     if not survivors or play.scenario.second_site or play.scenario.withholding or _may_lack_models(play, survivors):
         return
     state = max((n.agreement.ending.voter.state for n in play.net.nodes if n.agreement.ending), key=lambda s: s.slot)
-    voters = {tag_of(node.peer) for node in survivors} & {*split_tags(state.voters)}
+    votes = {node.peer: node.agreement.ending.voter._vote.value for node in play.lost if node.agreement.ending}
+    emptied = {peer for peer, value in votes.items() if value and value.record}  # a restart loses accepted weights
+    voters = {tag_of(node.peer) for node in survivors if node.peer not in emptied} & {*split_tags(state.voters)}
     assert state.record or 2 * len(voters) <= len(split_tags(state.voters)), "a surviving majority has no result"
     unaffected = [play.net[index] for index in range(play.scenario.peers) if index not in play.affected]
     if 2 * len(unaffected) > play.scenario.peers:
