@@ -92,7 +92,7 @@ class RequestedSettings:
         check_topology(recipe.topology)
         check_mixing(recipe.mixing)
         # With `auto`, an explicit default prevents a choice. Earlier releases cannot take part in such a run anyway.
-        # Nor do they receive `common_model`.
+        # An explicit `common_model` overrides a checkpoint. It is not sent with the other settings.
         kept = {name: value for name, value in requested.items() if is_auto(recipe.model) or name == "common_model"}
         return RequestedSettings(drop_new_defaults(requested) | kept)
 

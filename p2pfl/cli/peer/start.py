@@ -69,7 +69,7 @@ p2pfl start --network lab --part 5/5 --ATTACK-THE-NETWORK sign-flip"""
 def _start(**arguments: Any) -> None:
     """Start a peer that trains on local data and averages models with its neighbors.
 
-    Exits with status 3 if it averaged with no other peer or lacks the common model.
+    Exits with 3 if it received or delivered no model, or lacks the common model.
     """
     _PeerStart(StartOptions(**arguments)).run()
 
