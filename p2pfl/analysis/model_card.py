@@ -56,7 +56,8 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     rule = "" if is_private else describe_decision(facts.labels, facts.decision_weights)
     origin = "all simulated sites" if "engine" in summary else "this site"
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
-    source = f"from round {best['round']} (the best by validation), " if best and best.get("final") else ""
+    caveat = ", unless its secure sum was incomplete" if settings.get("secure") and facts.common_model else ""
+    source = f"from round {best['round']} (the best by validation{caveat}), " if best and best.get("final") else ""
     source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
     is_live = bool(summary.get("common_model"))
     saved = f"saved after round {facts.rounds_done or _UNKNOWN}"

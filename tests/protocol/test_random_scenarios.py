@@ -21,6 +21,9 @@ FOUND_FAULTS = {
     1935: "a pause in the first round tripled the wait for a lost validation loss",
     2048: "all peers waited forever if the source of the initial weights failed at the start",
     3115: "after two outages, every peer waited for a model from the others",
+    4062: "a peer that woke after the end of a secure run waited for a newcomer that could get no model",
+    4174: "a peer that was cut off stayed a minute for members that had exited",
+    4305: "a leaf of a star used up its fast rounds before it noticed that it was cut off",
 }
 FOUND_IN_LARGE_NETWORKS = {
     398: "a peer whose run ended while it waited for validation losses spun on an expired timer",

@@ -272,8 +272,8 @@ class Ending:
         awaited = {*others, *filter(self._quorum.is_active, voters)}
         self._is_satisfied = all(self._peer(tag) in self.signatures for tag in (*awaited, self._me))
         # Failed voters may be a majority on the other side of a partition, which could decide no other result.
-        failed = sum(m.state == "dead" and m.peer not in self.signatures for t in voters if (m := members.get(t)))
-        self._is_satisfied &= 2 * failed <= len(voters)
+        failed = {m.peer for tag in voters if (m := members.get(tag)) and m.state == "dead"} - self.signatures.keys()
+        self._is_satisfied &= 2 * sum(not self._components.links.has_exited(peer) for peer in failed) <= len(voters)
         # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
         self.is_over = self._is_satisfied and all(status.is_satisfied for status in others.values())
         is_downloading = any(not status.signature and status.phase != "lobby" for status in others.values())

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 SETTING = "common_model"
 _POLL_S = 0.5  # for timeouts and suspicions
 _LARGE_NETWORK_INTERVAL_S = 0.05  # minimum time between two updates, each of which visits every member
+_MAX_ROUNDS_ALONE = 2  # after these, a peer waits to learn whether it or its neighbors are cut off
 _CONFLICT_ERROR = "the run has common_model = {}, but this peer asks for the opposite. Omit the setting to join it."
 _UNSAFE_ERROR = (
     "with --secure on this topology, a member could subtract its own sum from any common model and be left with one "
@@ -185,7 +186,10 @@ class Agreement(ProtocolExtension):
     def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
         assert self.ending is not None  # see `reviews_rounds`
         assert self.quorum is not None
-        return [], "wait" if self.quorum.absent_voters(self.ending.voter.state, now) else "continue"
+        assert self._context is not None
+        state = self.ending.voter.state
+        is_uncertain = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE and self.quorum.is_in_doubt(state, now)
+        return [], "wait" if is_uncertain or self.quorum.absent_voters(state, now) else "continue"
 
     def on_disconnected(self, peer: PeerId) -> None:
         if self.quorum is not None:

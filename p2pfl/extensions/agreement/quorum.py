@@ -62,6 +62,10 @@ class Quorum:
         is_cut_off = now < since + _VERDICT_S
         return not components.detector.suspects(peer) and (not is_cut_off or components.links.is_connected(peer))
 
+    def is_in_doubt(self, state: State, now: float) -> bool:
+        """Return whether a voter shows signs of failure, but has not been declared dead yet."""
+        return any(self.is_active(tag) and not self.is_present(tag, now) for tag in split_tags(state.voters))
+
     def absent_voters(self, state: State, now: float) -> list[Tag]:
         """Return the absent voters if the others are no majority, or else an empty list.
 

@@ -54,6 +54,7 @@ class _DialTarget:
     addresses: tuple[str, ...]
     next_dial_at: float
     failures: int = 0
+    was_refused: bool = False  # whether the last failed dial found no process listening
     is_dialing: bool = False
     is_dial_outdated: bool = False  # a newer incarnation was reported after the latest dial started
     is_member: bool = False  # the peer has sent a hello, or several members have reported it
@@ -265,7 +266,7 @@ class LinkTable:
         """Return whether the latest dial to a peer started before its current incarnation was known."""
         return key not in self._targets or self._targets[key].is_dial_outdated
 
-    def record_dial_failure(self, key: str, now: float) -> None:
+    def record_dial_failure(self, key: str, now: float, *, refused: bool = False) -> None:
         """Record a failed connection attempt, and schedule a retry with exponential backoff and jitter.
 
         The delay doubles with each failure, up to the limit given by `_max_backoff_s`.
@@ -275,6 +276,7 @@ class LinkTable:
             return
         self.change_count += 1
         self._finish_dial(target, now)
+        target.was_refused = refused
         if target.failing_since is None:
             target.failing_since = now
         if target.dial_once:
@@ -302,6 +304,10 @@ class LinkTable:
     def last_dial_failed(self, key: str) -> bool:
         """Return whether the last connection attempt to a peer failed."""
         return key in self._targets and self._targets[key].failures > 0
+
+    def has_exited(self, key: str) -> bool:
+        """Return whether a peer's machine refused the last connection attempt, so that the peer is not just cut off."""
+        return self.last_dial_failed(key) and self._targets[key].was_refused
 
     def is_unreachable(self, key: str) -> bool:
         """Return whether dialing a peer has been abandoned or has failed more than once in a row."""

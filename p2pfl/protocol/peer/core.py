@@ -283,7 +283,7 @@ class PeerCore:
                 return connections.handle_link_lost(components, link, now)
             case DialFailed(key, refused):
                 refused = refused and not components.links.is_dial_outdated(key)
-                components.links.record_dial_failure(key, now)
+                components.links.record_dial_failure(key, now, refused=refused)
                 if refused and components.prober.handle_refused_dial(key, now):
                     return components.declare_dead(key, now)
                 return components.introducer.report_unreachable(key)

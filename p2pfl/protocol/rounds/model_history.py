@@ -24,12 +24,13 @@ class ModelHistory:
 
     Attributes:
         round: The round that the current weights are from. It is behind the peer's round after skipped rounds.
+        rounds_alone: The number of consecutive latest rounds in which the peer averaged with nobody.
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
     """
 
     def __init__(self) -> None:
-        self.round = 0
+        self.round = self.rounds_alone = 0
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []
         self._senders: dict[int, tuple[PeerId, ...]] = {}
@@ -43,6 +44,7 @@ class ModelHistory:
     def record(self, model: RoundModel, senders: tuple[PeerId, ...], *, is_complete_sum: bool | None) -> None:
         """Record a round's averaged model. `is_complete_sum` is None without secure aggregation."""
         self.round, self._senders[model.round], self.downloaded = model.round, senders, None
+        self.rounds_alone = 0 if senders else self.rounds_alone + 1
         if len(self._senders) > _REMEMBERED_ROUNDS:
             del self._senders[next(iter(self._senders))]
         if is_complete_sum:

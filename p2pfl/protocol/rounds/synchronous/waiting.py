@@ -84,7 +84,14 @@ class WaitPolicy:
             if self._context.reachable(peer)
             and self._times.should_wait_for(peer)
             and not self._has_passed_round(current, peer)
+            and not self._is_futile_newcomer(current, peer)
         ]
+
+    def _is_futile_newcomer(self, current: RoundState, peer: PeerId) -> bool:
+        """Return whether a peer joins a secure sum whose senders have departed, maybe with the model that it needs."""
+        if not current.min_shares or self._context.takes_part(peer, current.number - 1):
+            return False
+        return len({*self._context.active_peers(), *current.received} & {*current.sources}) < current.min_shares
 
     def _has_passed_round(self, current: RoundState, peer: PeerId) -> bool:
         """Return whether a neighbor has moved on to a later round without providing a usable share for this round."""
