@@ -3,10 +3,13 @@
 import json
 import signal
 
+import networkx as nx
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch import nn
 
+from p2pfl.live.local import LocalNetwork
 from p2pfl.storage.models.model_files import read_model_metadata
 
 FLAGS = ("--common-model", "--model", "logistic", "--steps", "2", "--alone", "no")
@@ -18,6 +21,12 @@ def summary(live, name):
 
 def model_file(live, name):
     return live.folder / name / "models" / f"{name}.safetensors"
+
+
+def card(live, name):
+    export = live.command("card", "export", str(live.folder / name), "--card-only", "--out", f"{live.folder}/m.onnx")
+    assert export.wait_for_exit() == 0, export.output_tail()
+    return (live.folder / "m.card.md").read_text()
 
 
 def test_ring_saves_identical_weights(live):
@@ -33,9 +42,42 @@ def test_ring_saves_identical_weights(live):
         assert (
             peer.out[-1].strip() == metadata.common_model == f"model {outcome['hash'][:6]}, the same at 4 of 4 members"
         )
-    export = live.command("card", "export", str(live.folder / "n3"), "--card-only", "--out", f"{live.folder}/n3.onnx")
-    assert export.wait_for_exit() == 0, export.output_tail()
-    assert metadata.common_model in (live.folder / "n3.card.md").read_text()
+    assert metadata.common_model in card(live, "n3")
+
+
+@pytest.mark.exhaustive
+def test_last_lines_name_the_member_that_has_not_signed(live):
+    flags = (*FLAGS, "--model", "tests.support.live:pausable_model", "--rounds", "100", "--min-peers", "3")
+    data = ("--data", "tests.support.live:row_one")
+    alice, bob, carol = (live.start(name, *data, *flags) for name in ("alice", "bob", "carol"))
+    live.wait_until("carol trains", lambda: carol.output_contains("round 1 starts"))
+    carol.kill()
+    assert (alice.wait_for_exit(), bob.wait_for_exit()) == (0, 0), alice.output_tail()
+    assert alice.logged("not confirmed by carol")
+    assert alice.out[-1].strip().endswith("the same at 2 of 3 members")
+
+
+def run_in_process(**settings):
+    network = LocalNetwork(common_model=True, **settings)
+    for seed in range(2):
+        inputs = torch.randn(64, 3, generator=torch.Generator().manual_seed(seed))
+        network.add(f"p{seed}", nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 1)), (inputs, inputs[:, :1]))
+    return network.run().values()
+
+
+def test_result_says_that_local_layers_differ():
+    first, second = run_in_process(rounds=2, share="0.*")
+    assert first.common_model["agreed"]
+    assert first.common_model["text"].endswith("2 of 2 members, apart from the layers that stay local")
+    assert torch.equal(first.model[0].weight, second.model[0].weight)
+    assert not torch.equal(first.model[1].weight, second.model[1].weight)
+
+
+def test_peer_that_averaged_only_in_the_closing_rounds_has_not_trained_alone():
+    first, second = run_in_process(rounds=1, topology=nx.empty_graph(2))
+    assert not first.history[0].neighbors
+    assert torch.equal(first.model[1].weight, second.model[1].weight)
+    assert not first.isolated
 
 
 @pytest.mark.exhaustive
@@ -49,6 +91,7 @@ def test_survivor_of_two_saves_its_own_model_and_exits_with_3(live):
     assert alice.logged("bob.safetensors")
     assert not summary(live, "alice")["common_model"]["agreed"]
     assert not read_model_metadata(model_file(live, "alice")).common_model
+    assert "not an agreed common model" in card(live, "alice")
 
     flags = ("--part", "1/2", "--resume", "--alone", "no", "--quorum-wait", "3")
     alone = live.start("alice", *flags)
