@@ -29,6 +29,12 @@ FOUND_IN_LARGE_NETWORKS = {
     398: "a peer whose run ended while it waited for validation losses spun on an expired timer",
     435: "a peer without any link trained on",
     992: "a peer whose links had fallen silent trained on",
+    1161: "a peer that woke with the result stayed a minute for members that had exited",
+    1894: "after an outage, a death that few members had recorded never reached the others",
+    2039: "after an outage, a peer waited ten minutes for a neighbor that it did not dial",
+    2052: "the last peer waited for verdicts on members that it had no link to",
+    2778: "after an outage, a ping waited 40 s for its reply",
+    3360: "as seed 2778, in a smaller network",
 }
 
 

@@ -278,7 +278,7 @@ class Ending:
         self.is_over = self._is_satisfied and all(status.is_satisfied for status in others.values())
         is_downloading = any(not status.signature and status.phase != "lobby" for status in others.values())
         stay_s = max(LINGER_S, self._rules.max_wait_s if is_downloading else 0.0)
-        self.is_over |= self._signed.has_held(me.peer in self.signatures, stay_s, now)
+        self.is_over |= self._signed.has_held(me.peer in self.signatures, 0 if self._quorum.is_last else stay_s, now)
 
     def _why_agreed_model_is_missing(self, record: Record, statuses: Mapping[Tag, Status], now: float) -> str:
         if record.hash in self._models.refused:

@@ -84,6 +84,12 @@ class Quorum:
         silence_s = now - components.prober.last_message_at
         return not components.links.peers or silence_s > _SILENT_PINGS * components.config.swim.period_s
 
+    @property
+    def is_last(self) -> bool:
+        """Whether all neighbors in a large network have exited. Verdicts on the other members would take minutes."""
+        links, neighbors = self._components.links, self._components.overlay.needed
+        return bool(neighbors) and not links.peers and all(map(links.has_exited, neighbors))
+
     def _is_unadmitted(self, tag: Tag) -> bool:
         return self.members[tag].since is None and not self._components.progress.all_done([self.members[tag].peer])
 

@@ -301,6 +301,7 @@ class FailureDetector:
             return actions
         if self._next_period is None or self._next_period <= now:
             self._next_period = now + self._scale_by_health(self._swim.period_s)
+            self._shorten_probes(now)
             for peer in self._next_ping_targets(watched):
                 if peer not in self._probes:
                     new_probe = self._probes[peer] = self._new_probe(peer, now)
@@ -321,6 +322,14 @@ class FailureDetector:
             if isinstance(action, SendPing):
                 self._record_ping(action, now)
         return actions
+
+    def _shorten_probes(self, now: float) -> None:
+        """Let no probe wait longer than a new one would. The timeouts may have been far longer when it was sent."""
+        for peer, probe in self._probes.items():
+            indirect_at, expires_at = self._probe_times(peer, now)
+            probe.expires_at = min(probe.expires_at, expires_at)
+            if probe.indirect_at < math.inf:
+                probe.indirect_at = min(probe.indirect_at, indirect_at)
 
     def _record_ping(self, ping: SendPing, now: float) -> None:
         """Record the send time of a ping. A repeated ping keeps the time of the first attempt."""
@@ -373,12 +382,15 @@ class FailureDetector:
 
     def _new_probe(self, peer: PeerId, now: float, indirect_at: float | None = None) -> _Probe:
         self._ping_number += 1
-        wait_s = self._scale_by_health(self._timeout_s(peer))
+        times = self._probe_times(peer, now)
         if indirect_at is not None:
-            return _Probe(self._ping_number, indirect_at, now + wait_s, is_direct=False)
-        return _Probe(
-            self._ping_number, now + wait_s, now + max(2 * wait_s, self._scale_by_health(self._swim.period_s))
-        )
+            return _Probe(self._ping_number, indirect_at, times[0], is_direct=False)
+        return _Probe(self._ping_number, *times)
+
+    def _probe_times(self, peer: PeerId, now: float) -> tuple[float, float]:
+        """Return the times at which a direct ping that is sent now is retried indirectly, and has failed."""
+        wait_s = self._scale_by_health(self._timeout_s(peer))
+        return now + wait_s, now + max(2 * wait_s, self._scale_by_health(self._swim.period_s))
 
     def _probe_indirectly(
         self, peer: PeerId, probe: _Probe, watched: Sequence[PeerId], is_connected: Callable[[PeerId], bool]

@@ -7,7 +7,8 @@ no single member can have another declared dead. One witness suffices for a peer
 
 A dead record without such evidence is hearsay, for example from the other side of a partition. It is flooded so that a
 live member can refute it, and is accepted if two linked peers hold it and a longer time passes without a refutation.
-A peer that has just joined, and thus missed the evidence, does not wait for that time.
+A peer that has just joined, and thus missed the evidence, does not wait for that time. If only one linked peer holds
+the record, this peer tries to reach the member itself.
 
 Source: Das, Gupta and Motivala, "SWIM", 2002, section 4.2.
 """
@@ -91,6 +92,8 @@ class Verdicts:
         member, me = self._table.get(peer), self._table.me
         if not is_active(member) or not is_active(me):
             return []
+        if peer in self._cases:  # the earlier accusation may have been lost in an outage
+            self._cases[peer].relayed.discard(me.peer)
         signature = self._notices.sign(_TOPIC, member.incarnation, peer.encode()).signature
         return self._add_witness(Suspicion(peer, member.incarnation, me.peer, signature), me.peer, now)
 
@@ -170,6 +173,7 @@ class Verdicts:
         if is_overdue and (current.since is None or is_timely(record.until or 0)):
             return True
         if not self._are_enough(case.reports.keys(), record.peer):
+            self._next_poll = min(self._next_poll, self._deadline(case))
             return False
         # Without a timely round, the death is old news. A round that is too low is corrected by later records.
         case.until = max(filter(is_timely, case.reports.values()), default=min(case.reports.values()))
@@ -192,7 +196,7 @@ class Verdicts:
         return self._cases[peer].until if peer in self._cases else None
 
     def peers_to_check(self) -> list[PeerId]:
-        """Return the members with only one witness that this peer should try to reach."""
+        """Return the members with only one witness or report that this peer should try to reach."""
         return [peer for peer, case in self._cases.items() if case.is_checked and case.confirmed_at == inf][
             :_MAX_CHECKS
         ]
@@ -224,8 +228,9 @@ class Verdicts:
 
     def _deadline(self, case: _Case) -> float:
         if case.confirmed_at == inf:
-            can_help = not case.is_checked and any(map(self._messenger.is_connected, case.witnesses))
-            return case.opened_at + _SECOND_WITNESS_WAIT_S if can_help else inf
+            has_witness = any(map(self._messenger.is_connected, case.witnesses))
+            wait_s = _SECOND_WITNESS_WAIT_S + (0.0 if has_witness else PARTITION_GRACE_S)
+            return case.opened_at + wait_s if not case.is_checked and (has_witness or case.reports) else inf
         # The others wait longer, so that few peers choose the round of the change.
         is_responsible = self._table.me.peer in case.witnesses or case.until is not None
         return case.confirmed_at + self._suspicion_time_s() * (1 if is_responsible else 2)

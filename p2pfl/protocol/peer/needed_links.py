@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from p2pfl.protocol.membership.table import MemberTable
 from p2pfl.protocol.peer.lifecycle import Lifecycle
+from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.protocol.rounds.upcoming_neighbors import UpcomingNeighbors
 from p2pfl.protocol.starting.lobby import Lobby
 from p2pfl.types import PeerId
@@ -21,7 +22,9 @@ class NeededLinks:
         prepared, running = self._lobby.prepared, self._lobby.running
         if self._upcoming is None and prepared is not None and running is not None:
             self._upcoming = UpcomingNeighbors(self._table, prepared.rules, running)
-        return () if self._upcoming is None else self._upcoming.from_round(self._lifecycle.round)
+        rounds = self._lifecycle.rounds
+        awaited = rounds.pending_sources if isinstance(rounds, SynchronousRound) else []  # the view may have changed
+        return () if self._upcoming is None else self._upcoming.from_round(self._lifecycle.round).union(awaited)
 
     def reset(self) -> None:
         """Compute the neighbors anew, because the model's recipe or the run has changed."""

@@ -473,6 +473,11 @@ class SynchronousRound:
         return self._current is not None
 
     @property
+    def pending_sources(self) -> list[PeerId]:
+        """The neighbors whose model share for the current round has neither arrived nor failed."""
+        return [] if self._current is None else self._current.pending_sources()
+
+    @property
     def outstanding_weight(self) -> float:
         """The total weight of this peer's unacknowledged push-sum parts, where a full model share has weight 1."""
         return 0.0 if self._records.acknowledgements is None else self._records.acknowledgements.outstanding_weight
