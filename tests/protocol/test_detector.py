@@ -197,3 +197,12 @@ def test_repeated_local_delays_do_not_close_links() -> None:
         harness.now = float(step)
         harness.detector.restart_timeouts(harness.now)
     assert harness.times(LinkUnusable) == []
+
+
+def test_ping_sent_under_load_stops_waiting_once_the_load_is_over() -> None:
+    harness = DetectorHarness(("bob",), ("bob",))
+    harness.detector.extra_timeout_s = 30.0
+    harness.run(until=0.5)
+    harness.detector.extra_timeout_s = 0.0
+    harness.run(until=10)
+    assert harness.times(AnnounceSuspicion) == [2 * SWIM.period_s]
