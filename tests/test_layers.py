@@ -343,6 +343,7 @@ def test_importing_a_peer_loads_no_analysis_library_private_training_or_secure_r
     assert (process.stdout, process.stderr) == ("[]\n", "")
 
 
+@pytest.mark.system
 def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
     needed_modules = {  # by folder; a peer with a built-in dataset and --no-page loads no other module of the folder
         "averaging.compression": {"compressor", "encoding", "named"},

@@ -105,6 +105,7 @@ class TestFile:
         with pytest.raises(UsageError, match="was truncated"):
             first.record(1, 100, [])
 
+    @pytest.mark.system
     def test_every_release_is_recorded_despite_sigkill(self, home: Path) -> None:
         script = (
             "import os\n"

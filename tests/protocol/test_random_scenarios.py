@@ -34,12 +34,12 @@ FOUND_IN_LARGE_NETWORKS = {
     2039: "after an outage, a peer waited ten minutes for a neighbor that it did not dial",
     2052: "the last peer waited for verdicts on members that it had no link to",
     2778: "after an outage, a ping waited 40 s for its reply",
-    3360: "as seed 2778, in a smaller network",
+    3360: "after an outage, the neighbors of a crashed peer kept it alive",
 }
 
 
 @pytest.mark.parametrize(
-    "seed", [s if s < 20 and draw(s).peers <= 8 else pytest.param(s, marks=pytest.mark.exhaustive) for s in range(220)]
+    "seed", [s if s < 19 and draw(s).peers <= 8 else pytest.param(s, marks=pytest.mark.exhaustive) for s in range(220)]
 )
 def test_invariants_hold(seed):
     assert not (text := violation(seed)), text

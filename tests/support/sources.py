@@ -1,6 +1,7 @@
 """Parses and caches the source code of the package, for tests that inspect it."""
 
 import ast
+import gc
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -12,7 +13,12 @@ PACKAGE = Path(__file__).resolve().parents[2] / "p2pfl"
 def modules() -> Mapping[str, ast.Module]:
     """Return the syntax tree of every module, keyed by the module's path within the package."""
     paths = sorted(PACKAGE.rglob("*.py"))
-    return {str(path.relative_to(PACKAGE)): ast.parse(path.read_text(encoding="utf-8")) for path in paths}
+    gc.disable()  # the collector would scan a million nodes again and again, also during later tests
+    try:
+        return {str(path.relative_to(PACKAGE)): ast.parse(path.read_text(encoding="utf-8")) for path in paths}
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @cache
