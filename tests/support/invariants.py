@@ -122,8 +122,8 @@ def _check_report(play: Play, node: VirtualPeer) -> None:
             assert ends <= {own_hash} or play.scenario.second_site, "the last line hides that the models differ"
         return
     assert report["round"] == final.round, "the summary and the file name different rounds"
-    partial = (min(e.round + 1, last) for e in node.find_events(RoundFinished) if 0 < e.missing < e.neighbors)
-    assert not (play.scenario.settings.get("secure") and final.round in partial), "the result reveals one model"
+    partial = {min(round + 1, last) for round in play.partial_sums[node.address]}
+    assert final.round not in partial, "the result reveals one model"
     values = torch.stack([*models.values()])
     is_average = (values.amin(0) - 1e-4 <= final.vector) & (final.vector <= values.amax(0) + 1e-4)
     assert is_average.all(), "the result is no average of that round's models"

@@ -19,7 +19,7 @@ from p2pfl.extensions.agreement.notices import split_tags
 from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN
 from p2pfl.protocol.membership import notices
 from p2pfl.protocol.messages import ModelOffer
-from p2pfl.protocol.participant import Mixed
+from p2pfl.protocol.participant import Mixed, Summed
 from tests.support import invariants
 from tests.support.virtual import VirtualNetwork, identity
 from tests.support.virtual_gates import release_gates
@@ -93,6 +93,7 @@ class Play:
         lost: The processes that were killed or stopped.
         averaged: The averaged models by hash, for each number of completed rounds.
         cut_off: The rounds that each process has averaged without a link to another member, by address.
+        partial_sums: The rounds in which each process has unmasked a sum without some senders, by address.
         after_meeting: The runs of the peers that were training when two runs should have become one.
     """
 
@@ -109,6 +110,7 @@ class Play:
         self.lost: list[VirtualPeer] = []
         self.averaged: dict[int, dict[bytes, torch.Tensor]] = defaultdict(dict)
         self.cut_off: dict[str, set[int]] = defaultdict(set)
+        self.partial_sums: dict[str, set[int]] = defaultdict(set)
         self.after_meeting: set[str] = set()
         self._current = {index: self._add(index) for index in range(scenario.peers)}
         self._feed, self.net.feed = self.net.feed, self._observe
@@ -142,6 +144,9 @@ class Play:
             others = filter(_may_forward, self.net.living)
             if all(not node.core.is_connected(n.peer) or self.net.links.is_partitioned(node, n) for n in others):
                 self.cut_off[node.address].add(event.round)
+        if isinstance(event, Summed) and (current := node.core._components.lifecycle.rounds._current):
+            is_partial = current.number == event.round and len(node.sums[event.round].parts) < len(current.sources)
+            self.partial_sums[node.address] |= {event.round} if is_partial else set()
         self._feed(node, event)
         proposal = node.agreement.ending and node.agreement.ending.voter._vote.value
         if self._leader_fault and proposal and proposal.record:
