@@ -194,17 +194,29 @@ def test_piped_output_is_plain_and_fits_width(network: str) -> None:
     assert peer_id not in result.stdout
 
 
+def listen_until_found(monkeypatch: pytest.MonkeyPatch, tag: str) -> None:
+    """Make the command listen until an announcement arrives. A fixed time would race with the announcement."""
+
+    async def discover(seconds, interface, warn):
+        found = asyncio.Event()
+        async with MdnsDiscovery(tag, lambda _: found.set(), warn, interface=interface) as discovery:
+            await asyncio.wait_for(found.wait(), 30)
+            return discovery.candidates()
+
+    monkeypatch.setattr("p2pfl.network.discovery.mdns.discover_peers", discover)
+
+
 @pytest.mark.exhaustive
-def test_announced_peer_with_wrong_address_is_listed_as_no_answer(run: Run, network: str) -> None:
+def test_announced_peer_with_wrong_address_is_listed_as_no_answer(run: Run, network: str, monkeypatch) -> None:
+    listen_until_found(monkeypatch, network)
+
     async def scenario() -> tuple[int, str, str]:
         async with (
             fake_server(json.dumps(STATUS).encode()) as address,
             MdnsDiscovery(network, ignore, ignore, interface=LOOPBACK) as discovery,
         ):
             await discovery.announce(Announcement("f" * 52, network, (address,)))
-            return await asyncio.to_thread(
-                run, "peers", "--seconds", "1", "--interface", LOOPBACK, "--network", network, "--json"
-            )
+            return await asyncio.to_thread(run, "peers", "--interface", LOOPBACK, "--network", network, "--json")
 
     code, out, _ = asyncio.run(scenario())
     assert code == 0
@@ -214,8 +226,9 @@ def test_announced_peer_with_wrong_address_is_listed_as_no_answer(run: Run, netw
 
 @pytest.mark.system
 @pytest.mark.fault(12)
-def test_impostor_without_key_is_not_listed_by_name(run: Run, network: str) -> None:
+def test_impostor_without_key_is_not_listed_by_name(run: Run, network: str, monkeypatch) -> None:
     ring = create_network(network)
+    listen_until_found(monkeypatch, ring.key.tag)
     alias = ring.key.alias("v" * 52)  # anyone on the LAN can observe this alias
 
     async def scenario() -> tuple[int, str, str]:
@@ -224,9 +237,7 @@ def test_impostor_without_key_is_not_listed_by_name(run: Run, network: str) -> N
             MdnsDiscovery(ring.key.tag, ignore, ignore, interface=LOOPBACK) as discovery,
         ):
             await discovery.announce(Announcement(alias, ring.key.tag, (address,)))
-            return await asyncio.to_thread(
-                run, "peers", "--seconds", "1", "--interface", LOOPBACK, "--network", network, "--json"
-            )
+            return await asyncio.to_thread(run, "peers", "--interface", LOOPBACK, "--network", network, "--json")
 
     code, out, _ = asyncio.run(scenario())
     assert code == 0
