@@ -330,7 +330,6 @@ def test_many_records_with_many_addresses_cause_no_oversized_message() -> None:
         Join("four", "data"),
         ModelOffer("snapshot", 3, "x", 100, "three", fingerprint({})),
         Goodbye(MemberRecord("somebody0", "9", "n9", state="left")),
-        ProgressUpdate(3, True),
     ],
     ids=lambda message: type(message).__name__,
 )
@@ -342,6 +341,16 @@ def test_unexpected_message_does_not_affect_training(message: Message) -> None:
     reference.run()
     assert [node.model_values() for node in net.nodes[:3]] == [node.model_values() for node in reference.nodes[:3]]
     assert all(node.rounds() == list(range(8)) for node in net.nodes[:3])
+
+
+@pytest.mark.exhaustive
+def test_member_that_falsely_claims_to_have_finished_costs_the_others_no_round_and_no_other_model() -> None:
+    net = network(4, rounds=8)
+    net.run_to_round(3)
+    net.links.inject(net[3], net[0], ProgressUpdate(3, True))
+    net.run()
+    assert all(node.rounds() == list(range(8)) for node in net.nodes[:3])
+    assert {other for node in net.nodes[:3] for _, other, _ in node.count_rejections()} <= {net[3].peer}
 
 
 def test_missing_hello_or_unsupported_version_is_rejected() -> None:

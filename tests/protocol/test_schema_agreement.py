@@ -214,8 +214,13 @@ def test_surviving_peers_agree_on_scale_under_churn() -> None:
         assert len({scale_of(node) for node in survivors}) == 1, seed
 
 
+def assert_one_run_has_stopped(net: VirtualNetwork) -> None:
+    has_stopped = [bool(node.done and mentions(node.done.error, "another run")) for node in net.nodes]
+    assert has_stopped in ([True, True, False, False], [False, False, True, True])
+
+
 @pytest.mark.exhaustive
-def test_merging_runs_with_different_schemas_warn() -> None:
+def test_one_of_two_runs_with_different_classes_stops_when_they_meet() -> None:
     net = VirtualNetwork(rounds=50)
     for index, classes in enumerate([("cat", "dog"), ("cat", "dog"), ("dog", "fox"), ("dog", "fox")]):
         net.add(index, classes=classes, discovers="nobody")
@@ -223,7 +228,7 @@ def test_merging_runs_with_different_schemas_warn() -> None:
         discovery = PeerDiscovered(net[other].peer, (net[other].address,))
         net.at(at, partial(net.feed, net[dialer], discovery))
     net.run(until=40.0)
-    assert [sum(mentions(text, "two runs", "connected") for text in warnings(node)) for node in net.nodes] == [1] * 4
+    assert_one_run_has_stopped(net)
 
 
 @pytest.mark.exhaustive
@@ -236,7 +241,7 @@ def test_merging_runs_with_different_scales_do_not_average() -> None:
         net.at(at, partial(net.feed, net[dialer], discovery))
     net.run()
     assert [round(node.model_values()[0], 2) for node in net.nodes] == [0.0, 0.0, 1.0, 1.0]
-    assert any("recipe mismatch" in reason for node in net.nodes for _, _, reason in node.count_rejections())
+    assert_one_run_has_stopped(net)
 
 
 def test_legacy_peer_without_schema_joins_with_warning() -> None:
