@@ -56,8 +56,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     rule = "" if is_private else describe_decision(facts.labels, facts.decision_weights)
     origin = "all simulated sites" if "engine" in summary else "this site"
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
-    caveat = ", unless its secure sum was incomplete" if settings.get("secure") and facts.common_model else ""
-    source = f"from round {best['round']} (the best by validation{caveat}), " if best and best.get("final") else ""
+    source = _selected_round(best, is_secure_result=bool(settings.get("secure") and facts.common_model))
     source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
     is_live = bool(summary.get("common_model"))
     saved = f"saved after round {facts.rounds_done or _UNKNOWN}"
@@ -96,6 +95,12 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     }
     lists = {title: "".join(f"- {_escape(line)}\n" for line in lines if line) for title, lines in sections.items()}
     return "\n".join([f"# Model card: {_escape(file.stem)}\n", *(f"## {key}\n\n{text}" for key, text in lists.items())])
+
+
+def _selected_round(best: dict[str, Any] | None, *, is_secure_result: bool) -> str:
+    """Name the round that stopping has selected. An agreed secure result falls back to the last complete sum."""
+    caveat = ", unless its secure sum was incomplete" if is_secure_result else ""
+    return f"from round {best['round']} (the best by validation{caveat}), " if best and best.get("final") else ""
 
 
 def _results(file: Path, summary: dict[str, Any]) -> list[str]:
