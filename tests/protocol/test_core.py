@@ -350,7 +350,7 @@ def test_member_that_falsely_claims_to_have_finished_costs_the_others_no_round_a
     net.links.inject(net[3], net[0], ProgressUpdate(3, True))
     net.run()
     assert all(node.rounds() == list(range(8)) for node in net.nodes[:3])
-    assert {other for node in net.nodes[:3] for _, other, _ in node.count_rejections()} <= {net[3].peer}
+    assert {other for node in net.nodes[:3] for _, other, _ in node.count_rejections()} == {net[3].peer}
 
 
 def test_missing_hello_or_unsupported_version_is_rejected() -> None:
