@@ -155,3 +155,14 @@ def test_card_names_the_round_that_supplied_the_model(run: Run) -> None:
     write_run()
     Path("run/summary.json").write_text(json.dumps({"peer": "alice", "best": {"round": 3, "final": True}}))
     assert "from round 3 (the best by validation)" in card(run, "run")
+
+
+@pytest.mark.parametrize(("is_secure", "is_agreed"), [(True, True), (True, False), (False, True)])
+def test_card_says_that_an_agreed_secure_model_may_be_from_another_round(
+    run: Run, is_secure: bool, is_agreed: bool
+) -> None:
+    write_run()
+    write_clinic_model(MODEL, peer="alice", network="clinics", common_model="3fa9c2" if is_agreed else "")
+    Path("run/recipe.toml").write_text(f"secure = {str(is_secure).lower()}")
+    Path("run/summary.json").write_text(json.dumps({"peer": "alice", "best": {"round": 3, "final": True}}))
+    assert ("sum was incomplete" in card(run, "run")) == (is_secure and is_agreed)
