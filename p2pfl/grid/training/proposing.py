@@ -215,6 +215,7 @@ def propose(
     data = data if isinstance(data, str) else ", ".join(sorted({entry.name for entry in matches}))
     online, entries, schema = _select_datasets(session, matches, data)
     chosen = _largest_per_owner(entries)
+    settings = {**settings, "common_model": settings.get("common_model") or None}  # earlier releases reject the key
     explicit_settings: Mapping[str, Setting] = {key: value for key, value in settings.items() if value is not None}
     if is_automatic := model == AUTO:
         model, optimizer, explicit_settings = choose_for_proposal(schema, chosen, optimizer, explicit_settings)
