@@ -2,6 +2,8 @@
 
 import pytest
 
+from p2pfl.events import Warned
+from p2pfl.protocol.peer.newcomer import OLDER_MODEL_WARNING
 from tests.support.planted_faults import PLANTED_FAULTS
 from tests.support.scenarios import Play, draw, violation
 
@@ -65,3 +67,10 @@ def test_seed_replays_exactly():
     first.run()
     second.run()
     assert first.history() == second.history()
+
+
+@pytest.mark.exhaustive
+def test_peer_that_continues_from_an_older_model_warns():
+    play = Play(draw(3115))
+    play.run()
+    assert any(event.text == OLDER_MODEL_WARNING for node in play.net.nodes for event in node.find_events(Warned))

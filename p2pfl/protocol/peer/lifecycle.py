@@ -31,7 +31,7 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR, RunJoiner, observer_warning
+from p2pfl.protocol.peer.newcomer import OLDER_MODEL_WARNING, RUN_ENDED_ERROR, RunJoiner, observer_warning
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
@@ -352,8 +352,11 @@ class Lifecycle:
         if self.state != "joining" or not self._is_rejoining or since is None or model is None or prepared is None:
             return []
         others_are_close = any(round + 1 >= since for round in self._members.reported_rounds())
-        may_resume = (prepared.rules.healing == "average" and others_are_close) or self._members.is_awaited_by_all()
-        return self._start_training(since, model, now, alone=True) if may_resume else []
+        if prepared.rules.healing == "average" and others_are_close:
+            return self._start_training(since, model, now, alone=True)
+        if not self._members.is_awaited_by_all():
+            return []
+        return [*self.warnings.warn(OLDER_MODEL_WARNING), *self._start_training(since, model, now, alone=True)]
 
     def is_far_behind(self) -> bool:
         """Return whether most members are so many rounds ahead that this peer should adopt their model and rejoin."""

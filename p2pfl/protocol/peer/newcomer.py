@@ -25,6 +25,10 @@ _LARGE_NETWORK_RETRY_S = 3.0  # a large network takes longer to drop an unrespon
 JOIN_TIMEOUT_S = 60.0  # time allowed without a connection to any member; equals the linger time of a finished peer
 _WAIT_WARNING_INTERVAL_S = 600.0  # interval between reminders that this peer is waiting for the others to catch up
 RUN_ENDED_ERROR = "the run ended before this peer could join it. Start a new run on all peers."
+OLDER_MODEL_WARNING = (
+    "no reachable member has the run's current model, so training continues from this peer's older one. The progress "
+    "that the others made without this peer is lost."
+)
 
 
 class RunJoiner:
