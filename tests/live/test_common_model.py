@@ -103,3 +103,17 @@ def test_survivor_of_two_saves_its_own_model_and_exits_with_3(live):
     alone = live.start("alice", *flags, "--no-common-model", "--min-peers", "1", "--rounds", str(rounds))
     assert alone.wait_for_exit() == 0, alone.output_tail()
     assert read_model_metadata(model_file(live, "alice")).round == rounds
+
+
+@pytest.mark.exhaustive
+def test_resumed_majority_waits_for_min_peers_no_longer_than_for_a_quorum(live):
+    parts = {"alice": "1/2", "bob": "2/2"}
+    peers = [live.start(name, "--part", part, *FLAGS, "--rounds", "100000") for name, part in parts.items()]
+    for name in parts:
+        live.wait_until("a checkpoint exists", (live.folder / name / f"checkpoints/{name}.safetensors").exists)
+    for peer in peers:
+        peer.signal(signal.SIGKILL)
+        peer.wait_for_exit()
+    flags = ("--resume", "--alone", "no", "--quorum-wait", "3", "--min-peers", "3")
+    peers = [live.start(name, "--part", part, *flags) for name, part in parts.items()]
+    assert [peer.wait_for_exit() for peer in peers] == [3, 3], peers[0].output_tail()

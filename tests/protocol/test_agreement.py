@@ -224,6 +224,20 @@ def test_resumed_minority_waits_for_a_majority():
     common_weights(net.nodes)
 
 
+def test_resumed_majority_agrees_on_no_second_result():
+    net = network(5, min_peers=3, common_model=True)
+    net.run()
+    assert outcome(net[0])["members"] == 5
+    resume = {"start_round": 2, "resumed_voters": 5, "resumed_run": outcome(net[0])["run"]}
+    newcomer = net.add(0, at=net.now, start_round=2, resumed_voters=5)  # it leads, and has no vote of that run
+    nodes = [newcomer, *(net.add(index, at=net.now, **resume) for index in (1, 2))]
+    wait(net, 30)
+    assert not any(node.trains for node in nodes)
+    nodes += [net.add(index, at=net.now, **resume) for index in (3, 4)]
+    net.run()
+    common_weights(nodes)
+
+
 @pytest.mark.parametrize("withholding", [1, 3])
 def test_no_model_goes_to_a_peer_that_it_is_withheld_from(withholding):
     net = network(4, topology="complete", common_model=True)

@@ -138,6 +138,7 @@ class VirtualNetwork:
         code: tuple[str, ...] = (),
         control: Mapping[str, int] | None = None,
         resumed_voters: int = 0,
+        resumed_run: str = "",
         **attributes: object,
     ) -> VirtualPeer:
         """Add a peer that starts at virtual time `at`, and return it.
@@ -192,7 +193,7 @@ class VirtualNetwork:
             return True
 
         agreement = AgreementConfig(
-            SharedWeights(payload_hash), common_model, self.quorum_wait_s, votes, save_vote, resumed_voters
+            SharedWeights(payload_hash), common_model, self.quorum_wait_s, votes, save_vote, resumed_voters, resumed_run
         )
         initial_vector = torch.tensor(init or [0.0, 0.0, 0.0])
         target_vector = torch.tensor(target or [float(index + 1), float(index % 2), 1.0])

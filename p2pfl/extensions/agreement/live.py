@@ -63,9 +63,9 @@ class LiveAgreement(LiveExtension):
 
     def attach(self, core: PeerCore) -> None:
         run, weights = self.run, SharedWeights(self._digest, self._copy_private)
-        config = AgreementConfig(
-            weights, self._requested, self.options["quorum_wait"], resumed_voters=self._resumed_voters
-        )
+        config = AgreementConfig(weights, self._requested, self.options["quorum_wait"])
+        if checkpoint := run.config.checkpoint:
+            config = replace(config, resumed_voters=self._resumed_voters, resumed_run=checkpoint.agreement)
         if run.access.is_persistent or run.config.output.files or run.config.connection.identity:  # it can restart
             votes = SavedVotes(run.access.peer, run.warn)
             config = replace(config, saved_votes=votes.by_run, save_vote=votes.save)
@@ -81,16 +81,22 @@ class LiveAgreement(LiveExtension):
         if protocol is None or not self._resumed_voters:
             return
         await asyncio.sleep(_SEARCH_S)
-        if self._is_waiting_to_resume and protocol.delays_start:
+        if self._lacks_members(protocol):
             text = (
-                f"resuming needs {self._resumed_voters // 2 + 1} of the run's {self._resumed_voters} members, and at "
+                f"resuming needs {protocol.members_to_resume} of the run's {self._resumed_voters} members, and at "
                 f"least --min-peers. Waiting up to {wait_s:g} s. {_ENDED_ADVICE} To continue with fewer members, add "
                 "--no-common-model and lower --min-peers."
             )
             run.driver.reporter.emit(Told(peer=run.access.peer, text=text))
         await asyncio.sleep(wait_s - _SEARCH_S)
-        if self._is_waiting_to_resume and protocol.delays_start:
-            run.driver.stop(_STOPPED_BY)
+        while self._is_waiting_to_resume:  # members that are present now may still leave before the start
+            if self._lacks_members(protocol):
+                run.driver.stop(_STOPPED_BY)
+                return
+            await asyncio.sleep(_SEARCH_S)
+
+    def _lacks_members(self, protocol: Agreement) -> bool:
+        return self._is_waiting_to_resume and (protocol.delays_start or protocol.lacks_min_peers)
 
     def _digest(self, vector: Vector) -> bytes:
         shared = self.run.driver.averaging.shared
@@ -108,8 +114,8 @@ class LiveAgreement(LiveExtension):
         settings = {name: value for name, value in saved.metadata.settings.items() if name != SETTING}
         ending = self._protocol.ending if self._protocol else None
         settings |= {SETTING: True} if ending else {}
-        voters = len(split_tags(ending.voter.state.voters)) if ending else 0
-        return replace(saved, metadata=structs.replace(saved.metadata, settings=settings, voters=voters))
+        voters, run = (len(split_tags(ending.voter.state.voters)), ending.voter.state.run) if ending else (0, "")
+        return replace(saved, metadata=structs.replace(saved.metadata, settings=settings, voters=voters, agreement=run))
 
     def describe_model(self, metadata: ModelMetadata) -> ModelMetadata:
         outcome = self._read_outcome()

@@ -56,6 +56,13 @@ class AgreementConfig:
     saved_votes: Mapping[str, SavedVote] = field(default_factory=dict)  # by run
     save_vote: Callable[[SavedVote], bool] = lambda saved: True  # see `Voter`
     resumed_voters: int = 0  # the number of voters of the unfinished run that this peer resumes
+    resumed_run: str = ""  # the ID of that run
+
+    @property
+    def may_have_result(self) -> bool:
+        """Whether this peer voted for a result of the resumed run, which absent members may then have saved."""
+        saved = self.saved_votes.get(self.resumed_run) if self.resumed_voters else None
+        return saved is not None and any(state and state.record for state in (saved.state, saved.vote.value))
 
 
 class Agreement(ProtocolExtension):
@@ -91,15 +98,33 @@ class Agreement(ProtocolExtension):
 
     @property
     def delays_start(self) -> bool:  # type: ignore[override]  # the lobby only reads it
-        """Whether too few members have resumed. A minority would agree on a second result of their run."""
-        return 2 * self._components.table.active_count <= self._config.resumed_voters
+        return self._components.table.active_count < self.members_to_resume
+
+    @property
+    def members_to_resume(self) -> int:
+        """The number of members that cannot agree on a second result of their run.
+
+        If the run has a result, every majority includes a voter that accepted it. That voter waits for all others.
+        """
+        requests = (ready.awaits for ready in self._components.lobby.ready_messages.values())
+        return max(self._config.resumed_voters // 2 + 1, self._awaited, *requests)
+
+    @property
+    def lacks_min_peers(self) -> bool:
+        """Whether fewer members are present than the recipe needs to start a run."""
+        lobby, present = self._components.lobby, self._components.table.active_count
+        return lobby.running is None and lobby.prepared is not None and present < lobby.prepared.rules.min_peers
+
+    @property
+    def _awaited(self) -> int:
+        return self._config.resumed_voters if self._config.may_have_result else 0
 
     def on_model_built(self, prepared: Prepared) -> Prepared | None:
         self._is_implied |= prepared.rules.common_model
         return prepared
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
-        return msgspec.structs.replace(ready, votes=True, common_model=self._config.requested)
+        return msgspec.structs.replace(ready, votes=True, common_model=self._config.requested, awaits=self._awaited)
 
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
         """Add the first state. The setting itself is left out, because earlier releases would reject it."""

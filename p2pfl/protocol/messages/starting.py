@@ -155,6 +155,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
         votes: Whether the sender's release can vote on a common model.
         common_model: The value of that setting if the sender's user chose it. Earlier releases would reject it in
             `Hello`.
+        awaits: The number of members that must be present before the sender's resumed run starts, or 0.
     """
 
     fingerprint: ShortText
@@ -176,6 +177,7 @@ class ModelReady(msgspec.Struct, frozen=True, tag=3):
     buffers: ShortText = ""
     votes: bool = False
     common_model: bool | None = None
+    awaits: Count = 0
 
 
 class Start(msgspec.Struct, frozen=True, tag=4, omit_defaults=True):

@@ -78,6 +78,7 @@ class CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     run_name: str = ""  # the name that the user gave the run
     part: tuple[int, int] | None = None  # the partition that was dealt to the peer, and the number of partitions
     voters: int = 0  # the number of members that vote on the run's common model
+    agreement: str = ""  # the run's ID in the stored votes on that model
 
 
 def save_model(
