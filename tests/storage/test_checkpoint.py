@@ -293,16 +293,30 @@ def test_unwritable_folder_is_reported_once() -> None:
 KILLS = 100
 
 
+def stop_during_write(pid: int, folder: Path) -> None:
+    """Suspend a process at a moment when it has a temporary file."""
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        os.kill(pid, signal.SIGSTOP)
+        if any(folder.rglob("*.tmp")):
+            return
+        os.kill(pid, signal.SIGCONT)
+        time.sleep(0.001)
+    pytest.fail("the process wrote no temporary file")
+
+
 @pytest.mark.system
 @pytest.mark.fault(47)
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGKILL requires POSIX")
 def test_checkpoint_stays_complete_after_100_random_kills(tmp_path: Path) -> None:
     rng = random.Random(47)
     written, torn, exit_codes = 0, 0, set()
-    for _ in range(KILLS):
+    for kill in range(KILLS):
         process, report = start_child(save_forever, tmp_path)
         assert report.poll(60)  # wait until the child is writing
         time.sleep(rng.uniform(0, 0.03))  # the random timing of the kill is what is being tested
+        if kill % 4 == 0:  # on a busy disk, that delay may end before the next write begins
+            stop_during_write(process.pid, tmp_path)
         process.kill()
         process.join()
         exit_codes.add(process.exitcode)
