@@ -350,7 +350,10 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         "averaging.robust": {"apply", "named", "rule"},
         "data.images": {"specification"},
         "data.sources": {"load"},
-        "data.tables": {"column", "declared_preprocessing", "numbers", "specification"},
+        "data.tables": {
+            *("declarations", "declarations.column", "declarations.declared_preprocessing"),
+            *("declarations.specification", "parsing", "parsing.numbers"),
+        },
         "data.text": {"encoding", "vocabulary"},
         "extensions.attack": set(),
         "extensions.classroom": {"live", "protocol", "scores"},

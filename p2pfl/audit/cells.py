@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, decode_table_preprocessing
+from p2pfl.data.tables.encoding.preprocessing import CategoricalColumn, NumericColumn, decode_table_preprocessing
 
 _TOLERANCE_STDS = 0.15  # maximum error, in standard deviations, for a reconstructed number to count as correct
 _MIN_Z_SCORE = 3.0  # z-score by which the reconstruction must beat the baseline guess in correct cells

@@ -20,8 +20,8 @@ from p2pfl.budget.ledger import counted
 from p2pfl.budget.row_overlaps import HashedRows, load_overlaps, register_rows
 from p2pfl.budget.shared_budgets import strip_reader_options
 from p2pfl.data.sources.row_values import MAX_COLUMNS, hash_column, hash_row_sample, sample_row_indices
-from p2pfl.data.tables.decoding import is_table, read_text, sheet_names
-from p2pfl.data.tables.files import TableFile, is_string_column, read_table
+from p2pfl.data.tables.parsing.decoding import is_table, read_text, sheet_names
+from p2pfl.data.tables.parsing.files import TableFile, is_string_column, read_table
 from p2pfl.errors import DataError
 from p2pfl.privacy.row_sketch import CellHasher, TableSketch, Words, build_sketch, merge_chunks
 

@@ -16,7 +16,7 @@ class SourceRows:
 
     Attributes:
         table: All rows and columns of the table, with the column names that the network uses.
-        schema: The `tables.schema_file.TableSchema` that lists every column with its role.
+        schema: The `tables.declarations.schema_file.TableSchema` that lists every column with its role.
         positions: The position in `table` of each sample, shape [n].
         table_groups: A hash of the group of each row in `table`, or None if the rows are not grouped.
         table_times: The time of each row in `table`, or None if the rows are not split by time. With groups, this is

@@ -11,9 +11,9 @@ import numpy.typing as npt
 import pandas as pd
 
 from p2pfl.data.schema.spelling import unify_spellings
-from p2pfl.data.tables.cleaning import MAX_CATEGORIES
-from p2pfl.data.tables.column_types import merge_spellings
-from p2pfl.data.tables.preprocessing import MISSING, category_indices
+from p2pfl.data.tables.encoding.preprocessing import MISSING, category_indices
+from p2pfl.data.tables.interpreting.column_types import merge_spellings
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.fits.formula import COMPARISONS, Formula, Operation, Variable, quote, to_number
 from p2pfl.fits.request import FitError
 from p2pfl.fits.sums import Floats, Program, add_and_share

@@ -19,7 +19,7 @@ from rich.text import Text
 from p2pfl.cli import app
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import print_table
-from p2pfl.data.tables.files import ignore_column_hint
+from p2pfl.data.tables.parsing.files import ignore_column_hint
 from p2pfl.doctor.machine import report_exposed_paths
 from p2pfl.printable import shell_quote
 from p2pfl.storage.keys.network_keys import create_network, exposed, exposed_paths, key_path

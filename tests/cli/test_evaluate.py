@@ -21,7 +21,7 @@ from p2pfl.cli.models.evaluate import confusion_matrix, match_labels
 from p2pfl.cli.models.evaluate_report import top_misclassifications
 from p2pfl.data.examples import hold_back
 from p2pfl.data.sources.load import Data, load_data
-from p2pfl.data.tables.files import read_table
+from p2pfl.data.tables.parsing.files import read_table
 from p2pfl.learning.models.named import build_model
 from p2pfl.live.local import LocalNetwork
 from p2pfl.live.peer import Result

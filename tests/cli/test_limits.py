@@ -12,7 +12,7 @@ import torch
 
 import p2pfl
 from p2pfl.analysis.loading.run import Run as SavedRun
-from p2pfl.data.tables.declared_preprocessing import read_preprocessing_file
+from p2pfl.data.tables.declarations.declared_preprocessing import read_preprocessing_file
 from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
 from p2pfl.graphs import named
 from p2pfl.recipe import size_limits, text_files

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.data.tables.dialect import CsvDialect, detect_dialect
+from p2pfl.data.tables.parsing.dialect import CsvDialect, detect_dialect
 
 
 @pytest.mark.parametrize(

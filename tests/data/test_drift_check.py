@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl.data.schema.drift_check import drift_warnings
-from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding.preprocessing import CategoricalColumn, NumericColumn, TablePreprocessing
 from tests.support.messages import mentions
 
 PREPROCESSING = TablePreprocessing(

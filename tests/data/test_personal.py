@@ -3,7 +3,7 @@
 import pandas as pd
 import pytest
 
-from p2pfl.data.tables.personal import detect_personal_data, person_names_warning, split_column_name
+from p2pfl.data.tables.interpreting.personal import detect_personal_data, person_names_warning, split_column_name
 from tests.support.messages import mentions
 
 ROWS = 200

@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
-from p2pfl.data.tables.files import read_table
-from p2pfl.data.tables.preprocessing import (
+from p2pfl.data.tables.declarations.declared_preprocessing import preprocessing_from_declarations
+from p2pfl.data.tables.encoding.preprocessing import (
     CategoricalColumn,
     NumericColumn,
     TablePreprocessing,
@@ -20,6 +19,7 @@ from p2pfl.data.tables.preprocessing import (
     encode_targets,
     fit_preprocessing,
 )
+from p2pfl.data.tables.parsing.files import read_table
 from p2pfl.data.tables.summary import summarize_table
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.learning.training.learner_builder import LearnerBuilder

@@ -8,7 +8,7 @@ from p2pfl.data.scales import round_scale, scale_mismatch
 from p2pfl.data.schema.compare import compare_datasets
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables.preprocessing import NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding.preprocessing import NumericColumn, TablePreprocessing
 from p2pfl.errors import SchemaMismatch
 from tests.support.messages import mentions
 

@@ -13,7 +13,7 @@ from p2pfl.data.schema.schema import (
     decode_peer_schema,
     encode_schema,
 )
-from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding.preprocessing import CategoricalColumn, NumericColumn, TablePreprocessing
 from p2pfl.errors import ProtocolError
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
 from tests.support.messages import mentions

@@ -10,7 +10,7 @@ from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.schema import TensorSchema, build_peer_schema, decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables.preprocessing import (
+from p2pfl.data.tables.encoding.preprocessing import (
     CategoricalColumn,
     NumericColumn,
     TablePreprocessing,

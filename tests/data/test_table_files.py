@@ -11,8 +11,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.data.tables import decoding, rows
-from p2pfl.data.tables.files import TableFile, read_table
+from p2pfl.data.tables.parsing import decoding, rows
+from p2pfl.data.tables.parsing.files import TableFile, read_table
 from p2pfl.errors import DataError
 from tests.support.messages import mentions, naming
 

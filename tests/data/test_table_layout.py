@@ -7,7 +7,7 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from p2pfl.data.tables.files import TableFile, read_table
+from p2pfl.data.tables.parsing.files import TableFile, read_table
 from p2pfl.errors import DataError
 from tests.support.messages import mentions, naming
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.data.tables.numbers import (
+from p2pfl.data.tables.parsing.numbers import (
     ColumnNumberFormat,
     DecimalSeparator,
     detect_number_format,

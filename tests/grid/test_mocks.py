@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables.preprocessing import CategoricalColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding.preprocessing import CategoricalColumn, NumericColumn, TablePreprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.cards import DatasetCard, MockSample
 from p2pfl.grid.catalog.mocks import count_copied_rows, encode_mock_sample, generate_mock, get_mock_data

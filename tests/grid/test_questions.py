@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfl.data.scales import scale_from_range
-from p2pfl.data.tables.preprocessing import NumericColumn, decode_table_preprocessing
+from p2pfl.data.tables.encoding.preprocessing import NumericColumn, decode_table_preprocessing
 from p2pfl.errors import ProtocolError, UsageError
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema

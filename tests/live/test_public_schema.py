@@ -13,7 +13,7 @@ from PIL import Image
 from p2pfl import LocalNetwork, load_data
 from p2pfl.data.images.loading import image_preprocessing
 from p2pfl.data.schema.schema import decode_peer_schema
-from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
+from p2pfl.data.tables.declarations.declared_preprocessing import preprocessing_from_declarations
 from p2pfl.errors import RecipeError
 from p2pfl.events import RunEvent, Warned
 from p2pfl.learning.training.learner_builder import LearnerBuilder

@@ -80,4 +80,4 @@ def test_no_other_module_writes_csv() -> None:
         if isinstance(node, ast.Attribute)
         and (node.attr in ("to_csv", "DictWriter") or (node.attr == "writer" and ast.unparse(node) == "csv.writer"))
     }
-    assert writers <= {"data/tables/decoding.py"}  # converts workbooks in memory, for the table reader
+    assert writers <= {"data/tables/parsing/decoding.py"}  # converts workbooks in memory, for the table reader

@@ -14,7 +14,7 @@ from p2pfl.errors import UsageError
 from p2pfl.telemetry.run_folder.folder import RunFolder
 
 if TYPE_CHECKING:
-    from p2pfl.data.tables.column import ColumnDeclaration
+    from p2pfl.data.tables.declarations.column import ColumnDeclaration
 
 Answer: TypeAlias = "float | str | None"  # None means unknown
 
@@ -137,7 +137,7 @@ def predict_probabilities(
     import pandas as pd
 
     from p2pfl.data.examples import Examples
-    from p2pfl.data.tables.preprocessing import decode_table_preprocessing, encode_inputs
+    from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing, encode_inputs
     from p2pfl.learning.inference.predict import compute_outputs
     from p2pfl.learning.models.load_for_inference import load_for_inference
     from p2pfl.storage.models.model_files import read_model_metadata

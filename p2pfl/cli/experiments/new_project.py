@@ -89,7 +89,7 @@ def load_user_dataset(data: str, settings: Mapping[str, Setting]) -> UserDataset
         DataError: The data cannot be used for training, or a required target column is not specified.
     """
     from p2pfl.data.sources.load import check_default_model, image_source, load_data
-    from p2pfl.data.tables.reading import reads_as_table
+    from p2pfl.data.tables.interpreting.reading import reads_as_table
     from p2pfl.data.text.reading import parse_text_source
 
     options, path = read_options(settings), Path(data).expanduser()

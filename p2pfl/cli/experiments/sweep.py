@@ -193,7 +193,7 @@ def _describe_tables(console: Console, plan: "Sweep") -> None:
     Tables that cannot be loaded are skipped, because their runs report the error.
     """
     from p2pfl.data.sources.load import image_source
-    from p2pfl.data.tables.decoding import is_table
+    from p2pfl.data.tables.parsing.decoding import is_table
     from p2pfl.simulation.setup.resolve import data_in
 
     described: set[tuple[str, ...]] = set()

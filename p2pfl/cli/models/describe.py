@@ -23,7 +23,7 @@ from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:
     from p2pfl.data.examples import Data
-    from p2pfl.data.tables.schema_file import TableSchema
+    from p2pfl.data.tables.declarations.schema_file import TableSchema
     from p2pfl.data.tables.summary import ColumnSummary
 
 EXAMPLES = """Examples:
@@ -103,7 +103,7 @@ def command(
 def _describe(path: Path, reading: ReadOptions) -> _Description:
     from p2pfl.data.images.labels import read_label_table
     from p2pfl.data.sources.load import load_data
-    from p2pfl.data.tables.reading import read_with_schema
+    from p2pfl.data.tables.interpreting.reading import read_with_schema
     from p2pfl.data.tables.summary import described_schema, summarize_columns
 
     if path.is_dir():
@@ -148,7 +148,7 @@ def _compare(descriptions: Sequence[_Description]) -> tuple[Sequence[str], Seque
 
 
 def _write_schema(out: Path, description: _Description) -> None:
-    from p2pfl.data.tables.schema_file import schema_to_toml
+    from p2pfl.data.tables.declarations.schema_file import schema_to_toml
 
     comments = {column.name: column.values for column in description.columns if column.role in ("input", "target")}
     try:

@@ -170,8 +170,8 @@ def confusion_matrix(predicted: "torch.Tensor", true: "torch.Tensor", classes: i
 
 def _default_missing_policy(metadata: "ModelMetadata", name: str) -> Missing:
     """Return the default policy for empty cells, which for a table follows the model's training preprocessing."""
-    from p2pfl.data.tables.decoding import is_table
-    from p2pfl.data.tables.preprocessing import MISSING, CategoricalColumn, decode_table_preprocessing
+    from p2pfl.data.tables.encoding.preprocessing import MISSING, CategoricalColumn, decode_table_preprocessing
+    from p2pfl.data.tables.parsing.decoding import is_table
 
     if not is_table(name, target=True) or metadata.preparation.get("kind") != "table":
         return "refuse"
@@ -197,8 +197,8 @@ def _load_evaluation_data(
     from p2pfl.data.lazy_examples import LazyExamples
     from p2pfl.data.schema.drift_check import drift_warnings
     from p2pfl.data.sources.load import image_source, load_data
-    from p2pfl.data.tables.decoding import is_table
-    from p2pfl.data.tables.preprocessing import decode_table_preprocessing
+    from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
+    from p2pfl.data.tables.parsing.decoding import is_table
     from p2pfl.specs.dataset_names import HEART
 
     kind, target = metadata.preparation.get("kind"), reading.get("target")

@@ -190,8 +190,8 @@ def _format_answers(answers: Sequence["Answer"], labels: Sequence[str]) -> str:
 
 def _predict_single_row(model: "SavedModel", cells: Sequence[str], top: int) -> dict[str, Any]:
     """Return the prediction for one row given as COLUMN=VALUE arguments. Omitted columns count as missing."""
-    from p2pfl.data.tables import preprocessing
-    from p2pfl.data.tables.manual_row import parse_manual_row
+    from p2pfl.data.tables.encoding import preprocessing
+    from p2pfl.data.tables.encoding.manual_row import parse_manual_row
     from p2pfl.learning.inference.predict import predict_rows, preprocess_rows
 
     table = preprocessing.decode_table_preprocessing(model.facts.preparation)

@@ -82,8 +82,11 @@ def declared_preprocessing(
         UsageError: The declarations are malformed, or they lack a target or input columns.
     """
     from p2pfl.data.images.specification import has_shape, image_preprocessing
-    from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations, resolve_preparation
-    from p2pfl.data.tables.specification import MISSING
+    from p2pfl.data.tables.declarations.declared_preprocessing import (
+        preprocessing_from_declarations,
+        resolve_preparation,
+    )
+    from p2pfl.data.tables.declarations.specification import MISSING
 
     target, preparation, missing = options.get("target"), options.get("preparation"), options.get("missing")
     if image_shape is not None:

@@ -113,7 +113,7 @@ def table_setting_overrides(recipe: Path, overrides: Mapping[str, Setting]) -> S
     Raises:
         RecipeError: The recipe is invalid.
     """
-    from p2pfl.data.tables.decoding import is_table
+    from p2pfl.data.tables.parsing.decoding import is_table
     from p2pfl.recipe.toml import read_explicit_settings
 
     if "data" not in overrides:

@@ -20,9 +20,9 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
     Raises:
         DataError: The table cannot be read.
     """
-    from p2pfl.data.tables.column_types import column_kind, id_or_date_warning
-    from p2pfl.data.tables.personal import person_names_warning
-    from p2pfl.data.tables.reading import read_with_schema
+    from p2pfl.data.tables.interpreting.column_types import column_kind, id_or_date_warning
+    from p2pfl.data.tables.interpreting.personal import person_names_warning
+    from p2pfl.data.tables.interpreting.reading import read_with_schema
 
     table = read_with_schema(path, current, detect_group=True)
     inputs = table.frame[[*table.schema.names("input")]]
@@ -75,7 +75,7 @@ def _find_working_options(data: str, current: ReadOptions) -> tuple[str, tuple[s
     The flags are empty if none help, or if loading the table did not fail.
     """
     from p2pfl.data.sources.load import load_data
-    from p2pfl.data.tables.reading import reads_as_table
+    from p2pfl.data.tables.interpreting.reading import reads_as_table
 
     if not reads_as_table(data, current):
         return "", ()

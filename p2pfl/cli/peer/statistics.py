@@ -138,7 +138,7 @@ def _read_columns(
     from p2pfl.budget.gate import totals_refusal_reason
     from p2pfl.budget.ledger import name_of
     from p2pfl.budget.row_hashes import store_row_hashes
-    from p2pfl.data.tables.reading import read_with_schema
+    from p2pfl.data.tables.interpreting.reading import read_with_schema
     from p2pfl.fits.columns import with_declared_categories
     from p2pfl.fits.formula import parse_request
     from p2pfl.fits.request import FitRequest

@@ -25,12 +25,12 @@ from p2pfl.data.images.folders import (
     list_class_folders,
 )
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.tables.column import Column
-from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.files import is_string_column
-from p2pfl.data.tables.personal import find_group_column
-from p2pfl.data.tables.reading import Table, read_with_schema
-from p2pfl.data.tables.split import group_keys, is_test_group
+from p2pfl.data.tables.declarations.column import Column
+from p2pfl.data.tables.interpreting.personal import find_group_column
+from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
+from p2pfl.data.tables.parsing.decoding import is_table
+from p2pfl.data.tables.parsing.files import is_string_column
+from p2pfl.data.tables.splitting.split import group_keys, is_test_group
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, printable, shell_quote
 from p2pfl.recipe.read_options import ReadOptions

@@ -7,7 +7,7 @@ from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.scale_check import ScaleFinding, check_scales
 from p2pfl.data.schema.schema import build_peer_schema, decode_agreed_schema, encode_schema, numeric_column_names
-from p2pfl.data.tables.specification import decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.errors import DataError
 
 

@@ -28,7 +28,7 @@ from p2pfl.data.schema.schema import (
     with_names,
 )
 from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.specification import (
+from p2pfl.data.tables.declarations.specification import (
     MISSING,
     CategoricalColumn,
     NumericColumn,

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from p2pfl.data.schema.schema import InputColumnSchema, PeerSchema
 from p2pfl.data.schema.spelling import SIMILAR, pair_names, similarity
-from p2pfl.data.tables.specification import MISSING
+from p2pfl.data.tables.declarations.specification import MISSING
 from p2pfl.printable import format_names, printable, shell_join, shell_quote
 from p2pfl.specs.matching import match_key
 

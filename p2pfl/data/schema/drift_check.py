@@ -4,7 +4,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.scales import Scale, scale_mismatch, units_may_differ
-from p2pfl.data.tables.specification import NumericColumn, TablePreprocessing
+from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing
 from p2pfl.printable import format_names
 
 _MIN_ROWS_FOR_STD = 20  # minimum number of rows for a meaningful standard deviation
@@ -15,8 +15,7 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
     """Return a warning for each column that has unknown categories or values far from the training data.
 
     Args:
-        inputs: The encoded rows, shape [rows, table.width], as returned by `data.tables.preprocessing.encode_inputs`.
-            Missing values are 0.
+        inputs: The encoded rows, shape [rows, table.width], as returned by `encode_inputs`. Missing values are 0.
         table: The preprocessing specification stored in the model file.
     """
     messages, offset = [], 0

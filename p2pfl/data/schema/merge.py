@@ -36,7 +36,7 @@ from p2pfl.data.schema.schema import (
     with_names,
 )
 from p2pfl.data.schema.spelling import unify_spellings
-from p2pfl.data.tables.specification import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.declarations.specification import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
 from p2pfl.errors import ProtocolError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS

@@ -4,7 +4,11 @@ import msgspec
 
 from p2pfl.data.examples import Data
 from p2pfl.data.schema.schema import TensorSchema, TextSchema, column_scales, disclosable_classes, encode_schema
-from p2pfl.data.tables.specification import CategoricalColumn, TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import (
+    CategoricalColumn,
+    TablePreprocessing,
+    decode_table_preprocessing,
+)
 from p2pfl.data.text.encoding import decode_text_preprocessing
 from p2pfl.printable import format_names, printable
 from p2pfl.specs.matching import find_name, match_key

@@ -12,7 +12,7 @@ from p2pfl.data.scales import Scale, scale_mismatch
 from p2pfl.data.schema.differences import recode_advice
 from p2pfl.data.schema.schema import column_scales, declared_units, numeric_column_names, numeric_column_values
 from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.specification import TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.printable import printable, shell_quote
 
 _CONVERSIONS = {"lb to kg": 0.4536, "kg to lb": 2.2046, "inches to cm": 2.54, "cm to inches": 0.3937}

@@ -18,7 +18,7 @@ import torch
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.scales import Scale, round_scale
 from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.specification import (
+from p2pfl.data.tables.declarations.specification import (
     CategoricalColumn,
     NumericColumn,
     TablePreprocessing,

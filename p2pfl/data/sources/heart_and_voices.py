@@ -8,11 +8,11 @@ import numpy as np
 import torch
 
 from p2pfl.data.examples import Data, Examples, assemble, hold_back
-from p2pfl.data.tables.column import ColumnDeclaration
-from p2pfl.data.tables.declared_preprocessing import preprocessing_from_declarations
-from p2pfl.data.tables.files import read_table
-from p2pfl.data.tables.preprocessing import encode_inputs, encode_targets
-from p2pfl.data.tables.specification import MISSING, decode_table_preprocessing
+from p2pfl.data.tables.declarations.column import ColumnDeclaration
+from p2pfl.data.tables.declarations.declared_preprocessing import preprocessing_from_declarations
+from p2pfl.data.tables.declarations.specification import MISSING, decode_table_preprocessing
+from p2pfl.data.tables.encoding.preprocessing import encode_inputs, encode_targets
+from p2pfl.data.tables.parsing.files import read_table
 from p2pfl.errors import DataError
 from p2pfl.specs import ParsedSpec
 from p2pfl.specs.dataset_names import HEART, SPOKEN_DIGITS

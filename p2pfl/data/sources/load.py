@@ -20,8 +20,8 @@ from p2pfl.data.folds import Fold, with_fold
 from p2pfl.data.from_python import to_data
 from p2pfl.data.images.specification import DEFAULT_SHAPE, declared_shape, has_shape, image_preprocessing
 from p2pfl.data.partition import Indices, split_samples
-from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
-from p2pfl.data.tables.specification import decode_table_preprocessing
+from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
 from p2pfl.errors import DataError, UsageError
 from p2pfl.printable import format_names, without_period
@@ -241,7 +241,7 @@ def is_table_source(name: str | Path, options: ReadOptions) -> bool:
     """Return whether a dataset is read as a table. A built-in name is answered without importing the table readers."""
     if name in NAMES:
         return False
-    from p2pfl.data.tables.reading import reads_as_table
+    from p2pfl.data.tables.interpreting.reading import reads_as_table
 
     return reads_as_table(name, options)
 
@@ -369,7 +369,7 @@ def _load_by_name_or_path(name: str | Path, root: Path, whole: bool) -> Data:
     path = _resolve_existing_path(name)
     if path.suffix.lower() == ".npz":
         return _with_origin(path, _load_npz(path, whole))
-    from p2pfl.data.tables.decoding import check_format
+    from p2pfl.data.tables.parsing.decoding import check_format
 
     check_format(path)
     raise DataError(

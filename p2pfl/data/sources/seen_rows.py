@@ -18,8 +18,8 @@ from p2pfl.data.examples import Examples, is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.sources.row_values import hash_column, round_at_precisions, round_half_up
-from p2pfl.data.tables.personal import find_group_column
-from p2pfl.data.tables.split import group_keys
+from p2pfl.data.tables.interpreting.personal import find_group_column
+from p2pfl.data.tables.splitting.split import group_keys
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.privacy.row_sketch import CellHasher, Words
 from p2pfl.specs.matching import match_key

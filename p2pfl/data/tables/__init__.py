@@ -1,1 +1,1 @@
-"""Reads tables: `decoding` decodes the file, `dialect` and `rows` split it into cells, `files` infers types."""
+"""Loads tables. `loading` runs the stages `parsing`, `interpreting`, `splitting` and `encoding`, in this order."""

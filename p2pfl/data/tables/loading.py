@@ -12,15 +12,19 @@ from p2pfl.data.examples import Data, Examples, hold_back
 from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.tables import split
-from p2pfl.data.tables.column_types import id_or_date_warning
-from p2pfl.data.tables.missing_values import check_no_empty_columns, handle_missing_values, missing_value_notes
-from p2pfl.data.tables.personal import find_group_column, person_names_warning
-from p2pfl.data.tables.preprocessing import category_indices, encode_inputs, encode_targets, fit_preprocessing
-from p2pfl.data.tables.reading import Table, read_with_schema
-from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
-from p2pfl.data.tables.specification import TablePreprocessing
-from p2pfl.data.tables.times import parse_start, parse_times, time_order_warnings
+from p2pfl.data.tables.declarations.specification import TablePreprocessing
+from p2pfl.data.tables.encoding.preprocessing import category_indices, encode_inputs, encode_targets, fit_preprocessing
+from p2pfl.data.tables.interpreting.column_types import id_or_date_warning
+from p2pfl.data.tables.interpreting.missing_values import (
+    check_no_empty_columns,
+    handle_missing_values,
+    missing_value_notes,
+)
+from p2pfl.data.tables.interpreting.personal import find_group_column, person_names_warning
+from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
+from p2pfl.data.tables.interpreting.times import parse_start, parse_times, time_order_warnings
+from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
+from p2pfl.data.tables.splitting import split
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.read_options import ReadOptions

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.source_rows import SourceRows
-from p2pfl.data.tables.cleaning import MAX_CATEGORIES
-from p2pfl.data.tables.column import Column, Role
-from p2pfl.data.tables.column_types import column_kind, is_date_column
-from p2pfl.data.tables.numbers import is_number
-from p2pfl.data.tables.preprocessing import is_categorical
-from p2pfl.data.tables.reading import Table
-from p2pfl.data.tables.schema_file import TableSchema
-from p2pfl.data.tables.specification import CategoricalColumn, NumericColumn, decode_table_preprocessing
+from p2pfl.data.tables.declarations.column import Column, Role
+from p2pfl.data.tables.declarations.schema_file import TableSchema
+from p2pfl.data.tables.declarations.specification import CategoricalColumn, NumericColumn, decode_table_preprocessing
+from p2pfl.data.tables.encoding.preprocessing import is_categorical
+from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
+from p2pfl.data.tables.interpreting.reading import Table
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.printable import format_names, pluralize
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 from p2pfl.data.images.folders import find_split_folders, list_children
-from p2pfl.data.tables.decoding import is_table, read_text
-from p2pfl.data.tables.files import read_table
+from p2pfl.data.tables.parsing.decoding import is_table, read_text
+from p2pfl.data.tables.parsing.files import read_table
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.specs import did_you_mean_suffix

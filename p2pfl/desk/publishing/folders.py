@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from p2pfl.data.tables.decoding import TABLE_EXTENSIONS, is_table
+from p2pfl.data.tables.parsing.decoding import TABLE_EXTENSIONS, is_table
 from p2pfl.errors import DataError
 
 _MAX_ENTRIES = 500  # entries listed per folder

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from p2pfl.data.tables.decoding import is_table
+from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.grid.catalog.cards import MAX_NAME_LENGTH
 
 if TYPE_CHECKING:

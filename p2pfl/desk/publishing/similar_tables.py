@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.preprocessing import MISSING
+from p2pfl.data.tables.encoding.preprocessing import MISSING
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.column_advice import ColumnAdvice
 from p2pfl.grid.catalog.schemas import MAX_VALUES, Schema, sort_labels

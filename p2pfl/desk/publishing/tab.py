@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from p2pfl.grid.node.file_watch import FileStates
     from p2pfl.types import Missing
 
-# The strategies for empty cells (see `data.tables.preprocessing`). The first is the default in the console.
+# The strategies for empty cells (see `data.tables.encoding.preprocessing`). The first is the default in the console.
 MISSING_VALUE_OPTIONS = (
     ("category", "Keep these rows: treat empty text as a separate category, and replace an empty number with the mean"),
     ("drop", "Drop these rows"),

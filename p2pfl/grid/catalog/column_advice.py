@@ -14,13 +14,13 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.cleaning import MAX_CATEGORIES
-from p2pfl.data.tables.column import Range
-from p2pfl.data.tables.column_types import column_kind
-from p2pfl.data.tables.decoding import CELL_SEPARATOR
-from p2pfl.data.tables.personal import detect_personal_data, split_column_name
-from p2pfl.data.tables.preprocessing import is_continuous
-from p2pfl.data.tables.reading import read_with_schema
+from p2pfl.data.tables.declarations.column import Range
+from p2pfl.data.tables.encoding.preprocessing import is_continuous
+from p2pfl.data.tables.interpreting.column_types import column_kind
+from p2pfl.data.tables.interpreting.personal import detect_personal_data, split_column_name
+from p2pfl.data.tables.interpreting.reading import read_with_schema
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MAX_VALUES, MIN_CLASS_ROWS, sort_labels
 from p2pfl.printable import pluralize, shell_quote

@@ -12,9 +12,9 @@ from p2pfl.budget.log import open_release_log
 from p2pfl.budget.row_hashes import store_row_hashes
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.load import NAMES, load_data
-from p2pfl.data.tables.column import ColumnDeclaration
-from p2pfl.data.tables.preprocessing import decode_table_preprocessing, encode_inputs
-from p2pfl.data.tables.schema_file import NO_GROUP
+from p2pfl.data.tables.declarations.column import ColumnDeclaration
+from p2pfl.data.tables.declarations.schema_file import NO_GROUP
+from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing, encode_inputs
 from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.catalog.cards import MAX_DATASETS, MAX_NAME_LENGTH, MAX_TAG_LENGTH, MAX_TAGS, DatasetCard
 from p2pfl.grid.catalog.mocks import count_copied_rows, encode_mock, encode_mock_sample

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.scales import scale_from_range
-from p2pfl.data.tables.column import Range
+from p2pfl.data.tables.declarations.column import Range
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.schemas import ColumnSchema
 

@@ -19,7 +19,7 @@ from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.seeds import derive_seed
 
 if TYPE_CHECKING:
-    from p2pfl.data.tables.preprocessing import TablePreprocessing
+    from p2pfl.data.tables.encoding.preprocessing import TablePreprocessing
 
 DEFAULT_MOCK_ROWS = 256
 _MAX_MOCK_VALUES = 1 << 24  # maximum number of generated values, however large another owner's schema is
@@ -199,7 +199,7 @@ def _numeric_inputs(width: int, table: "TablePreprocessing | None") -> tuple[lis
     """Return the indices of the numeric inputs of a table, with their means and standard deviations."""
     if table is None:
         return list(range(width)), torch.zeros(width), torch.ones(width)
-    from p2pfl.data.tables.preprocessing import NumericColumn
+    from p2pfl.data.tables.encoding.preprocessing import NumericColumn
 
     indices, moments, offset = [], [], 0
     for column in table.columns:

@@ -21,11 +21,9 @@ from p2pfl.data.examples import Data, Task
 from p2pfl.data.images.loading import majority_shape
 from p2pfl.data.schema.spelling import respell
 from p2pfl.data.sources.load import image_source
-from p2pfl.data.tables.column import Column, ColumnDeclaration
-from p2pfl.data.tables.column_types import column_kind, is_boolean_column
-from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.loading import check_target, select_rows, split_rows
-from p2pfl.data.tables.preprocessing import (
+from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
+from p2pfl.data.tables.declarations.schema_file import NO_GROUP, TableSchema
+from p2pfl.data.tables.encoding.preprocessing import (
     MISSING,
     NumericColumn,
     TablePreprocessing,
@@ -33,9 +31,11 @@ from p2pfl.data.tables.preprocessing import (
     fit_preprocessing,
     is_continuous,
 )
-from p2pfl.data.tables.reading import Table, read_with_schema
-from p2pfl.data.tables.schema_file import NO_GROUP, TableSchema
-from p2pfl.data.tables.times import format_time
+from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column
+from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
+from p2pfl.data.tables.interpreting.times import format_time
+from p2pfl.data.tables.loading import check_target, select_rows, split_rows
+from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column

@@ -11,7 +11,7 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from p2pfl.data.tables.column import Column
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.printable import format_names, pluralize
 
 MAX_COLUMNS = 512

@@ -7,9 +7,9 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.data.images.loading import declared_shape, has_shape
-from p2pfl.data.tables.column import ColumnDeclaration
-from p2pfl.data.tables.declared_preprocessing import declared_classes, resolve_preparation
-from p2pfl.data.tables.schema_file import column_options, decode_table_schema
+from p2pfl.data.tables.declarations.column import ColumnDeclaration
+from p2pfl.data.tables.declarations.declared_preprocessing import declared_classes, resolve_preparation
+from p2pfl.data.tables.declarations.schema_file import column_options, decode_table_schema
 from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.recipe.read_options import READ_SETTINGS, ReadOptions, read_options
 from p2pfl.specs import split_names

@@ -14,7 +14,7 @@ from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
 from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.preprocessing import (
+from p2pfl.data.tables.encoding.preprocessing import (
     category_indices,
 )
 from p2pfl.errors import BudgetError, DataError, NetworkError, UsageError

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
-from p2pfl.data.tables.column import Range
+from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import ProtocolError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import unify_schemas

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save
 from torch import nn
 
-from p2pfl.data.tables.column import Range
+from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import ModelError, RecipeError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences

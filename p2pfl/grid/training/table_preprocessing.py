@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2pfl.data.scales import scale_from_range
-from p2pfl.data.tables.column import Range
-from p2pfl.data.tables.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.declarations.column import Range
+from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
 from p2pfl.errors import DataError, ProtocolError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.published_datasets import PublishedDataset

@@ -14,8 +14,8 @@ from torch import nn
 from torch.onnx.ops import symbolic
 
 from p2pfl.data.images.decoding import prepare_image
-from p2pfl.data.tables import preprocessing
-from p2pfl.data.tables.preprocessing import NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding import preprocessing
+from p2pfl.data.tables.encoding.preprocessing import NumericColumn, TablePreprocessing
 from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.decision import decide
 from p2pfl.learning.inference import predict

@@ -13,7 +13,7 @@ from torch import nn
 from p2pfl.data.examples import Examples
 from p2pfl.data.images.decoding import Decoding, Pixels, read_pixels
 from p2pfl.data.schema.drift_check import drift_warnings
-from p2pfl.data.tables import preprocessing
+from p2pfl.data.tables.encoding import preprocessing
 from p2pfl.errors import DataError, ModelError
 from p2pfl.learning.decision import decide
 from p2pfl.printable import format_names, pluralize, printable, without_period

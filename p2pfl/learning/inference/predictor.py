@@ -14,10 +14,10 @@ import torch
 from torch import nn
 
 from p2pfl.data.images.decoding import Pixels
-from p2pfl.data.tables.decoding import TableText, is_table
-from p2pfl.data.tables.missing_values import handle_missing_values
-from p2pfl.data.tables.preprocessing import decode_table_preprocessing
-from p2pfl.data.tables.reading import Table, read_with_schema
+from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.interpreting.missing_values import handle_missing_values
+from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
+from p2pfl.data.tables.parsing.decoding import TableText, is_table
 from p2pfl.errors import DataError, ModelError, UnusedInput, UsageError
 from p2pfl.learning.inference import predict
 from p2pfl.learning.inference.predict import SavedModel, WarningCallback

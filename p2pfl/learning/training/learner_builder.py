@@ -33,7 +33,7 @@ from p2pfl.data.schema.schema import (
     without_scales,
 )
 from p2pfl.data.sources.load import BUNDLED, Data, image_source, is_builtin_data, is_table_source, load_data, part_of
-from p2pfl.data.tables.specification import TablePreprocessing
+from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError

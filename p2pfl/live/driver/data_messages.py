@@ -8,7 +8,7 @@ from typing import NamedTuple
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.log import ReleaseKind
 from p2pfl.data.schema.schema import PeerSchema, column_scales, decode_agreed_schema, decode_peer_schema
-from p2pfl.data.tables.specification import TablePreprocessing
+from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
 from p2pfl.printable import format_names
 from p2pfl.protocol.loss_reports import LOSS_TOPICS, VALIDATION_LOSS, decode_report

@@ -50,7 +50,7 @@ _HEART_DATASET, _VOICES_DATASET = (
     "heart",
     "spoken-digits",
 )  # copied from `data.sources.heart_and_voices`, which imports PyTorch
-_MISSING = "missing"  # copied from `data.tables.preprocessing`, which imports PyTorch
+_MISSING = "missing"  # copied from `data.tables.encoding.preprocessing`, which imports PyTorch
 _MEDICAL_DISCLAIMER = "This is a demonstration, not medical advice."
 
 
@@ -227,7 +227,7 @@ def _worker_main(pipe: Connection) -> None:
 
 
 class _Column(msgspec.Struct):
-    """The preprocessing parameters of one table column (see `data.tables.preprocessing`)."""
+    """The preprocessing parameters of one table column (see `data.tables.encoding.preprocessing`)."""
 
     kind: str
     name: str

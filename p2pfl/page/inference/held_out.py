@@ -10,7 +10,7 @@ import torch
 
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables import preprocessing
+from p2pfl.data.tables.encoding import preprocessing
 from p2pfl.errors import DataError
 from p2pfl.learning.inference.predict import SavedModel, compute_outputs
 from p2pfl.printable import printable

@@ -18,8 +18,8 @@ from torch import nn
 from p2pfl.data.examples import Examples
 from p2pfl.data.images.decoding import Pixels
 from p2pfl.data.sources.load import load_data
-from p2pfl.data.tables import preprocessing
-from p2pfl.data.tables.manual_row import parse_manual_row
+from p2pfl.data.tables.encoding import preprocessing
+from p2pfl.data.tables.encoding.manual_row import parse_manual_row
 from p2pfl.errors import DataError, P2pflError
 from p2pfl.learning.decision import describe_decision
 from p2pfl.learning.inference import drawings

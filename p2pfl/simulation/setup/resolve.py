@@ -22,8 +22,8 @@ from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.sources.quadratic_objective import Objective
-from p2pfl.data.tables.decoding import is_table
-from p2pfl.data.tables.schema_file import NO_GROUP
+from p2pfl.data.tables.declarations.schema_file import NO_GROUP
+from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
 from p2pfl.graphs import named

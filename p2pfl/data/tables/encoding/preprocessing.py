@@ -11,13 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.column_types import (
-    column_kind,
-    is_boolean_column,
-    unusable_column_message,
-)
-from p2pfl.data.tables.files import ignore_column_hint
-from p2pfl.data.tables.specification import (
+from p2pfl.data.tables.declarations.specification import (
     MISSING,
     CategoricalColumn,
     NumericColumn,
@@ -25,6 +19,12 @@ from p2pfl.data.tables.specification import (
     decode_table_preprocessing,
     try_parse_float,
 )
+from p2pfl.data.tables.interpreting.column_types import (
+    column_kind,
+    is_boolean_column,
+    unusable_column_message,
+)
+from p2pfl.data.tables.parsing.files import ignore_column_hint
 from p2pfl.errors import DataError
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key

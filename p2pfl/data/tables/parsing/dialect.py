@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from p2pfl.data.tables.numbers import is_number
+from p2pfl.data.tables.parsing.numbers import is_number
 
 _SEPARATORS = ",;\t|"
 _UNQUOTED = frozenset(("", '"', "NA", "NaN", "Inf", "-Inf", "TRUE", "FALSE"))  # values that R never quotes

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from p2pfl.data.tables.numbers import MISSING_MARKERS
+from p2pfl.data.tables.parsing.numbers import MISSING_MARKERS
 from p2pfl.errors import DataError
 from p2pfl.types import JSON, Task
 

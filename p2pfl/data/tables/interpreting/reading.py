@@ -9,16 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from p2pfl.data.tables.cleaning import MAX_CATEGORIES
-from p2pfl.data.tables.column import Column
-from p2pfl.data.tables.column_types import column_kind, is_boolean_column, is_id_name, merge_spellings
-from p2pfl.data.tables.declared_preprocessing import resolve_preparation
-from p2pfl.data.tables.decoding import CELL_SEPARATOR, TableText, is_table
-from p2pfl.data.tables.files import TableFile, read_table
-from p2pfl.data.tables.numbers import is_number
-from p2pfl.data.tables.personal import find_group_column, is_person_id
-from p2pfl.data.tables.rows import NormalizedRows
-from p2pfl.data.tables.schema_file import (
+from p2pfl.data.tables.declarations.column import Column
+from p2pfl.data.tables.declarations.declared_preprocessing import resolve_preparation
+from p2pfl.data.tables.declarations.schema_file import (
     ColumnOption,
     TableSchema,
     cell_replacements,
@@ -27,7 +20,14 @@ from p2pfl.data.tables.schema_file import (
     with_column_option,
     with_file_options,
 )
-from p2pfl.data.tables.specification import TablePreprocessing
+from p2pfl.data.tables.declarations.specification import TablePreprocessing
+from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column, is_id_name, merge_spellings
+from p2pfl.data.tables.interpreting.personal import find_group_column, is_person_id
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR, TableText, is_table
+from p2pfl.data.tables.parsing.files import TableFile, read_table
+from p2pfl.data.tables.parsing.numbers import is_number
+from p2pfl.data.tables.parsing.rows import NormalizedRows
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.read_options import ReadOptions

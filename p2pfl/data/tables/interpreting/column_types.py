@@ -3,9 +3,9 @@
 import re
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.data.tables.cleaning import MAX_CATEGORIES
-from p2pfl.data.tables.files import ignore_column_hint
-from p2pfl.data.tables.numbers import is_number
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.parsing.files import ignore_column_hint
+from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.specs.matching import match_key
 

@@ -10,8 +10,8 @@ import numpy.typing as npt
 
 from p2pfl.data.examples import hold_back
 from p2pfl.data.partition import Indices
-from p2pfl.data.tables.decoding import CELL_SEPARATOR
-from p2pfl.data.tables.files import TableFile
+from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR
+from p2pfl.data.tables.parsing.files import TableFile
 from p2pfl.data.validation import latest_mask
 from p2pfl.errors import DataError
 from p2pfl.printable import pluralize

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.data.tables.cleaning import is_amount, is_missing_marker
-from p2pfl.data.tables.decoding import CELL_SEPARATOR
-from p2pfl.data.tables.numbers import is_number, parse_number
-from p2pfl.data.tables.rows import NormalizedRows
+from p2pfl.data.tables.parsing.cleaning import is_amount, is_missing_marker
+from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR
+from p2pfl.data.tables.parsing.numbers import is_number, parse_number
+from p2pfl.data.tables.parsing.rows import NormalizedRows
 from p2pfl.errors import DataError
 
 if TYPE_CHECKING:

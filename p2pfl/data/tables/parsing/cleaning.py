@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 
-from p2pfl.data.tables.numbers import MISSING_MARKERS, is_number, parse_number
+from p2pfl.data.tables.parsing.numbers import MISSING_MARKERS, is_number, parse_number
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.specs.matching import match_key
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.column_types import column_kind, is_date_column
-from p2pfl.data.tables.personal import split_column_name
+from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
+from p2pfl.data.tables.interpreting.personal import split_column_name
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import shell_quote
 

@@ -4,12 +4,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.data.tables.column_types import column_kind
-from p2pfl.data.tables.files import ignore_column_hint
-from p2pfl.data.tables.preprocessing import is_categorical
-from p2pfl.data.tables.reading import Table
-from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED
-from p2pfl.data.tables.specification import MISSING
+from p2pfl.data.tables.declarations.specification import MISSING
+from p2pfl.data.tables.encoding.preprocessing import is_categorical
+from p2pfl.data.tables.interpreting.column_types import column_kind
+from p2pfl.data.tables.interpreting.reading import Table
+from p2pfl.data.tables.parsing.files import ignore_column_hint
+from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.types import Missing

@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.data.tables import preprocessing
-from p2pfl.data.tables.numbers import detect_number_format, normalize_numbers
+from p2pfl.data.tables.encoding import preprocessing
+from p2pfl.data.tables.parsing.numbers import detect_number_format, normalize_numbers
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
 from p2pfl.specs.matching import find_name

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from unicodedata import combining, normalize
 
-from p2pfl.data.tables.cleaning import MAX_CATEGORIES
-from p2pfl.data.tables.column_types import column_kind, is_date_column
+from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.printable import shell_quote
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.data.tables.column import Column, ColumnDeclaration
+from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.text_files import InvalidTomlError, parse_toml, read_text, toml_hint
@@ -25,7 +25,7 @@ def preprocessing_from_declarations(
     Raises:
         DataError: If the declarations do not define a target and at least one input column.
     """
-    from p2pfl.data.tables.schema_file import TableSchema
+    from p2pfl.data.tables.declarations.schema_file import TableSchema
 
     if target is None:
         raise DataError("columns were declared without a target. Specify the column to predict with --target COLUMN.")
@@ -62,7 +62,7 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
 
     The format is described in docs/reference/data_formats.md.
     """
-    from p2pfl.data.tables.schema_file import decode_table_schema
+    from p2pfl.data.tables.declarations.schema_file import decode_table_schema
 
     try:
         text = read_text(file)

@@ -15,17 +15,24 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.cleaning import ColumnRoles, clean_column, match_replacements, missing_code_notes
-from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TableText, check_format, read_text
-from p2pfl.data.tables.layout import find_labeled_rows, find_summary_rows, find_text_rows
-from p2pfl.data.tables.numbers import (
+from p2pfl.data.tables.parsing.cleaning import ColumnRoles, clean_column, match_replacements, missing_code_notes
+from p2pfl.data.tables.parsing.decoding import (
+    CELL_SEPARATOR,
+    NA_MARKER,
+    ROW_TERMINATOR,
+    TableText,
+    check_format,
+    read_text,
+)
+from p2pfl.data.tables.parsing.layout import find_labeled_rows, find_summary_rows, find_text_rows
+from p2pfl.data.tables.parsing.numbers import (
     MISSING_MARKERS,
     DecimalSeparator,
     detect_number_format,
     infer_decimal_separator,
     normalize_numbers,
 )
-from p2pfl.data.tables.rows import MAX_COLUMNS_LISTED, NormalizedRows, normalize_rows, transform_columns
+from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED, NormalizedRows, normalize_rows, transform_columns
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.specs.matching import find_name

@@ -19,8 +19,8 @@ from unicodedata import normalize
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.tables.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TABLE_EXTENSIONS, TableText
-from p2pfl.data.tables.dialect import CsvDialect, detect_dialect, strip_trailing_empty
+from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR, NA_MARKER, ROW_TERMINATOR, TABLE_EXTENSIONS, TableText
+from p2pfl.data.tables.parsing.dialect import CsvDialect, detect_dialect, strip_trailing_empty
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.specs.matching import find_name

@@ -10,8 +10,8 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.data.tables.column import Cell, Column, Role
-from p2pfl.data.tables.specification import TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.declarations.column import Cell, Column, Role
+from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
 from p2pfl.recipe.read_options import ReadOptions, option_entries

@@ -1,0 +1,1 @@
+"""Stage 4: turns cells into model inputs. Training, `predict` and `evaluate` share one function for that."""

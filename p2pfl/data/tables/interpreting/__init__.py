@@ -1,0 +1,1 @@
+"""Stage 2: gives each column its name, unit, type and role, and decides what happens to empty cells."""
