@@ -10,7 +10,8 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from p2pfl.data.schema.spelling import unify_spellings
+from p2pfl.data.schema.agreement import ColumnConflict, merge_column, unify_columns
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.encoding.preprocessing import MISSING, category_indices
 from p2pfl.data.tables.interpreting.column_types import merge_spellings
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
@@ -42,6 +43,9 @@ class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
     kind: Literal["number", "binary", "category", "empty"]
     values: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CATEGORIES)] = ()
     coding: tuple[str, ...] = ()
+
+    def to_column(self, name: str) -> Column:
+        return Column(name=name, kind="category" if self.kind == "category" else "number", categories=self.values)
 
 
 @dataclass(frozen=True)
@@ -230,16 +234,18 @@ def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDesc
     kinds = {description.kind for description in descriptions} - {"empty"}
     if not kinds:
         raise FitError(f"column {name!r} is empty at all owners")
-    lists = sorted(description.values for description in descriptions)
-    values = {value for spelled in unify_spellings(lists) for value in spelled}
-    codings = {description.coding for description in descriptions if description.kind != "empty"}
-    if len(codings) == 1:
-        values |= set(codings.pop()) - set(map(match_key, values))
-    if "category" in kinds and len(kinds) > 1:
+    known = sorted((each for each in descriptions if each.kind != "empty"), key=lambda each: each.values)
+    try:
+        merged = merge_column([table[0] for table in unify_columns([[each.to_column(name)] for each in known])])
+    except ColumnConflict:
         raise FitError(
             f"column {name!r} is numeric at some owners and categorical at others. The owners must code it in the same "
             "way, for example with --recode."
-        )
+        ) from None
+    values = set(merged.categories or ())
+    codings = {description.coding for description in known}
+    if len(codings) == 1:
+        values |= set(codings.pop()) - set(map(match_key, values))
     ordered = tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))
     is_binary = kinds == {"binary"} and len(ordered) <= 2
     return ColumnDescription("category" if "category" in kinds else "binary" if is_binary else "number", ordered)

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.data.scales import Scale
+from p2pfl.data.schema.agreement import merge_column, unify_columns
 from p2pfl.data.schema.differences import (
     Difference,
     class_differences,
@@ -36,6 +37,7 @@ from p2pfl.data.schema.schema import (
     with_names,
 )
 from p2pfl.data.schema.spelling import unify_spellings
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
 from p2pfl.errors import ProtocolError
 from p2pfl.printable import format_names
@@ -104,21 +106,18 @@ def unify_schemas(members: _MemberSchemas, classes: Sequence[str] = ()) -> dict[
     """Give all schemas the same spelling: that of `classes`, of a binding schema, or else of the lowest seat."""
     order = sorted(members, key=lambda index: not members[index].decided)
     schemas = [members[index] for index in order]
-    headers = unify_spellings([(*(column.name for column in schema.columns), schema.target) for schema in schemas])
+    tables = unify_columns(
+        [[*(column.to_column() for column in schema.columns), Column(name=schema.target)] for schema in schemas]
+    )
     labels = unify_spellings([classes, *(schema.classes for schema in schemas)])[1:]
-    category_lists: dict[str, list[tuple[str, ...]]] = {}
-    for schema, header in zip(schemas, headers, strict=True):
-        for name, column in zip(header, schema.columns, strict=False):
-            category_lists.setdefault(name, []).append(column.categories or ())
-    categories = {name: iter(unify_spellings(lists)) for name, lists in category_lists.items()}
-    all_names, unified = [*dict.fromkeys(name for header in headers for name in header)], {}
-    for index, schema, header, own_labels in zip(order, schemas, headers, labels, strict=True):
+    all_names, unified = [*dict.fromkeys(column.name for table in tables for column in table)], {}
+    for index, schema, table, own_labels in zip(order, schemas, tables, labels, strict=True):
         columns = tuple(
-            InputColumnSchema(name, next(categories[name]) or column.categories, column.constant)
-            for name, column in zip(header, schema.columns, strict=False)
+            replace(column, name=spelled.name, categories=spelled.categories)
+            for column, spelled in zip(schema.columns, table, strict=False)
         )
         by_column = {key: with_names(getattr(schema, key), all_names) for key in ("scales", "kept", "units")}
-        unified[index] = replace(schema, classes=own_labels, columns=columns, target=header[-1], **by_column)
+        unified[index] = replace(schema, classes=own_labels, columns=columns, target=table[-1].name, **by_column)
     return dict(sorted(unified.items()))
 
 
@@ -359,15 +358,9 @@ def _build_table_preprocessing(
         if name in scales:
             columns.append(NumericColumn(name, *scales[name]))
             continue
-        categories = {
-            category
-            for column_map in column_maps
-            if name in column_map
-            for category in column_map[name].categories or ()
-        }
-        if any(name not in column_map for column_map in column_maps):
-            categories.add(MISSING)
-        columns.append(CategoricalColumn(name, tuple(sorted(categories))))
+        own = [column_map[name].to_column() for column_map in column_maps if name in column_map]
+        absent = [Column(name=name, kind="category", categories=(MISSING,))] * (len(own) < len(column_maps))
+        columns.append(CategoricalColumn(name, merge_column(own + absent).categories or ()))
     first = schemas[0]
     labels = merge_classes([schema.classes for schema in schemas])
     mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)

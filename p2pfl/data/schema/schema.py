@@ -18,6 +18,7 @@ import torch
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.scales import Scale, round_scale
 from p2pfl.data.schema.spelling import respell
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import (
     CategoricalColumn,
     NumericColumn,
@@ -42,6 +43,10 @@ class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
     name: str
     categories: tuple[str, ...] | None = None  # None for a numeric column
     constant: bool = False  # whether all rows have the same value, so that the scale is unknown
+
+    def to_column(self) -> Column:
+        kind: Literal["number", "category"] = "number" if self.categories is None else "category"
+        return Column(name=self.name, kind=kind, categories=self.categories)
 
 
 class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, TypeAlias
 from msgspec.structs import replace
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
+from p2pfl.data.schema.agreement import unify_columns
 from p2pfl.data.schema.spelling import unify_spellings
-from p2pfl.grid.catalog.schemas import Schema, sort_labels
+from p2pfl.data.tables.declarations.column import Column
+from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.printable import MAX_LISTED, format_names, pluralize
 from p2pfl.specs.matching import find_name
 
@@ -26,24 +28,18 @@ DIFFERENCE_FIXES = (
 
 def unify_schemas(schemas: Sequence[Schema]) -> list[Schema]:
     """Return the schemas with the first spelling of each column, category and class name."""
-    names = unify_spellings([(*(column.name for column in schema.columns), schema.target) for schema in schemas])
-    lists: dict[str, list[tuple[str, ...]]] = defaultdict(list)
-    for schema, spelled in zip(schemas, names, strict=True):
-        for name, column in zip(spelled, schema.columns, strict=False):
-            lists[name].append(column.values)
-    values = {name: iter(unify_spellings(categories)) for name, categories in lists.items()}
+    tables = unify_columns(
+        [[*(column.to_column() for column in schema.columns), Column(name=schema.target)] for schema in schemas]
+    )
     labels = unify_spellings([schema.labels for schema in schemas])
     return [
         replace(
             schema,
-            columns=tuple(
-                replace(column, name=name, values=sort_labels(next(values[name])))
-                for name, column in zip(spelled, schema.columns, strict=False)
-            ),
-            target=spelled[-1],
+            columns=tuple(map(ColumnSchema.from_agreed, table[:-1])),
+            target=table[-1].name,
             labels=labels[0] if classes != schema.labels and {*classes} == {*labels[0]} else classes,
         )
-        for schema, spelled, classes in zip(schemas, names, labels, strict=True)
+        for schema, table, classes in zip(schemas, tables, labels, strict=True)
     ]
 
 

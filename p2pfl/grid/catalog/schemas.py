@@ -6,7 +6,7 @@ The only information derived from the data itself is the input shape and the col
 
 import math
 from collections.abc import Iterable
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias, cast
 
 import msgspec
 from msgspec import Meta
@@ -52,8 +52,13 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @classmethod
     def from_column(cls, column: Column) -> "ColumnSchema":
         """Return the public part of a column's description. A column that is not an input has the kind "text"."""
-        kind: ColumnKind = (column.kind or "number") if column.role == "input" else "text"
+        kind = cast("ColumnKind", (column.kind or "number") if column.role == "input" else "text")
         return cls(name=column.name, kind=kind, low=column.low, high=column.high, values=column.categories or ())
+
+    @classmethod
+    def from_agreed(cls, column: Column) -> "ColumnSchema":
+        """Return a result of `data.schema.agreement`, with its categories in the order that all owners use."""
+        return cls.from_column(msgspec.structs.replace(column, categories=sort_labels(column.categories or ())))
 
     def to_column(self) -> Column:
         if self.kind == "text":

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from p2pfl.data.scales import scale_from_range, units_may_differ
-from p2pfl.data.tables.declarations.column import Range
+from p2pfl.data.schema.agreement import ColumnConflict, merge_column
+from p2pfl.data.tables.declarations.column import Column
 from p2pfl.errors import ProtocolError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import unify_schemas
@@ -19,10 +19,6 @@ from p2pfl.grid.catalog.schemas import ColumnSchema, Schema, sort_labels
 from p2pfl.grid.policy.proposal import Proposal
 
 MAX_SCHEMA_LENGTH = 1 << 18  # in characters of JSON
-
-
-class _SchemaConflict(Exception):
-    """The error raised when the columns or classes of two schemas cannot be merged."""
 
 
 def are_equivalent(schemas: Sequence[Schema]) -> bool:
@@ -47,18 +43,21 @@ def common_schema(schemas: Sequence[Schema]) -> Schema | None:
     if any((other.task, other.target) != (first.task, first.target) for other in schemas):
         return None
     try:
-        columns = tuple(_common_column([table[name] for table in tables]) for name in tables[0])
-        labels = _superset_of_names([schema.labels for schema in schemas])
-        target_range = _common_range([schema.target_range for schema in schemas])
-    except _SchemaConflict:
+        columns = tuple(
+            ColumnSchema.from_agreed(_common_column([table[name].to_column() for table in tables]))
+            for name in tables[0]
+        )
+        target = _common_column([_target_column(schema) for schema in schemas])
+    except ColumnConflict:
         return None
+    labels = sort_labels(target.categories or ())
     return msgspec.structs.replace(
         first,
         columns=columns,
         shape=(sum(column.width for column in columns),),
         labels=labels,
         outputs=len(labels) or first.outputs,
-        target_range=target_range,
+        target_range=target.range,
     )
 
 
@@ -105,38 +104,17 @@ def _without_text(schema: Schema) -> Schema:
     return msgspec.structs.replace(schema, columns=tuple(column for column in schema.columns if column.width))
 
 
-def _common_column(columns: Sequence[ColumnSchema]) -> ColumnSchema:
-    """Merge column schemas into one that covers all their values, or raise `_SchemaConflict` if they conflict."""
-    first = columns[0]
-    if any(column.kind != first.kind for column in columns):
-        raise _SchemaConflict
-    if first.kind == "category":
-        return msgspec.structs.replace(first, values=_superset_of_names([column.values for column in columns]))
-    if first.kind == "bool":
-        return first
-    low, high = _common_range([column.range for column in columns]) or (None, None)
-    return msgspec.structs.replace(first, low=low, high=high)
+def _target_column(schema: Schema) -> Column:
+    low, high = schema.target_range or (None, None)
+    return Column(name=schema.target, role="target", categories=schema.labels, low=low, high=high)
 
 
-def _superset_of_names(lists: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
-    """Return the sorted list of names that includes all the other lists, or raise `_SchemaConflict` if none does.
+def _common_column(columns: Sequence[Column]) -> Column:
+    """Merge the owners' columns, or raise `ColumnConflict`.
 
-    The union is not used, because two different names might then refer to the same class or category.
+    One owner must have all categories, because two declared names might otherwise refer to the same category.
     """
-    union = sort_labels(name for names in lists for name in names)
-    if all(set(names) != set(union) for names in lists):
-        raise _SchemaConflict
-    return union
-
-
-def _common_range(ranges: Sequence[Range | None]) -> Range | None:
-    """Return the smallest range that contains all declared ranges, or None if none was declared.
-
-    Raises:
-        _SchemaConflict: If the ranges differ so much that they may use different units.
-    """
-    declared = [item for item in ranges if item is not None]
-    scales = [scale_from_range(*item) for item in declared]
-    if any(units_may_differ(item, other) for item in scales for other in scales):
-        raise _SchemaConflict
-    return (min(low for low, _ in declared), max(high for _, high in declared)) if declared else None
+    merged = merge_column(columns)
+    if all(len(column.categories or ()) < len(merged.categories or ()) for column in columns):
+        raise ColumnConflict
+    return merged
