@@ -166,11 +166,13 @@ class TableRowDecoder:
         columns: Decoder of each input column.
         target: Name of the target column.
         usual_class: Most frequent class, or an empty string for regression, where attacks do not infer the target.
+        offsets: Position of each column's first model input.
     """
 
     columns: tuple[_NumericDecoder | _CategoricalDecoder, ...]
     target: str
     usual_class: str
+    offsets: tuple[int, ...]
 
     @classmethod
     def of(cls, data: Data, held: Examples) -> "TableRowDecoder | None":
@@ -182,18 +184,15 @@ class TableRowDecoder:
         if all_inputs.shape[1:] != (table.width,):
             return None
         columns: list[_NumericDecoder | _CategoricalDecoder] = []
-        offset = 0
-        for column in table.columns:
-            width = 1 if isinstance(column, NumericColumn) else len(column.categories)
-            inputs = all_inputs[:, offset : offset + width]
+        for column, offset in table.offsets():
+            inputs = all_inputs[:, offset : offset + (1 if isinstance(column, NumericColumn) else column.width)]
             columns.append(
                 _NumericDecoder.measured(column, inputs)
                 if isinstance(column, NumericColumn)
                 else _CategoricalDecoder.measured(column, inputs)
             )
-            offset += width
         majority_class = data.labels[int(held.targets.bincount().argmax())] if data.labels else ""
-        return cls(tuple(columns), table.target, majority_class)
+        return cls(tuple(columns), table.target, majority_class, tuple(offset for _, offset in table.offsets()))
 
     @property
     def near(self) -> dict[str, float]:
@@ -216,9 +215,10 @@ class TableRowDecoder:
             label: True class label.
             told: Inferred class label, or None for regression.
         """
-        widths = [column.width for column in self.columns]
-        parts = zip(self.columns, torch.split(real, widths), torch.split(rebuilt, widths), strict=True)
-        cells = [column.compare(true_input, reconstructed_input) for column, true_input, reconstructed_input in parts]
+        cells = [
+            column.compare(real[offset : offset + column.width], rebuilt[offset : offset + column.width])
+            for column, offset in zip(self.columns, self.offsets, strict=True)
+        ]
         if told is not None:
             cells.append(
                 CellComparison(self.target, label, told, self.usual_class, told == label, self.usual_class == label)

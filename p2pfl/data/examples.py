@@ -204,6 +204,7 @@ class Data:
         fold: The cross-validation fold used as the test set, such as "2/5"; empty for the default split.
         measured: The schema properties that were inferred from the samples.
         public_classes: The class folder names or declared classes, if `labels` were inferred.
+        left_out: The samples of classes that the network does not use. Its labels continue those of this dataset.
     """
 
     name: str
@@ -221,6 +222,7 @@ class Data:
     fold: str = ""
     measured: frozenset[Measured] = frozenset()
     public_classes: tuple[str, ...] = ()
+    left_out: "Data | None" = None
 
     def for_owner(self, name: str) -> "Data":
         """Return the training and test samples that belong to the data owner `name`."""

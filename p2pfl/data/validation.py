@@ -41,9 +41,15 @@ def validation_mask(examples: Examples, fraction: float, seed: int) -> npt.NDArr
     return is_validation
 
 
-def split_train_validation(examples: Examples, fraction: float, seed: int) -> tuple[Examples, Examples]:
-    """Split samples into a training set and a validation set, or raise `DataError` if no training sample remains."""
-    is_validation = torch.from_numpy(validation_mask(examples, fraction, seed))
+def split_train_validation(
+    examples: Examples, fraction: float, seed: int, keys: Examples | None = None
+) -> tuple[Examples, Examples]:
+    """Split samples into a training set and a validation set, or raise `DataError` if no training sample remains.
+
+    Args:
+        keys: The same samples in the encoding that `validation_mask` is to hash, if that is another one.
+    """
+    is_validation = torch.from_numpy(validation_mask(keys or examples, fraction, seed))
     return examples.subset(torch.nonzero(~is_validation)[:, 0]), examples.subset(torch.nonzero(is_validation)[:, 0])
 
 

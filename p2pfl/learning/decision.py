@@ -11,13 +11,14 @@ import torch
 from msgspec import UNSET, UnsetType
 
 from p2pfl.data.examples import Data, Examples
+from p2pfl.data.schema.common_schema import MAX_COUNTED_CLASSES
 from p2pfl.errors import ModelError
+from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.recipe import NetworkRecipe
 
 Weights = Sequence[float] | UnsetType  # one factor per class, see `ModelMetadata.decision_weights`
 
 _RARE_FRACTION = 0.2  # a class is rare below this fraction of an equal share, which is 10 % for two classes
-_MAX_CLASSES = 100  # among more classes, such as words, some are always rare
 _MIN_COUNT = 5  # smaller counts are mostly chance, and would give extreme weights
 _NUMBER = re.compile(r"((?:(?<!\w)-)?\d+(?:\.\d+)?)")
 _WORD = re.compile(r"\d+|[A-Z]+(?![a-z])|[^\W\d_][^\W\dA-Z_]*|[+-]$")  # also splits camelCase and snake_case
@@ -43,7 +44,7 @@ def class_counts(examples: Examples) -> list[int]:
 def rare_classes(counts: Sequence[int]) -> list[int]:
     """Return the indices of the classes that occur, but far less often than if all classes were equally frequent."""
     limit = _RARE_FRACTION * sum(counts) / max(1, sum(count > 0 for count in counts))
-    return [index for index, count in enumerate(counts) if 0 < count < limit and len(counts) <= _MAX_CLASSES]
+    return [index for index, count in enumerate(counts) if 0 < count < limit and len(counts) <= MAX_COUNTED_CLASSES]
 
 
 def positive_class(labels: Sequence[str]) -> tuple[int, str]:
@@ -68,19 +69,30 @@ def _polarity(label: str, other: str) -> int:
     return -(sign or 1) if any(map(_NEGATIONS.fullmatch, words)) else sign
 
 
-def compute_decision_weights(data: Data, labels: Sequence[str], recipe: NetworkRecipe) -> tuple[float, ...] | UnsetType:
-    """Return a weight for each of `labels` from the class counts of the training set, or UNSET if none is needed.
+def uses_decision_weights(recipe: NetworkRecipe) -> bool:
+    """Return whether a run stops on convergence, does not weight its loss, and has no privacy noise.
 
-    Only runs that stop on convergence and do not weight their loss use weights. With differential privacy, they
-    would reveal the class counts.
+    With differential privacy, the weights would reveal the class counts.
+    """
+    return (recipe.stops_early or is_auto(recipe.model)) and not recipe.class_weight and recipe.privacy is None
+
+
+def counts_by_label(data: Data, labels: Sequence[str]) -> list[int]:
+    """Return the number of training samples of each of `labels`."""
+    by_label = dict(zip(data.labels, class_counts(data.train), strict=False))
+    return [by_label.get(label, 0) for label in labels]
+
+
+def compute_decision_weights(
+    counts: Sequence[int], labels: Sequence[str], recipe: NetworkRecipe
+) -> tuple[float, ...] | UnsetType:
+    """Return a weight for each of `labels` from its number of training samples, or UNSET if none is needed or known.
 
     One of two classes is weighted up to an equal share, unless it is negative by name. One of more classes is only
-    weighted up to the limit of rarity, because a class that is rare at one site is often common at the others.
+    weighted up to the limit of rarity.
     """
-    if not recipe.stops_early or recipe.class_weight or recipe.privacy is not None:
+    if not uses_decision_weights(recipe) or len(counts) != len(labels):
         return UNSET
-    by_label = dict(zip(data.labels, class_counts(data.train), strict=False))
-    counts = [by_label.get(label, 0) for label in labels]
     rare = rare_classes(counts)
     if not rare or (len(labels) == 2 and positive_class(labels) == (1 - rare[0], "name")):
         return UNSET

@@ -4,6 +4,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.events import RoundFinished, RunEvent
@@ -89,6 +90,7 @@ class RunState:
     gate: ReleaseGate | None = None  # None unless releases are recorded
     member_snapshot: tuple[MemberRecord, ...] = ()  # a copy for the gate, which runs in other threads
     best: BestRound | None = None  # by this peer's own validation data
+    model_file: Path | None = None  # the file of the final model, once it is saved
     result: Result | None = None
 
     @property

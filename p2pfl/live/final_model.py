@@ -37,6 +37,7 @@ def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     peer, learner = run.config, run.driver.learner
     vector, evaluation = _final_model(run, outcome)
     saved_model = _save(run, vector, outcome.round)
+    run.model_file = saved_model.file
     for extension in run.extensions.values():
         extension.on_model_saved(vector, outcome)
     module, tally = getattr(learner, "model", None), run.counters.totals(run.isolation.mixed_rounds)

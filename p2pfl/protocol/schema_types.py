@@ -10,6 +10,7 @@ from p2pfl.privacy.aggregation.masks import SecureSumSpec
 from p2pfl.types import PeerId
 
 Scales: TypeAlias = tuple[tuple[str, tuple[float, float]], ...]  # mean and standard deviation of each column
+CLASS_COUNT = "\0class "  # prefix of a column that indicates a class; its first number is its total, not its mean
 
 
 @dataclass(frozen=True)

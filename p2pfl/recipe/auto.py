@@ -17,6 +17,7 @@ from p2pfl.types import AUTO, Setting
 _GROUPS = (
     ("optimizer", "lr"),
     ("batch_size",),
+    ("clip",),
     ("drop_last",),
     ("steps",),
     ("epochs",),
@@ -35,6 +36,7 @@ VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run wi
 _STILL_IMPROVING = 0.01  # relative decrease of the loss in the last fifth of a run
 _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for
 _MAX_PHOTO_SIZE = 160  # pixels; takes half the time of the backbone's own 224
+_NARROW_TABLE = 50  # inputs
 _KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
 _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
 
@@ -46,13 +48,18 @@ class DataProfile:
     kind: Literal["table", "image", "text", "chats"]
     input_shape: tuple[int, ...]
     outputs: int
+    is_current: bool = True  # false if a member's release, or the encoding of a text, allows only earlier choices
 
 
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     is_regression = data.outputs == 1
     if is_private:
-        return {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
-    training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": 0.004 if is_regression else 0.01}
+        private: dict[str, Setting] = {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
+        return private if is_regression or not data.is_current else private | {"lr": 0.3, "clip": 5.0}
+    lr = 0.004 if is_regression else 0.01
+    if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table
+        lr = float(f"{lr * min(1, _NARROW_TABLE / data.input_shape[0]):.1g}")
+    training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": lr}
     training |= {"batch_size": 128, "drop_last": True, "steps": 10}
     return {"model": "tabm", **training, "rounds": 200, "stop_after": 20}
 
@@ -71,6 +78,16 @@ def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:
 def _for_text(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     if is_private:
         return {"model": "gru", "lr": 1.0, "batch_size": 128}
+    if data.kind == "text" and data.is_current:
+        return {
+            "model": "bag-of-words",
+            "optimizer": "adam",
+            "lr": 0.03,
+            "steps": 10,
+            "batch_size": 128,
+            "rounds": 200,
+            "stop_after": 15,
+        }
     return {"model": "gru", "optimizer": "adamw", "lr": 0.003, "steps": 20, "rounds": 200, "stop_after": 15}
 
 
@@ -153,8 +170,8 @@ def explicit_settings(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_choices(resolved: Mapping[str, Any]) -> str:
     """Return a sentence that lists the value of every setting that `auto` is responsible for."""
-    unused = "epochs" if resolved.get("steps") else "steps"
-    names = [name for name in ("model", *AUTOMATIC_SETTINGS, "algorithm") if name != unused]
+    unused = ("epochs" if resolved.get("steps") else "steps", "" if _is_private(resolved) else "clip")
+    names = [name for name in ("model", *AUTOMATIC_SETTINGS, "algorithm") if name not in unused]
     values = {name: resolved.get(name, SETTINGS[name].default) for name in names}
     listed = (
         name if value is True else f"{name} {str(value).partition(':edges')[0]}"
@@ -180,6 +197,18 @@ def suggest_auto(settings: Mapping[str, Any], losses: Sequence[float]) -> str:
     if losses[-1] < min(earlier) - _STILL_IMPROVING * abs(min(earlier)):
         return f"The model was still improving. {advice}, which trains until it has converged."
     return ""
+
+
+def implies_encoding(settings: Mapping[str, Any]) -> bool:
+    """Return whether settings imply `auto_encoding`. The models for differential privacy cannot use it."""
+    return is_auto(settings.get("model")) and not _is_private(settings)
+
+
+def needs_classes(settings: Mapping[str, Any]) -> bool:
+    """Return whether settings only make sense for classes, so that `auto` must not read the target as a count."""
+    has_label_skew = settings.get("alpha") or parse_name(settings.get("split") or "iid") in ("dirichlet", "shards")
+    has_class_loss = parse_name(settings.get("loss", AUTO)) == "cross-entropy"
+    return bool(settings.get("classes") or settings.get("class_weight") or has_label_skew or has_class_loss)
 
 
 def _is_private(settings: Mapping[str, Any]) -> bool:

@@ -28,6 +28,7 @@ class ReadOptions(TypedDict, total=False):
     recode: Entries
     factor: Entries
     if_present: bool
+    auto_encoding: bool
     image_size: int | str
     preparation: Mapping[str, Any] | Path | str | None
 

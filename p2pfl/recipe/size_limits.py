@@ -288,6 +288,8 @@ def _min_parameters(model: str) -> int:
             return 18 * width("channels") ** 2 + 8 * width("channels") * width("hidden")
         case "tabm":
             return width("hidden") ** 2 * (width("layers", "3") - 1) + width("members") * width("hidden")
+        case "bag-of-words":
+            return width("words")
         case "gru":
             return 6 * width("hidden") ** 2 + width("words") * width("hidden")
         case "transformer":

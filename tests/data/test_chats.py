@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.data.schema.schema import build_peer_schema
+from p2pfl.data.schema.own_schema import build_peer_schema
 from p2pfl.data.sources import chats
 from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import DataError

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from p2pfl.data.examples import assemble
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
-from p2pfl.data.schema.schema import TensorSchema, build_peer_schema, decode_agreed_schema, encode_schema
+from p2pfl.data.schema.own_schema import build_peer_schema
+from p2pfl.data.schema.schema import TensorSchema, decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables.encoding.preprocessing import (
     CategoricalColumn,

@@ -4,7 +4,8 @@ import torch
 from p2pfl.data.examples import assemble
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
-from p2pfl.data.schema.schema import PeerSchema, TextSchema, build_peer_schema, decode_agreed_schema, encode_schema
+from p2pfl.data.schema.own_schema import build_peer_schema
+from p2pfl.data.schema.schema import PeerSchema, TextSchema, decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.text.encoding import TextPreprocessing
 from p2pfl.data.text.vocabulary import Vocabulary

@@ -1,7 +1,5 @@
 """Tests for the verdict: the paired test, the decision rule for rare classes, and the scores of several models."""
 
-from dataclasses import replace
-
 import msgspec
 import pytest
 import torch
@@ -60,14 +58,13 @@ def classes(*counts: int) -> Data:
     ids=["two classes", "barely rare", "three classes", "not rare", "fixed rounds", "private"],
 )
 def test_only_rare_classes_get_decision_weights(counts, settings, expected):
-    data = classes(*counts)
-    assert compute_decision_weights(data, data.labels, NetworkRecipe(**settings)) == expected
+    assert compute_decision_weights(counts, "abc"[: len(counts)], NetworkRecipe(**settings)) == expected
 
 
 def test_class_that_is_negative_by_name_gets_no_weight():
-    data, recipe = classes(960, 40), NetworkRecipe(stop_after=5)
+    recipe = NetworkRecipe(stop_after=5)
     for labels, expected in ((("ill", "well"), msgspec.UNSET), (("well", "ill"), (1.0, 12.5))):
-        assert compute_decision_weights(replace(data, labels=labels), labels, recipe) == expected
+        assert compute_decision_weights((960, 40), labels, recipe) == expected
 
 
 def test_decision_weights_lower_the_threshold():

@@ -29,7 +29,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json
 from p2pfl.demo.scenarios import DIGITS, DIGITS_DATA, SCENARIOS, Scenario, digits_settings, scenario_named
 from p2pfl.errors import P2pflError, UsageError
-from p2pfl.recipe.auto import describe_choices
+from p2pfl.recipe.auto import describe_choices, implies_encoding
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NETWORK, OUTPUT, SETTINGS
 from p2pfl.specs import is_function_reference
@@ -166,6 +166,7 @@ def command(
         user_settings = apply_preset(preset, settings, console)
         defaults |= selected.settings_for(user_settings) if selected else digits_settings(user_settings, data)
         settings = validate_settings(**{**defaults, **user_settings})
+        read_settings = {**read_settings, **({"auto_encoding": True} if implies_encoding(settings) else {})}
         settings = {"rounds": SETTINGS["rounds"].default, **_resolve_auto(settings, data, read_settings, console)}
         _check_topology(settings, peers)
         from p2pfl.data.sources.load import check_default_model

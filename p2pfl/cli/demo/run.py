@@ -95,6 +95,7 @@ class Demo:
             for index, name in enumerate(self.names)
         ]
         files = RunFolderSink(self.folder, lambda text: self.console.print(Text(text)))
+        files.is_auto_encoded = lambda: "auto_encoding" in self.read_settings
         try:
             files.open()
         except OSError as error:

@@ -104,22 +104,23 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     from p2pfl.data.images.labels import read_label_table
     from p2pfl.data.sources.load import load_data
     from p2pfl.data.tables.interpreting.reading import read_with_schema
-    from p2pfl.data.tables.summary import described_schema, summarize_columns
+    from p2pfl.data.tables.summary import described_schema, optional_input_notes, summarize_columns
 
     if path.is_dir():
         raise UsageError(f"{path} is a folder, but describe reads tables. Pass a file such as patients.csv.")
     notes: list[str] = []
     if labels := read_label_table(path, reading):
         notes.append(f"column {labels.column!r} names image files. To train on the images, do not ignore that column.")
-    reading = reading | infer_table_options(path, reading, notes)
+    own_ignored, reading = reading.get("ignore", ()), reading | infer_table_options(path, reading, notes)
     table, data, error = read_with_schema(path, reading, detect_group=True), None, ""
     if table.schema.target:
         try:
-            data = load_data(path, **reading, one_class=True)
+            data = load_data(path, **reading, one_class=True, auto_encoding=True)
         except DataError as problem:
             error = str(problem)
     notes += table.notes if data is None else data.notes
-    schema = described_schema(table, None if data is None else data.task)
+    notes += optional_input_notes(table, reading.get("ignore", ())[len(own_ignored) :])
+    schema = described_schema(table, data)
     return _Description(path, len(table.frame), schema, summarize_columns(table), reading, notes, error, data)
 
 

@@ -1,6 +1,7 @@
 """Implements `p2pfl evaluate`, which evaluates a saved model on data that it was not trained on."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -103,7 +104,12 @@ def command(
             file, metadata, partial(load_for_inference, file, metadata, model), data, *select_rows(), json
         )
         return
-    positions, labels, note = _check_compatibility(file, metadata, dataset)
+    other_classes = dataset.labels[len(metadata.labels) :] if is_table_file and metadata.labels else ()
+    known = replace(dataset, labels=dataset.labels[: len(dataset.labels) - len(other_classes)])
+    positions, labels, note = _check_compatibility(file, metadata, known)
+    if other_classes:
+        note = f"{file} lacks the classes {_format_labels(other_classes)}, so their rows count as errors. "
+        note += "If they are misspelled, add --recode."
     chosen_case = _check_case(case, labels if dataset.task == "classification" else ())
     if note:
         typer.echo(f"p2pfl: {note}", err=True)
@@ -129,11 +135,16 @@ def command(
         "r2": None,
     }
     if dataset.task == "classification":
-        true = dataset.test.targets.new_tensor(positions)[dataset.test.targets]
-        report |= _classification_metrics(file, outputs, true, metadata, len(labels))
-        if len(labels) == 2:
-            groups = sample_groups(dataset.test, dataset.preparation)
-            report["two_classes"] = _binary_metrics(outputs, true, groups, metadata, labels, chosen_case)
+        report["labels"] = [*labels, *map(printable, other_classes)]
+        true = dataset.test.targets.new_tensor([*positions, *range(len(labels), len(report["labels"]))])[
+            dataset.test.targets
+        ]
+        report |= _classification_metrics(file, outputs, true, metadata, len(labels), len(other_classes))
+        if len(labels) == 2 and (is_known := true < 2).any():
+            groups = sample_groups(dataset.test, dataset.preparation)[is_known]
+            report["two_classes"] = _binary_metrics(
+                outputs[is_known], true[is_known], groups, metadata, labels, chosen_case
+            )
     else:
         report |= _regression_metrics(file, outputs, dataset.test.targets, dataset.preparation)
     if json:
@@ -228,6 +239,7 @@ def _load_evaluation_data(
         encoding=table_preprocessing or image_preprocessing,
         all_columns=all_columns,
         legacy=metadata.is_legacy,
+        other_classes=True,
         whole=whole,
     )
     if (
@@ -303,7 +315,12 @@ def _check_compatibility(file: Path, metadata: "ModelMetadata", data: "Data") ->
 
 
 def _classification_metrics(
-    file: Path, outputs: "torch.Tensor", true: "torch.Tensor", metadata: "ModelMetadata", classes: int
+    file: Path,
+    outputs: "torch.Tensor",
+    true: "torch.Tensor",
+    metadata: "ModelMetadata",
+    classes: int,
+    other_classes: int,
 ) -> dict[str, Any]:
     import torch
 
@@ -316,10 +333,10 @@ def _classification_metrics(
         )
     predicted = decide(outputs.double().softmax(1), metadata.decision_weights)
     return {
-        "loss": float(torch.nn.functional.cross_entropy(outputs, true)),
+        "loss": float(torch.nn.functional.cross_entropy(outputs[true < classes], true[true < classes])),
         "accuracy": float((predicted == true).double().mean()),
         "trivial": int(true.bincount().max()) / len(true),
-        "confusion": confusion_matrix(predicted, true, classes),
+        "confusion": confusion_matrix(predicted, true, classes + other_classes),
     }
 
 
@@ -400,7 +417,7 @@ def _regression_metrics(
         "target": preprocessing.get("target"),
         "mse": mse * target_std**2,
         "mae": float(error.abs().mean()) * target_std,
-        "trivial": float((targets - targets.mean(0)).abs().mean()) * target_std,
+        "trivial": float((targets - targets.median(0).values).abs().mean()) * target_std,
         "r2": 1 - mse / variance if variance else None,
     }
 

@@ -32,7 +32,7 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
     line.append(f"   {pluralize(report['examples'], unit_name)} from {printable(report['data'])}", style="not bold")
     console.print(line)
     if report["confusion"] is None:
-        console.print(Text(f"Always predicting the mean gives MAE {report['trivial']:.4g}{unit}."))
+        console.print(Text(f"Always predicting the median gives MAE {report['trivial']:.4g}{unit}."))
         if report["r2"] is not None:
             console.print(
                 Text(

@@ -20,6 +20,7 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
     Raises:
         DataError: The table cannot be read.
     """
+    from p2pfl.data.tables.encoding.auto import is_text_code
     from p2pfl.data.tables.interpreting.column_types import column_kind, id_or_date_warning
     from p2pfl.data.tables.interpreting.personal import person_names_warning
     from p2pfl.data.tables.interpreting.reading import read_with_schema
@@ -32,7 +33,9 @@ def infer_table_options(path: Path, current: ReadOptions, notes: list[str] | Non
         if table.encoding is None
         and (
             column.isna().all()
-            or column_kind(column) == "text"
+            or (
+                column_kind(column) == "text" and not (current.get("auto_encoding") and is_text_code(str(name), column))
+            )
             or id_or_date_warning(str(name), column)
             or person_names_warning(str(name), column)
         )

@@ -227,7 +227,7 @@ class _PeerStart:
         has_model = any(extension.supply_model(builder, checkpoint) for extension in self._extensions)
         if not (has_checkpoint or has_model or recipe.privacy):  # with differential privacy, images have a fixed shape
             check_default_model({**options.settings, **builder.options, "data": data})
-        with suggest_table_options(data, builder.options):
+        with suggest_table_options(data, builder.read_options):
             with self._console.status(f"reading {builder.data} …"):
                 builder.check(recipe.privacy, recipe.class_names, resumed=has_checkpoint)
             if self._part and not self._part[0] and not is_builtin_data(builder.read()):
@@ -268,6 +268,7 @@ class _PeerStart:
         options, builder = self._options, self._builder
         self._printer = self._create_printer()
         self._files = RunFolderSink(self._folder, self._printer.print_message, self._rotation)
+        self._files.is_auto_encoded = lambda: "auto_encoding" in self._builder.read_options
         peer = Peer(
             self._name,
             builder,

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
-from p2pfl.data.schema.spelling import unify_spellings
 from p2pfl.data.tables.declarations.column import Column
+from p2pfl.specs.matching import unify_spellings
 
 
 class ColumnConflict(Exception):

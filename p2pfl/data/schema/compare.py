@@ -2,11 +2,14 @@
 
 from collections.abc import Iterator, Mapping
 
+from msgspec.structs import replace
+
 from p2pfl.data.examples import Data
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
+from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
 from p2pfl.data.schema.scale_check import ScaleFinding, check_scales
-from p2pfl.data.schema.schema import build_peer_schema, decode_agreed_schema, encode_schema, numeric_column_names
+from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.errors import DataError
 
@@ -17,7 +20,8 @@ def compare_datasets(datasets: Mapping[str, Data]) -> tuple[tuple[str, ...], tup
     The scales come from the first dataset that has a column, as they do between two peers.
     """
     reports = tuple(
-        (name, encode_schema(build_peer_schema(data, numeric_column_names(data)))) for name, data in datasets.items()
+        (name, encode_schema(replace(build_peer_schema(data, local_scales(data)), is_auto=True)))
+        for name, data in datasets.items()
     )
     agreement = merge_schemas(reports)
     errors, warnings = [*agreement.differences], [*agreement.remarks]
@@ -37,7 +41,7 @@ def compare_datasets(datasets: Mapping[str, Data]) -> tuple[tuple[str, ...], tup
 
 def compare_scales(datasets: Mapping[str, Data]) -> Iterator[tuple[str, ScaleFinding]]:
     """Yield each table's columns whose unit or codes differ from the first table's, even if other columns differ."""
-    tables = [(name, data) for name, data in datasets.items() if numeric_column_names(data)]
+    tables = [(name, data) for name, data in datasets.items() if local_scales(data)]
     for name, data in tables[1:]:
         for finding in check_scales(data, decode_table_preprocessing(tables[0][1].preparation)):
             yield name, finding

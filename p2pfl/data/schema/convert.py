@@ -7,7 +7,6 @@ import torch
 from torch.nn import functional
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples
-from p2pfl.data.scales import Scale
 from p2pfl.data.schema.differences import (
     class_differences,
     classes_are_compatible,
@@ -15,6 +14,7 @@ from p2pfl.data.schema.differences import (
     join_reasons,
     recode_advice,
 )
+from p2pfl.data.schema.own_schema import declared_units
 from p2pfl.data.schema.scale_check import check_scales
 from p2pfl.data.schema.schema import (
     AgreedSchema,
@@ -22,23 +22,22 @@ from p2pfl.data.schema.schema import (
     PeerSchema,
     TensorSchema,
     TextSchema,
-    declared_units,
     disclosable_classes,
     with_column_digest,
     with_names,
+    without_guesses,
 )
-from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.declarations.specification import (
-    MISSING,
     CategoricalColumn,
     NumericColumn,
     TablePreprocessing,
     decode_table_preprocessing,
 )
 from p2pfl.data.text.encoding import decode_text_preprocessing, is_text_preprocessing
-from p2pfl.data.text.vocabulary import PADDING
+from p2pfl.data.text.vocabulary import PADDING, UNKNOWN
 from p2pfl.errors import DataError, SchemaMismatch
 from p2pfl.printable import format_names, pluralize
+from p2pfl.specs.matching import respell
 
 _RESIZE_BATCH_SIZE = 256
 
@@ -64,10 +63,9 @@ def convert_to_schema(data: Data, common: AgreedSchema) -> ConvertedData:
         return _convert_texts(data, common)
     if data.preparation.get("kind") == "table":
         raise DataError("this peer has tabular data, but the network trains on images or arrays")
-    data, notes = _align_classes(data, common.labels)
     if common.shape and common.shape != data.input_shape:
         data = _resize_dataset(data, common)
-    return ConvertedData(data, notes)
+    return ConvertedData(*_align_classes(data, common.labels))
 
 
 def _convert_texts(data: Data, common: TensorSchema | TextSchema) -> ConvertedData:
@@ -88,19 +86,19 @@ def _convert_texts(data: Data, common: TensorSchema | TextSchema) -> ConvertedDa
             "this peer uses a different vocabulary than the network. Use the same vocabulary file on all peers (for "
             "example, --data notes/:vocabulary=words.txt), or the built-in vocabulary on all peers."
         )
-    data, notes = _align_classes(data, common.labels)
+    words = len(local_form.load_vocabulary().words) + agreed_form.buckets
     parts = [
         part.with_tensors(
-            _pad_or_truncate(part.inputs, agreed_form.length, PADDING),
+            _pad_or_truncate(part.inputs.where(part.inputs < words, UNKNOWN), agreed_form.length, PADDING),
             part.targets if data.labels else _pad_or_truncate(part.targets, agreed_form.length, NO_CLASS),
         )
         for part in (data.train, data.test)
     ]
-    preprocessing = {**data.preparation, "length": agreed_form.length}
+    preprocessing = msgspec.to_builtins(msgspec.structs.replace(agreed_form, words=local_form.words))
     converted = replace(
         data, train=parts[0], test=parts[1], input_shape=(agreed_form.length,), preparation=preprocessing
     )
-    return ConvertedData(converted, notes)
+    return ConvertedData(*_align_classes(converted, common.labels))
 
 
 def _pad_or_truncate(rows: torch.Tensor, length: int, pad_value: int) -> torch.Tensor:
@@ -124,9 +122,9 @@ def _class_errors(data: Data, labels: tuple[str, ...]) -> list[str]:
 
 
 def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[str, ...]]:
-    """Renumber the classes to match `labels`, and drop the samples of all other classes.
+    """Renumber the classes to match `labels`, and move the samples of all other classes to `left_out`.
 
-    Returns the converted dataset and, if samples were dropped, a note for the user.
+    Returns the converted dataset and, if there are such samples, a note for the user.
 
     Raises:
         DataError: If no training sample remains.
@@ -140,25 +138,26 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
                 f"({format_names(labels)}). Use the class indices from 0 on all peers."
             )
         return replace(data, labels=labels, outputs=len(labels)), ()
-    index_by_label = {label: index for index, label in enumerate(labels)}
-    new_indices = torch.tensor([index_by_label.get(label, -1) for label in data.labels])
-    parts = [_drop_unknown_classes(part, new_indices[part.targets]) for part in (data.train, data.test)]
-    dropped_count = len(data.train) + len(data.test) - len(parts[0]) - len(parts[1])
+    unknown = tuple(label for label in data.labels if label not in labels)
+    index_by_label = {label: index for index, label in enumerate(labels + unknown)}
+    new_indices = torch.tensor([index_by_label[label] for label in data.labels])
+    renumbered = [part.with_targets(new_indices[part.targets]) for part in (data.train, data.test)]
+    parts, others = (
+        [part.subset(torch.nonzero((part.targets < len(labels)) == is_known)[:, 0]) for part in renumbered]
+        for is_known in (True, False)
+    )
+    dropped_count = len(others[0]) + len(others[1])
     if not len(parts[0]):
         raise DataError(
             f"this peer has no training samples of the network's classes ({format_names(labels)}). Its data has the "
             f"classes {format_names(data.labels)}. Use the same class names on all peers."
         )
-    unknown = [label for label in data.labels if label not in index_by_label]
     note = f"dropped {pluralize(dropped_count, 'sample')} whose class the network does not use: {format_names(unknown)}"
     if advice := recode_advice(str(data.preparation.get("target", "")), data.labels, labels, "this peer"):
         note += f". {advice}"
-    converted = replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels))
+    left_out = replace(data, train=others[0], test=others[1], labels=labels + unknown) if dropped_count else None
+    converted = replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels), left_out=left_out)
     return converted, (note,) if dropped_count else ()
-
-
-def _drop_unknown_classes(part: Examples, targets: torch.Tensor) -> Examples:
-    return part.with_targets(targets).subset(torch.nonzero(targets >= 0)[:, 0])
 
 
 def _resize_dataset(data: Data, common: TensorSchema) -> Data:
@@ -190,9 +189,12 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
             f"the network trains on a table with the target column {common.target!r}, but this peer's data is not a "
             "table"
         )
+    from p2pfl.data.tables.encoding.samples import encode_dataset, with_task
+
+    data = with_task(data, common.task)
     local = decode_table_preprocessing(data.preparation)
     if common.columns == with_column_digest(local).columns:
-        common = msgspec.structs.replace(common, columns=local.columns)
+        common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
     if local == common:
         return ConvertedData(data)
     local, findings = _respell_table(local, common), [*check_scales(data, common)]
@@ -213,17 +215,18 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
             "no input column is usable, because every category is too rare to be disclosed to other peers. Declare "
             "the categories explicitly, for example with --column city=oslo,rome."
         )
-    data, notes = _align_classes(data, common.labels)
-    parts = [
-        part.with_tensors(_convert_inputs(part.inputs, local, common), _convert_targets(part.targets, local, common))
-        for part in (data.train, data.test)
-    ]
+    with_own_classes = msgspec.structs.replace(common, labels=data.labels)
+    data, notes = _align_classes(
+        replace(encode_dataset(data, with_own_classes), preparation=msgspec.to_builtins(common)), common.labels
+    )
     missing_columns = [
         column.name for column in common.columns if column.name not in {other.name for other in local.columns}
     ]
     unused = [column.name for column in local.columns if column.name not in {other.name for other in common.columns}]
     agreed_categories = {
-        column.name: column.categories for column in common.columns if isinstance(column, CategoricalColumn)
+        column.name: column.categories
+        for column in common.columns
+        if isinstance(column, CategoricalColumn) and not column.is_code
     }
     for column in local.columns:
         if isinstance(column, CategoricalColumn) and column.name in agreed_categories:
@@ -244,18 +247,15 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         notes += (
             f"these columns are ignored because fewer than half of the members have them: {format_names(unused)}",
         )
-    preprocessing = msgspec.to_builtins(common)
-    data = replace(data, train=parts[0], test=parts[1], input_shape=(common.width,), preparation=preprocessing)
     return ConvertedData(data, notes, tuple(finding.column for finding in findings))
 
 
 def _respell_table(local: TablePreprocessing, common: TablePreprocessing) -> TablePreprocessing:
     """Return `local` with its columns, target and categories spelled as in `common`, and in unchanged order."""
-    headers = ([*(column.name for column in table.columns), table.target] for table in (local, common))
-    *names, target = respell(*headers)
+    *names, target = respell(local.names, common.names)
     categories = {column.name: column.categories for column in common.columns if isinstance(column, CategoricalColumn)}
     columns = tuple(
-        NumericColumn(name, column.mean, column.std)
+        msgspec.structs.replace(column, name=name)
         if isinstance(column, NumericColumn)
         else CategoricalColumn(name, respell(column.categories, categories.get(name, ())))
         for name, column in zip(names, local.columns, strict=True)
@@ -264,45 +264,24 @@ def _respell_table(local: TablePreprocessing, common: TablePreprocessing) -> Tab
 
 
 def _describe_table(table: TablePreprocessing, units: dict[str, str]) -> PeerSchema:
-    columns = tuple(InputColumnSchema(column.name, getattr(column, "categories", None)) for column in table.columns)
+    columns = tuple(map(InputColumnSchema.of, table.columns))
     return PeerSchema("table", table.task, columns=columns, target=table.target, units=units)
 
 
-def _convert_inputs(inputs: torch.Tensor, local: TablePreprocessing, common: TablePreprocessing) -> torch.Tensor:
-    """Convert encoded rows from the local column layout and scaling to the agreed layout and scaling.
+def validation_keys(samples: Examples, local: Data, converted: Data) -> Examples:
+    """Return converted samples with the inputs whose hashes select the validation rows.
 
-    The input has shape [rows, local width], and the result has shape [rows, agreed width].
+    Release 0.2.0 hashes a table's rows after rounding them at the local scale and then at the agreed one. The same
+    rounding keeps its validation rows.
     """
-    local_offsets: dict[str, tuple[NumericColumn | CategoricalColumn, int]] = {}
-    start = 0
-    for column in local.columns:
-        local_offsets[column.name] = column, start
-        start += 1 if isinstance(column, NumericColumn) else len(column.categories)
-    converted = torch.zeros((len(inputs), common.width), dtype=inputs.dtype)
-    offset = 0
-    for agreed_column in common.columns:
-        local_column, start = local_offsets.get(agreed_column.name, (None, 0))
-        if isinstance(agreed_column, NumericColumn):
-            if isinstance(local_column, NumericColumn):
-                converted[:, offset] = _rescale(
-                    inputs[:, start], (local_column.mean, local_column.std), (agreed_column.mean, agreed_column.std)
-                )
-            offset += 1
-            continue
-        for category in agreed_column.categories:
-            if isinstance(local_column, CategoricalColumn) and category in local_column.categories:
-                converted[:, offset] = inputs[:, start + local_column.categories.index(category)]
-            elif local_column is None and category == MISSING:
-                converted[:, offset] = 1
-            offset += 1
-    return converted
+    if local.preparation == converted.preparation or local.preparation.get("kind") != "table" or samples.rows is None:
+        return samples
+    from p2pfl.data.tables.encoding.preprocessing import decode_inputs, encode_inputs
+    from p2pfl.data.tables.encoding.samples import sample_cells
 
-
-def _convert_targets(targets: torch.Tensor, local: TablePreprocessing, common: TablePreprocessing) -> torch.Tensor:
-    if common.task == "classification":
-        return targets
-    return _rescale(targets, (local.target_mean, local.target_std), (common.target_mean, common.target_std))
-
-
-def _rescale(values: torch.Tensor, local: Scale, common: Scale) -> torch.Tensor:
-    return ((values.double() * local[1] + local[0] - common[0]) / common[1]).to(values.dtype)
+    own, common = (decode_table_preprocessing(data.preparation) for data in (local, converted))
+    if own.code_width:
+        return samples
+    cells = decode_inputs(encode_inputs(sample_cells(samples, own, own.names), own, "mean"), own)
+    cells = cells.set_axis([*respell([*cells.columns], common.names)], axis=1)
+    return samples.with_tensors(torch.from_numpy(encode_inputs(cells, common, "mean")), samples.targets)

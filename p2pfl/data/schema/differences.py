@@ -151,10 +151,10 @@ def _column_similarity(own: InputColumnSchema, other: InputColumnSchema) -> floa
 def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: str) -> Iterator[Difference]:
     ignore = f"--ignore {shell_quote(own.name)}"
     contents = [
-        "numbers" if column.categories is None else f"text ({format_names(column.categories) or 'rare values'})"
+        column.contents if column.categories is None else f"text ({format_names(column.categories) or 'rare values'})"
         for column in (own, other)
     ]
-    if (own.categories is None) != (other.categories is None):
+    if is_error := own.contents != other.contents:
         recode = _options("--recode", {f"{own.name}:OLD": "NEW"})
         fix = f"Start {name} with {recode} for each value, or exclude the column with {ignore}."
     elif own.categories and other.categories and own.categories != other.categories:
@@ -167,7 +167,6 @@ def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: s
     else:
         return
     if fix:
-        is_error = (own.categories is None) != (other.categories is None)
         yield Difference(f"has {contents[0]} in column {own.name!r}", f"has {contents[1]}", fix, is_error)
 
 

@@ -18,11 +18,12 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
         inputs: The encoded rows, shape [rows, table.width], as returned by `encode_inputs`. Missing values are 0.
         table: The preprocessing specification stored in the model file.
     """
-    messages, offset = [], 0
-    for column in table.columns:
+    messages = []
+    for column, offset in table.offsets():
+        if column.is_code or (isinstance(column, NumericColumn) and column.is_date):
+            continue  # new codes and later dates are expected
         if not isinstance(column, NumericColumn):
             known = np.any(inputs[:, offset : offset + len(column.categories)] != 0, axis=1)
-            offset += len(column.categories)
             if not known.all():
                 rows = "this row" if len(known) == 1 else f"{int((~known).sum())} of {len(known)} rows"
                 messages.append(
@@ -31,7 +32,6 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
                 )
             continue
         cells = inputs[:, offset].astype(np.float64)
-        offset += 1
         values = cells[cells != 0] * column.std + column.mean
         if not len(values) or np.isin(values.round(4), (0, 1)).all():
             continue  # binary columns have no unit

@@ -8,49 +8,34 @@ majority, the correct schema is unknown, so all members are rejected until one o
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import TypeAlias
 
-import msgspec
 from msgspec.structs import replace
 
-from p2pfl.data.scales import Scale
-from p2pfl.data.schema.agreement import merge_column, unify_columns
+from p2pfl.data.schema.agreement import unify_columns
+from p2pfl.data.schema.common_schema import MemberSchemas, build_agreement, columns_by_name, common_column_names
 from p2pfl.data.schema.differences import (
     Difference,
     class_differences,
     classes_are_compatible,
     describe_width,
     find_differences,
-    is_finite_number,
     join_reasons,
 )
 from p2pfl.data.schema.schema import (
-    AgreedSchema,
-    InputColumnSchema,
+    AUTO_TRAITS,
+    REVISION,
+    SCARCE,
     PeerSchema,
-    TensorSchema,
-    TextSchema,
     decode_peer_schema,
-    encode_schema,
     with_names,
 )
-from p2pfl.data.schema.spelling import unify_spellings
 from p2pfl.data.tables.declarations.column import Column
-from p2pfl.data.tables.declarations.specification import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
 from p2pfl.errors import ProtocolError
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
 from p2pfl.protocol.schema_types import SchemaAgreement
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
-from p2pfl.specs.matching import match_key
-
-_MIN_MEMBERS_FOR_SUM = (
-    1 + MIN_SENDERS_FOR_TOTALS
-)  # with only two members, each could derive the other's values from the sum
-
-_MemberSchemas: TypeAlias = Mapping[int, PeerSchema]  # schemas by member index
+from p2pfl.specs.matching import match_key, unify_spellings
 
 
 @lru_cache(maxsize=32)  # `merge_schemas` is called again after every lobby event
@@ -79,13 +64,14 @@ def merge_schemas(
             )
     earlier = [names[index] for index, schema in reported.items() if not schema.matches_spelling]
     is_current = not earlier and all(schema for _, schema in reports)
+    reported = _with_network_decisions(reported, is_current, has_classes=bool(classes))
     unify = partial(unify_schemas, classes=classes) if is_current else dict
     # Repeat all checks after each rejection, so that the result stays the same once the rejected member has left.
     members, rejections = unify(reported), []
     while rejected := _incompatible_members(members, classes, checks_units=is_current):
         rejections.append(rejected)
         members = unify({index: reported[index] for index in members if index not in rejected})
-    agreement = _build_agreement(members, sums, classes, has_units=is_current) if members else SchemaAgreement()
+    agreement = build_agreement(members, sums, classes, has_units=is_current) if members else SchemaAgreement()
     explained = _explain(unify(reported), names, [set(members), *reversed(rejections)], classes)
     remarks = explained.remarks
     if earlier:
@@ -102,7 +88,40 @@ def merge_schemas(
     )
 
 
-def unify_schemas(members: _MemberSchemas, classes: Sequence[str] = ()) -> dict[int, PeerSchema]:
+def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_classes: bool) -> dict[int, PeerSchema]:
+    """Decide for all members whether the encoding of `auto` applies, and whether an open task is a regression.
+
+    A small sample can hide that a target is a quantity, but hardly feign it. So one member's evidence decides.
+    """
+    if not is_current or any(schema.revision < REVISION for schema in members.values()):
+        return {
+            index: replace(
+                _without_traits(schema, (SCARCE, *AUTO_TRAITS)), is_auto=False, is_small=False, sums_classes=False
+            )
+            for index, schema in members.items()
+        }
+    is_auto = any(schema.is_auto for schema in members.values())
+    fixed = {schema.task for schema in members.values() if not schema.open_task}
+    is_count = is_auto and any(schema.open_task == "regression" for schema in members.values())
+    is_regression = not has_classes and (fixed == {"regression"} or (is_count and not fixed))
+    decided = {}
+    for index, schema in members.items():
+        own = replace(
+            schema, columns=schema.columns + schema.dates, is_auto=is_auto, is_small=is_auto and schema.is_small
+        )
+        own = own if is_auto or schema.decided else _without_traits(own, AUTO_TRAITS[1:])
+        decided[index] = replace(own, task="regression", classes=()) if is_regression and schema.open_task else own
+    return decided
+
+
+def _without_traits(schema: PeerSchema, unwanted: Sequence[str]) -> PeerSchema:
+    columns = (
+        replace(column, traits=tuple(t for t in column.traits if t not in unwanted)) for column in schema.columns
+    )
+    return replace(schema, columns=tuple(columns))
+
+
+def unify_schemas(members: MemberSchemas, classes: Sequence[str] = ()) -> dict[int, PeerSchema]:
     """Give all schemas the same spelling: that of `classes`, of a binding schema, or else of the lowest seat."""
     order = sorted(members, key=lambda index: not members[index].decided)
     schemas = [members[index] for index in order]
@@ -121,67 +140,17 @@ def unify_schemas(members: _MemberSchemas, classes: Sequence[str] = ()) -> dict[
     return dict(sorted(unified.items()))
 
 
-def _build_agreement(members: _MemberSchemas, sums: bool, classes: tuple[str, ...], has_units: bool) -> SchemaAgreement:
-    """Return the common schema of compatible members, or the request for the scales that it still lacks."""
-    first = next(iter(members.values()))
-    decided = next((schema for schema in members.values() if schema.decided), None)
-    if first.kind != "table":
-        source = decided or first
-        labels = classes or (
-            source.classes if decided else merge_classes([member_schema.classes for member_schema in members.values()])
-        )
-        if source.form is not None:
-            differ = any((schema.classes, schema.form) != (labels, source.form) for schema in members.values())
-            return SchemaAgreement(encode_schema(TextSchema(labels, source.form)), differ)
-        common: AgreedSchema = TensorSchema(first.task, labels, source.shape)
-        others = [
-            TensorSchema(member_schema.task, member_schema.classes, member_schema.shape)
-            for member_schema in members.values()
-        ]
-        return SchemaAgreement(encode_schema(common), any(other != common for other in others))
-    scale_plan = _plan_scales(members, decided, sums)
-    if scale_plan.to_sum or scale_plan.to_request:
-        requested = {index: tuple(columns) for index, columns in scale_plan.to_request.items()}
-        return SchemaAgreement(b"", True, scale_plan.to_sum, tuple(members) if scale_plan.to_sum else (), requested)
-    table = _build_table_preprocessing(members, decided, scale_plan.scales)
-    # A unit exempts a column from the check of its values, so a single member's word is not enough.
-    declared = {
-        name: [each.units[name] for each in members.values() if name in each.units] for name in scale_plan.scales
-    }
-    units = tuple((name, each[0]) for name, each in declared.items() if has_units and len(each) > 1)
-    return SchemaAgreement(
-        encode_schema(replace(table, labels=classes or table.labels, units=units or msgspec.UNSET)), True
-    )
-
-
-def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
-    """Return the union of the members' class lists.
-
-    If all lists are identical, their order is preserved. Otherwise, numeric labels are sorted by value and other labels
-    alphabetically.
-    """
-    if len(set(sets)) == 1:
-        return sets[0]
-    return tuple(sorted({label for labels in sets for label in labels}, key=_label_sort_key))
-
-
-def common_column_names(members: Sequence[PeerSchema]) -> tuple[str, ...]:
-    """Return the names of the columns that at least half of the members have, in order of first appearance."""
-    count = Counter(column.name for schema in members for column in schema.columns)
-    return tuple(name for name, member_count in count.items() if 2 * member_count >= len(members))
-
-
 # Compatibility checks
 
 
-def _incompatible_members(members: _MemberSchemas, classes: Sequence[str], *, checks_units: bool) -> set[int]:
+def _incompatible_members(members: MemberSchemas, classes: Sequence[str], *, checks_units: bool) -> set[int]:
     """Return the members that fail the first check that any member fails. All releases must use the same order."""
 
     def minority(describe: Callable[[PeerSchema], Hashable]) -> set[int]:
         return _minority({index: describe(schema) for index, schema in members.items()})
 
-    columns = _columns_by_name(members)
-    is_numeric = {index: {name: own[name].categories is None for name in own} for index, own in columns.items()}
+    columns = columns_by_name(members)
+    contents = {index: {name: own[name].contents for name in own} for index, own in columns.items()}
     units = {index: {name: match_key(unit) for name, unit in each.units.items()} for index, each in members.items()}
     return (
         minority(lambda schema: schema.kind if schema.kind in ("table", "text") else "")
@@ -189,7 +158,7 @@ def _incompatible_members(members: _MemberSchemas, classes: Sequence[str], *, ch
         or minority(lambda schema: schema.form and schema.form.fingerprint)
         or minority(lambda schema: (schema.task, schema.target))
         or minority(describe_width)
-        or _minority_in_any_column(is_numeric)
+        or _minority_in_any_column(contents)
         or _members_with_renamed_columns(members)
         or _members_with_other_classes(members, classes)
         or _minority_in_any_column(units if checks_units else {})
@@ -206,11 +175,11 @@ def _minority_in_any_column(properties: Mapping[int, Mapping[str, Hashable]]) ->
     return rejected
 
 
-def _members_with_renamed_columns(members: _MemberSchemas) -> set[int]:
+def _members_with_renamed_columns(members: MemberSchemas) -> set[int]:
     """Return the members that both lack a common column and have an extra column, which suggests a renamed column."""
     decided = next((schema for schema in members.values() if schema.decided), None)
     common_names = set(common_column_names([*members.values()] if decided is None else [decided]))
-    columns = _columns_by_name(members)
+    columns = columns_by_name(members)
     return {
         index
         for index, own in columns.items()
@@ -219,7 +188,7 @@ def _members_with_renamed_columns(members: _MemberSchemas) -> set[int]:
     }
 
 
-def _members_with_other_classes(members: _MemberSchemas, configured_classes: Sequence[str]) -> set[int]:
+def _members_with_other_classes(members: MemberSchemas, configured_classes: Sequence[str]) -> set[int]:
     """Return the members whose classes are incompatible with the configured classes or with the majority's.
 
     Class lists that overlap, directly or transitively, count as one group.
@@ -246,7 +215,7 @@ def _minority(groups: Mapping[int, Hashable]) -> set[int]:
 
 
 def _explain(
-    members: _MemberSchemas, names: Sequence[str], tiers: Sequence[set[int]], classes: Sequence[str]
+    members: MemberSchemas, names: Sequence[str], tiers: Sequence[set[int]], classes: Sequence[str]
 ) -> SchemaAgreement:
     """Return the reasons of the rejected members, and the remarks about the others.
 
@@ -294,82 +263,3 @@ def _explain(
     differences = (names[index] + reason for index, reason in refused.items() if reason)
     remarks = (names[index] + reason for index in order if index in tiers[0] for reason in reasons[index])
     return SchemaAgreement(refused=refused, remarks=tuple(remarks), differences=tuple(differences))
-
-
-# Construction of the common schema for the accepted members
-
-
-@dataclass
-class _ScalePlan:
-    """The known scales of the numeric columns, and the sources from which to obtain the remaining scales."""
-
-    scales: dict[str, Scale] = field(default_factory=dict)
-    to_sum: dict[str, tuple[int, ...]] = field(default_factory=dict)  # indices of the members that have each column
-    to_request: dict[int, list[str]] = field(default_factory=dict)
-
-
-def _plan_scales(members: _MemberSchemas, decided: PeerSchema | None, sums: bool) -> _ScalePlan:
-    """Determine the scale (mean and standard deviation) of each numeric column, or how to obtain it.
-
-    A previously agreed scale is preferred. The next choice is the scale of the combined rows of three or more members.
-    The last choice is the scale of the first member whose column is not constant.
-    """
-    if decided is not None:
-        return _ScalePlan(dict(decided.scales))
-    plan = _ScalePlan()
-    columns = _columns_by_name(members)
-    first = next(iter(members.values()))
-    numeric_columns = {
-        name: {
-            index: member_columns[name].constant for index, member_columns in columns.items() if name in member_columns
-        }
-        for name in common_column_names([*members.values()])
-        if all(member_columns[name].categories is None for member_columns in columns.values() if name in member_columns)
-    }
-    if first.task == "regression":
-        numeric_columns[first.target] = dict.fromkeys(members, False)
-    for name, is_constant_by_member in numeric_columns.items():
-        owner = next(
-            (index for index, constant in is_constant_by_member.items() if not constant),
-            next(iter(is_constant_by_member)),
-        )
-        agreed_scale = next((schema.kept[name] for schema in members.values() if name in schema.kept), None)
-        if scale := agreed_scale or members[owner].scales.get(name):
-            plan.scales[name] = scale
-        elif (
-            sums
-            and len(is_constant_by_member) >= _MIN_MEMBERS_FOR_SUM
-            and not any(members[index].dealt for index in is_constant_by_member)
-        ):
-            plan.to_sum[name] = tuple(is_constant_by_member)
-        else:
-            plan.to_request.setdefault(owner, []).append(name)
-    return plan
-
-
-def _build_table_preprocessing(
-    members: _MemberSchemas, decided: PeerSchema | None, scales: Mapping[str, Scale]
-) -> TablePreprocessing:
-    """Build the table preprocessing that all members use to convert their rows to model inputs."""
-    schemas = [decided] if decided is not None else [*members.values()]
-    columns: list[NumericColumn | CategoricalColumn] = []
-    column_maps = _columns_by_name(dict(enumerate(schemas))).values()
-    for name in common_column_names(schemas):
-        if name in scales:
-            columns.append(NumericColumn(name, *scales[name]))
-            continue
-        own = [column_map[name].to_column() for column_map in column_maps if name in column_map]
-        absent = [Column(name=name, kind="category", categories=(MISSING,))] * (len(own) < len(column_maps))
-        columns.append(CategoricalColumn(name, merge_column(own + absent).categories or ()))
-    first = schemas[0]
-    labels = merge_classes([schema.classes for schema in schemas])
-    mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)
-    return TablePreprocessing(tuple(columns), first.target, first.task, labels, mean, std)
-
-
-def _columns_by_name(members: _MemberSchemas) -> dict[int, dict[str, InputColumnSchema]]:
-    return {index: {column.name: column for column in schema.columns} for index, schema in members.items()}
-
-
-def _label_sort_key(label: str) -> tuple[bool, float, str]:
-    return (False, float(label), label) if is_finite_number(label) else (True, 0.0, label)

@@ -10,10 +10,11 @@ import numpy.typing as npt
 from p2pfl.data.examples import Data
 from p2pfl.data.scales import Scale, scale_mismatch
 from p2pfl.data.schema.differences import recode_advice
-from p2pfl.data.schema.schema import column_scales, declared_units, numeric_column_names, numeric_column_values
-from p2pfl.data.schema.spelling import respell
-from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.schema.own_schema import declared_units, local_scales, summable_values
+from p2pfl.data.schema.schema import column_scales
+from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.printable import printable, shell_quote
+from p2pfl.specs.matching import respell
 
 _CONVERSIONS = {"lb to kg": 0.4536, "kg to lb": 2.2046, "inches to cm": 2.54, "cm to inches": 0.3937}
 _MAX_CODES = 5  # a column of at most this many consecutive integers is taken to hold codes
@@ -29,15 +30,16 @@ class ScaleFinding(NamedTuple):
 
 def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFinding]:
     """Compare each numeric column of a table with the agreed scale, unless both declare the same unit for it."""
-    scales, agreed_scales = column_scales(decode_table_preprocessing(data.preparation)), column_scales(common)
-    columns, units, agreed_units = numeric_column_values(data, scales), declared_units(data), dict(common.units or ())
+    scales, agreed_scales = local_scales(data), column_scales(common)
+    unitless = {*common.date_columns, *(column.name for column in common.columns if column.is_code)}
+    columns, units, agreed_units = summable_values(data, scales), declared_units(data), dict(common.units or ())
     factors = {column.name: column.factor for column in data.train.rows.schema.columns} if data.train.rows else {}
     for own_name, name in zip(scales, respell([*scales], [*agreed_scales]), strict=True):
-        if name not in agreed_scales or (name in agreed_units and own_name in units):
+        if name not in agreed_scales or name in unitless or (name in agreed_units and own_name in units):
             continue  # `find_differences` compares the declared units
         local, agreed, values = scales[own_name], agreed_scales[name], columns[own_name]
-        if (values != local[0]).any():
-            values = values[values != local[0]]  # empty cells were filled with the mean
+        if not len(values):
+            continue
         mismatch = scale_mismatch(values, local, agreed, is_declared="columns" not in data.measured)
         factor = factors.get(own_name, 1.0)
         if advice := _coding_advice(name, values, agreed) or (
@@ -52,14 +54,12 @@ def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFindin
 
 def fitting_scales(data: Data, scales: Mapping[str, Scale]) -> dict[str, Scale]:
     """Return the scales from an earlier run, except for columns whose values no longer fit, as after a new unit."""
-    names = numeric_column_names(data) & scales.keys()
-    if not names:
-        return dict(scales)
-    own, values = column_scales(decode_table_preprocessing(data.preparation)), numeric_column_values(data, names)
+    own = local_scales(data) if scales else {}
+    values = summable_values(data, own.keys() & scales.keys())
     return {
         name: scale
         for name, scale in scales.items()
-        if name not in names or not scale_mismatch(values[name], own[name], scale)
+        if name not in values or not scale_mismatch(values[name], own[name], scale)
     }
 
 

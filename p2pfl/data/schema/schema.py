@@ -5,34 +5,33 @@ one schema before training (see the merge module) and convert their data to it (
 """
 
 import hashlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import isfinite
-from types import MappingProxyType
-from typing import Literal, TypeAlias, TypeVar
+from typing import Annotated, Literal, TypeAlias, TypeVar
 
 import msgspec
-import numpy as np
-import numpy.typing as npt
 import torch
 
 from p2pfl.data.examples import Data, Task
-from p2pfl.data.scales import Scale, round_scale
-from p2pfl.data.schema.spelling import respell
+from p2pfl.data.scales import Scale
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.declarations.specification import (
     CategoricalColumn,
+    InputColumn,
     NumericColumn,
     TablePreprocessing,
     decode_table_preprocessing,
 )
-from p2pfl.data.text.encoding import NEXT_WORD, TextPreprocessing, decode_text_preprocessing
+from p2pfl.data.text.encoding import TextPreprocessing
 from p2pfl.errors import DataError, ProtocolError
+from p2pfl.specs.matching import respell
 
 MIN_ROWS_TO_DISCLOSE = 10  # rarer categories and classes are not disclosed, because they could identify individuals
 MAX_SCHEMA_BYTES = 1 << 16  # maximum size of an encoded schema
-_MAX_COLUMNS_BYTES = (
-    MAX_SCHEMA_BYTES * 3 // 4
-)  # fits about 800 columns; the rest is reserved for other members' additions
+
+AUTO_TRAITS = ("is_date", "marks_gaps", "is_code")  # the fields of an encoded column that only `auto` sets
+SCARCE = "scarce"  # the trait of a numeric column with too few values to take part in a sum
+REVISION = 1  # of the rules by which schemas are merged
 
 _Value = TypeVar("_Value")
 
@@ -43,6 +42,17 @@ class InputColumnSchema(msgspec.Struct, frozen=True, array_like=True):
     name: str
     categories: tuple[str, ...] | None = None  # None for a numeric column
     constant: bool = False  # whether all rows have the same value, so that the scale is unknown
+    traits: tuple[str, ...] = ()  # `SCARCE`, and the names of the `AUTO_TRAITS` that apply
+
+    @classmethod
+    def of(cls, column: InputColumn) -> "InputColumnSchema":
+        """Return the schema of an encoded column, with all of its categories."""
+        traits = tuple(trait for trait in AUTO_TRAITS if getattr(column, trait, False))
+        return cls(column.name, getattr(column, "categories", None), traits=traits)
+
+    @property
+    def contents(self) -> Literal["numbers", "dates", "text"]:
+        return "text" if self.categories is not None else "dates" if "is_date" in self.traits else "numbers"
 
     def to_column(self) -> Column:
         kind: Literal["number", "category"] = "number" if self.categories is None else "category"
@@ -71,6 +81,12 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
         units: The units that the user declared, by column.
         matches_spelling: Whether the peer matches names regardless of their spelling, and compares units. Earlier
             releases do not, and all members must then merge the schemas as those releases do.
+        revision: The `REVISION` of the peer's release. The following fields count only if all members have this one.
+        is_auto: Whether the peer asks for the encoding of `auto`.
+        dates: The input columns that hold dates. Earlier releases would take them for numbers.
+        open_task: The task that the peer guesses for a target of a few whole numbers, which `task` reports as classes.
+        is_small: Whether another member's scales are preferable, because the peer has few rows.
+        sums_classes: Whether the peer contributes the size of each class to a secure sum.
     """
 
     kind: Literal["table", "image", "array", "text"]
@@ -87,6 +103,24 @@ class PeerSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     form: TextPreprocessing | None = None
     units: dict[str, str] = {}
     matches_spelling: bool = False
+    revision: int = 0
+    is_auto: bool = False
+    dates: tuple[InputColumnSchema, ...] = ()
+    open_task: Task | None = None
+    is_small: bool = False
+    sums_classes: bool = False
+
+
+class NetworkFacts(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Further keys of an encoded agreed schema, which earlier releases ignore.
+
+    Attributes:
+        is_auto: Whether the network uses the encoding and the current choices of `auto`.
+        class_counts: The number of training samples of each class over the members, if a secure sum has yielded them.
+    """
+
+    is_auto: bool = False
+    class_counts: tuple[Annotated[int, msgspec.Meta(ge=0)], ...] = ()
 
 
 class TensorSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="tensors"):
@@ -107,9 +141,18 @@ class TextSchema(msgspec.Struct, frozen=True, tag_field="kind", tag="texts"):
 AgreedSchema: TypeAlias = TablePreprocessing | TensorSchema | TextSchema  # a schema that the peers have agreed on
 
 
-def encode_schema(schema: PeerSchema | AgreedSchema) -> bytes:
+def encode_schema(schema: PeerSchema | AgreedSchema, facts: NetworkFacts | None = None) -> bytes:
     """Serialize a schema to JSON for transmission, so that equal schemas produce identical bytes."""
-    return msgspec.json.encode(schema)
+    if isinstance(schema, TablePreprocessing):
+        columns = (each for column in schema.columns for each in (column, *_gap_placeholder(column)))
+        schema = msgspec.structs.replace(schema, columns=tuple(columns))
+    return msgspec.json.encode(msgspec.to_builtins(schema) | msgspec.to_builtins(facts or {}))
+
+
+def _gap_placeholder(column: InputColumn) -> list[InputColumn]:
+    """Return a column that stands for the input that marks gaps, so that an earlier release builds the same model."""
+    marks_gaps = isinstance(column, NumericColumn) and column.marks_gaps
+    return [CategoricalColumn(f"{column.name} (is empty)", ("yes",))] * marks_gaps
 
 
 def without_scales(common: AgreedSchema) -> AgreedSchema:
@@ -126,13 +169,24 @@ def _columns_without_scales(table: TablePreprocessing) -> tuple[NumericColumn | 
     )
 
 
+def without_guesses(table: TablePreprocessing) -> TablePreprocessing:
+    """Return a table without the encodings that depend on a site's rows, which `auto` adds."""
+    columns = (
+        NumericColumn(column.name, column.mean, column.std, column.is_date)
+        if isinstance(column, NumericColumn)
+        else column
+        for column in table.columns
+    )
+    return msgspec.structs.replace(table, columns=tuple(columns))
+
+
 def with_column_digest(table: TablePreprocessing) -> TablePreprocessing:
     """Replace all columns of a table schema with one placeholder column that is named after their hash.
 
     This is used for tables that have too many columns to transmit. Two placeholders are equal only if the original
     columns are equal.
     """
-    columns = _columns_without_scales(table)
+    columns = _columns_without_scales(without_guesses(table))
     digest = hashlib.blake2b(msgspec.json.encode(columns), digest_size=8).hexdigest()
     return msgspec.structs.replace(table, columns=(CategoricalColumn(f"{len(columns)} columns, {digest}", ()),))
 
@@ -154,114 +208,25 @@ def decode_agreed_schema(encoded: bytes) -> AgreedSchema:
     try:
         common: AgreedSchema = msgspec.json.decode(encoded, type=AgreedSchema)
         if isinstance(common, TablePreprocessing):
-            decode_table_preprocessing(msgspec.to_builtins(common))
+            placeholders = {each for column in common.columns for each in _gap_placeholder(column)}
+            columns = tuple(column for column in common.columns if column not in placeholders)
+            common = decode_table_preprocessing(msgspec.to_builtins(msgspec.structs.replace(common, columns=columns)))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, DataError) as error:
         raise ProtocolError("malformed message", f"invalid data schema: {error}") from error
     return common
 
 
-def build_peer_schema(
-    data: Data,
-    columns: Collection[str] = (),
-    *,
-    kept: Mapping[str, Scale] = MappingProxyType({}),
-    summed: Mapping[str, Scale] = MappingProxyType({}),
-    decided: bool = False,
-    dealt: bool = False,
-    public: bool = False,
-) -> PeerSchema:
-    """Build the schema of a dataset, limited to the information that may be disclosed to other peers.
-
-    Args:
-        data: The dataset as it was loaded.
-        columns: The columns whose scales to include. If `decided` is true, all scales are included.
-        kept: The scales that the members agreed on earlier.
-        summed: The scales that the members just computed from a sum, including columns that this peer lacks.
-        decided: Whether this schema is binding for all members, see `PeerSchema`.
-        dealt: Whether every member has the full file, see `PeerSchema`.
-        public: Whether the schema was declared explicitly (see `public_schema`). If so, it is reported in full, without
-            counting samples.
-    """
-    disclose_all = decided or dealt or public
-    kind = data.preparation.get("kind")
-    if kind == "text":
-        form = msgspec.structs.replace(decode_text_preprocessing(data.preparation), words="")
-        classes = data.labels if disclose_all else disclosable_classes(data)
-        return PeerSchema("text", data.task, classes, decided=decided, form=form, matches_spelling=True)
-    if kind != "table":
-        # The classes of `chats` are the built-in vocabulary, which also numbers its inputs, so none may be left out.
-        are_classes_public = kind == NEXT_WORD or all(map(str.isdecimal, data.labels))
-        classes = data.labels if disclose_all or are_classes_public else disclosable_classes(data)
-        shape = data.input_shape if kind == "image" else ()
-        return PeerSchema(
-            "image" if shape else "array", data.task, classes, shape, decided=decided, matches_spelling=True
-        )
-    table = decode_table_preprocessing(data.preparation)
-    is_too_wide = len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES
-    if is_too_wide:
-        table = with_column_digest(table)
-    own_scales = column_scales(table)
-    requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
-    scales = {
-        name: scale if disclose_all else round_scale(scale)
-        for name, scale in own_scales.items()
-        if decided or name in requested
-    }
-    classes = table.labels if disclose_all else disclosable_classes(data)
-    agreed_scales = {**with_names(summed, [*own_scales]), **{name: kept[name] for name in own_scales if name in kept}}
-    column_schemas = _disclosable_columns(data, table, disclose_all)
-    return PeerSchema(
-        "table",
-        table.task,
-        classes,
-        (),
-        column_schemas,
-        table.target,
-        scales,
-        agreed_scales,
-        dealt,
-        decided,
-        is_too_wide,
-        units={} if public or is_too_wide else declared_units(data),
-        matches_spelling=True,
-    )
+def decode_network_facts(encoded: bytes) -> NetworkFacts:
+    """Decode the facts in an agreed schema, which may be empty, or raise `ProtocolError` if they are malformed."""
+    try:
+        return msgspec.json.decode(encoded or b"{}", type=NetworkFacts)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise ProtocolError("malformed message", f"invalid data schema: {error}") from error
 
 
 def with_names(by_column: Mapping[str, _Value], names: Sequence[str]) -> dict[str, _Value]:
     """Return the mapping with its keys spelled as in `names`."""
     return dict(zip(respell([*by_column], names), by_column.values(), strict=True))
-
-
-def declared_units(data: Data) -> dict[str, str]:
-    """Return the units that the user declared for a table's numeric columns."""
-    names, columns = numeric_column_names(data), data.train.rows.schema.columns if data.train.rows else ()
-    units = with_names({column.name: column.unit for column in columns if column.unit}, [*names])
-    return {name: unit for name, unit in units.items() if name in names}
-
-
-def numeric_column_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:
-    """Return the training values of the given numeric columns in their original units.
-
-    A column that the table lacks maps to an empty array.
-    """
-    table = decode_table_preprocessing(data.preparation)
-    own_names = respell([*columns], [*column_scales(table)])
-    values: dict[str, npt.NDArray[np.float64]] = {name: np.zeros(0) for name in own_names}
-    offset = 0
-    for column in table.columns:
-        if isinstance(column, NumericColumn) and column.name in values:
-            values[column.name] = data.train.inputs[:, offset].double().numpy() * column.std + column.mean
-        offset += 1 if isinstance(column, NumericColumn) else len(column.categories)
-    if table.task == "regression" and table.target in values:
-        values[table.target] = data.train.targets[:, 0].double().numpy() * table.target_std + table.target_mean
-    return {name: values[own_name] for name, own_name in zip(columns, own_names, strict=True)}
-
-
-def numeric_column_names(data: Data) -> frozenset[str]:
-    """Return the names of a table's numeric columns, including a regression target, or an empty set for other data."""
-    return frozenset(
-        column_scales(decode_table_preprocessing(data.preparation)) if data.preparation.get("kind") == "table" else ()
-    )
 
 
 def column_scales(table: TablePreprocessing) -> dict[str, Scale]:
@@ -283,25 +248,3 @@ def disclosable_classes(data: Data) -> tuple[str, ...]:
     rows = torch.bincount(targets, minlength=len(data.labels)).tolist()
     frequent = tuple(label for label, count in zip(data.labels, rows, strict=True) if count >= MIN_ROWS_TO_DISCLOSE)
     return frequent if len(frequent) > 1 else data.labels
-
-
-def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bool) -> tuple[InputColumnSchema, ...]:
-    """Return the column schemas to disclose to other peers, omitting rare categories unless `disclose_all` is true."""
-    columns: list[InputColumnSchema] = []
-    offset = 0
-    for column in table.columns:
-        if isinstance(column, CategoricalColumn):
-            width = len(column.categories)
-            rows = sum(part.inputs[:, offset : offset + width].sum(0) for part in (data.train, data.test))
-            categories = [
-                name
-                for name, count in zip(column.categories, torch.as_tensor(rows).tolist(), strict=True)
-                if disclose_all or count >= MIN_ROWS_TO_DISCLOSE
-            ]
-            columns.append(InputColumnSchema(column.name, tuple(categories)))
-            offset += width
-        else:
-            values = data.train.inputs[:, offset]
-            columns.append(InputColumnSchema(column.name, None, not disclose_all and bool((values == values[0]).all())))
-            offset += 1
-    return tuple(columns)

@@ -1,7 +1,6 @@
-"""Gives the members' columns, classes and categories one spelling, and pairs names that may mean the same."""
+"""Pairs the names of columns, classes or categories that may mean the same."""
 
 import re
-from collections import Counter
 from collections.abc import Callable, Sequence
 from difflib import SequenceMatcher
 from itertools import product
@@ -11,24 +10,6 @@ from p2pfl.specs.matching import match_key
 SIMILAR = 0.85  # lowest `similarity` of two names that are probably the same; "male" and "female" have 0.8
 _MAX_PAIRS = 10_000  # limits the time that another peer's schema can cost
 _SYNONYMS = {"0": "no", "false": "no", "1": "yes", "true": "yes"}
-
-
-def unify_spellings(lists: Sequence[Sequence[str]]) -> list[tuple[str, ...]]:
-    """Replace each name with the first spelling of it in any list.
-
-    Spellings that one list itself distinguishes, such as the genotypes "Aa" and "AA", stay distinct in all lists.
-    """
-    distinct = {key for names in lists for key, count in Counter(map(match_key, set(names))).items() if count > 1}
-    first: dict[str, str] = {}
-    return [
-        tuple(name if (key := match_key(name)) in distinct else first.setdefault(key, name) for name in names)
-        for names in lists
-    ]
-
-
-def respell(names: Sequence[str], reference: Sequence[str]) -> tuple[str, ...]:
-    """Return the names as `reference` spells them. Names without a match are unchanged."""
-    return unify_spellings([reference, names])[1]
 
 
 def similarity(first: str, second: str) -> float:

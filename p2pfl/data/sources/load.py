@@ -86,6 +86,8 @@ def load_data(
     private: bool = False,
     legacy: bool = False,
     whole: bool = False,
+    auto_encoding: bool = False,
+    other_classes: bool = False,
 ) -> Data:
     """Load a dataset, optionally keeping only one peer's partition of the training samples.
 
@@ -139,6 +141,9 @@ def load_data(
             `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class.
         legacy: Whether to read and split a table as release 0.2.0 does, for the runs and models that it stored.
         whole: Whether to return all samples as the test set, unless the source has its own test set.
+        auto_encoding: For tables and texts, whether to use the encoding of `model="auto"`. See the manual page "Data
+            formats".
+        other_classes: For tables, whether to append the classes that `encoding` lacks, instead of rejecting them.
 
     Raises:
         DataError: If the dataset does not exist, or the data, partition or options are invalid.
@@ -159,6 +164,7 @@ def load_data(
         path = _resolve_existing_path(name)
         table = None if encoding is None else decode_table_preprocessing(encoding)
         flags = {"one_class": one_class, "all_columns": all_columns, "private": private, "legacy": legacy}
+        flags["other_classes"] = other_classes
         data = _with_origin(path, load_table(path, options, encoding=table, fold=fold, whole=whole, **flags))
     else:
         declared = encoding or resolve_preparation(preparation)
@@ -188,7 +194,7 @@ def _check_arguments(missing: Missing, task: Task | None, part: tuple[int, int] 
 
 
 def _reject_table_options(name: str | Path, options: ReadOptions, *allowed: str) -> None:
-    allowed += ("image_size", "if_present")
+    allowed += ("image_size", "if_present", "auto_encoding")
     if names := [key for key, value in options.items() if value is not None and key not in allowed]:
         raise DataError(
             f"options such as {format_names(names)} apply only to tables such as .csv files. Omit them for {name}."
@@ -200,7 +206,7 @@ def _load_texts(name: str | Path, texts: "TextSource", options: ReadOptions, dec
 
     form = None if declared is None else decode_text_preprocessing(declared)
     _reject_table_options(name, options, "preparation", "target" if options.get("target") == texts.target else "")
-    return _with_origin(texts.path, load_texts(texts, form, whole))
+    return _with_origin(texts.path, load_texts(texts, form, whole, hashes_words=options.get("auto_encoding", False)))
 
 
 def _load_images(

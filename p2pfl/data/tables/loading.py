@@ -1,35 +1,40 @@
 """Loads a table as a dataset: reads it with its schema, splits the rows, and encodes them."""
 
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
-import numpy as np
 import torch
 
-from p2pfl.data.examples import Data, Examples, hold_back
+from p2pfl.data.examples import Data, Examples
 from p2pfl.data.folds import Fold
-from p2pfl.data.partition import Indices
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
-from p2pfl.data.tables.encoding.preprocessing import category_indices, encode_inputs, encode_targets, fit_preprocessing
+from p2pfl.data.tables.encoding.auto import extend_encoding, guess_notes, is_text_code
+from p2pfl.data.tables.encoding.preprocessing import (
+    category_indices,
+    encode_inputs,
+    encode_targets,
+    fit_preprocessing,
+    with_other_classes,
+)
 from p2pfl.data.tables.interpreting.column_types import id_or_date_warning
 from p2pfl.data.tables.interpreting.missing_values import (
     check_no_empty_columns,
+    check_rows_have_target,
     handle_missing_values,
     missing_value_notes,
 )
-from p2pfl.data.tables.interpreting.personal import find_group_column, person_names_warning
+from p2pfl.data.tables.interpreting.personal import person_names_warning
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
-from p2pfl.data.tables.interpreting.times import parse_start, parse_times, time_order_warnings
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
-from p2pfl.data.tables.splitting import split
+from p2pfl.data.tables.splitting.leakage import giveaway_warnings, shared_id_warnings
+from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.errors import DataError
-from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.specs import did_you_mean_suffix
-from p2pfl.specs.matching import find_name, match_key
+from p2pfl.specs.matching import match_key
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -46,6 +51,7 @@ def load_table(
     private: bool = False,
     legacy: bool = False,
     whole: bool = False,
+    other_classes: bool = False,
 ) -> Data:
     """Load a table file as a dataset, holding out about 20% of the rows for testing. See `load_data` for the arguments.
 
@@ -59,13 +65,15 @@ def load_table(
     table = read_with_schema(path, options, encoding, detect_group=not (private or legacy), legacy=legacy)
     frame, notes = select_rows(table, one_class=one_class, skip_other_classes=private)
     train, test = split_rows(table, frame, notes, fold=fold, private=private, legacy=legacy, whole=whole)
-    encoding = table.encoding
-    if encoding is None:
-        encoding = fit_preprocessing(
-            frame, table.schema.target, train.positions, table.schema.task, one_class=one_class
-        )
-        for name in (column.name for column in encoding.columns):
-            notes += filter(None, [id_or_date_warning(name, frame[name]) or person_names_warning(name, frame[name])])
+    encoding = table.encoding or _fit_encoding(
+        table, frame, train, notes, one_class, options.get("auto_encoding", False)
+    )
+    if other_classes:
+        encoding = with_other_classes(encoding, frame)
+    if not whole:
+        notes += [*shared_id_warnings(train, test, notes)]
+    if not whole and encoding.target in frame:
+        notes += giveaway_warnings(frame.iloc[train.positions], encoding.target, has_classes=bool(encoding.labels))
     parts = []
     for rows in (train, test):
         cells = frame.iloc[rows.positions]
@@ -87,6 +95,18 @@ def load_table(
     )
 
 
+def _fit_encoding(
+    table: Table, frame: "pd.DataFrame", train: SourceRows, notes: list[str], one_class: bool, is_auto: bool
+) -> TablePreprocessing:
+    schema, codes = table.schema, [name for name in map(str, frame) if is_auto and is_text_code(name, frame[name])]
+    basic = fit_preprocessing(frame, schema.target, train.positions, schema.task, one_class=one_class, codes=codes)
+    for name in (column.name for column in basic.columns):
+        notes += filter(None, [id_or_date_warning(name, frame[name]) or person_names_warning(name, frame[name])])
+    encoding = extend_encoding(basic, table, frame.iloc[train.positions]) if is_auto else basic
+    notes += guess_notes(basic, encoding)
+    return encoding
+
+
 def select_rows(
     table: Table, *, one_class: bool = False, skip_other_classes: bool = False
 ) -> tuple["pd.DataFrame", list[str]]:
@@ -98,6 +118,7 @@ def select_rows(
     """
     schema, encoding, target = table.schema, table.encoding, table.schema.target
     frame = table.frame[[column.name for column in schema.columns if column.role in ("input", "target")]]
+    notes = [*table.notes]
     if encoding is not None:
         table.check_numbers([name for name in encoding.numeric_columns if name in frame], required=True)
     else:
@@ -106,8 +127,9 @@ def select_rows(
             frame = frame[[name for name in frame.columns if name == target or frame[name].notna().any()]]
         table.check_numbers([name for name in frame.columns if (name, schema.task) != (target, "classification")])
         check_no_empty_columns(frame, table)
+        notes += check_rows_have_target(frame, table)
     complete = handle_missing_values(frame, target, schema.missing, table)
-    notes = [*table.notes, *missing_value_notes(len(frame), complete, schema.missing)]
+    notes += [*missing_value_notes(len(frame), complete, schema.missing)]
     if skip_other_classes and encoding is not None and encoding.labels and target in complete:
         known = category_indices(complete[target], encoding.labels) >= 0
         if known.any() and not known.all():
@@ -128,101 +150,3 @@ def check_target(table: Table) -> None:
             f"{problem} {table.file.name} has the columns {', '.join(names)}. Choose the column to predict "
             "with --target COLUMN (target= in Python)."
         )
-
-
-def split_rows(
-    table: Table,
-    frame: "pd.DataFrame",
-    notes: list[str],
-    *,
-    fold: Fold | None = None,
-    private: bool = False,
-    legacy: bool = False,
-    whole: bool = False,
-) -> tuple[SourceRows, SourceRows]:
-    """Return the training rows and the test rows of `frame`, a subset of the table's rows, and append to `notes`.
-
-    Args:
-        fold: The cross-validation fold to hold out instead of the default test set.
-        private: Whether the side of a row must not depend on other rows, as differential privacy requires.
-        legacy: Whether ignored columns affect the split, as in release 0.2.0.
-    """
-    cells, index = table.frame.loc[frame.index], frame.index.tolist()
-    group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
-    used = [position for position, name in enumerate(cells.columns) if legacy or name not in table.ignored]
-    train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
-    order = np.concatenate([test, train])
-    groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
-    rows = SourceRows(cells, table.schema, order, groups)
-    if whole:
-        return replace(rows, positions=test), replace(rows, positions=test)
-    if time and fold is not None:
-        raise DataError("--time and --fold both choose the test rows. Remove one of them.")
-    if time:
-        rows, (train, test) = _split_by_time(rows, time, notes, private)
-    elif fold is not None:
-        train, test = _split_fold(table.file.name, rows, fold, group)
-    elif groups is not None:
-        train, test = split.split_by_mask(order, split.is_test_group(group, groups))
-    notes += [] if time else time_order_warnings(cells)
-    may_have_group = (private or legacy) and not group and table.schema.detect_group
-    if may_have_group and (name := find_group_column(cells, cells.columns)):
-        notes.append(
-            f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows of "
-            f"each ID together, start a new run with --group {shell_quote(name)}."
-        )
-    if legacy and table.ignored:
-        notes.append(
-            "the test rows are those of an earlier release, and also depend on the unused columns "
-            f"{format_names(sorted(table.ignored), MAX_COLUMNS_LISTED)}. If these have changed, the model may have "
-            "been trained on some of the test rows."
-        )
-    return replace(rows, positions=train), replace(rows, positions=test)
-
-
-def _split_by_time(
-    rows: SourceRows, name: str, notes: list[str], private: bool
-) -> tuple[SourceRows, tuple[Indices, Indices]]:
-    """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
-    cells, first = rows.table[name], str(rows.schema.test_from)
-    if private and not first:
-        raise DataError(
-            "with differential privacy, the start of the test period must not be computed from the rows. Name it, for "
-            f"example with --time {shell_quote(f'{name}:from=2025-01-01')}."
-        )
-    times = row_times = parse_times(name, cells, rows.schema.date_order, exact=bool(first), per_row=private)
-    start = parse_start(first, cells) if first else None
-    if rows.table_groups is not None:
-        times = split.earliest_in_group(times, rows.table_groups)
-    is_test = split.is_test_time(times, start)
-    subject = "rows" if rows.table_groups is None else "groups that begin"
-    if is_test.all() or not is_test.any():
-        problem = f"no time before {first}, or none from then on" if first else f"one time for all {subject}"
-        raise DataError(f"column {name!r} has {problem}. Change --time{' or remove --group' * (subject != 'rows')}.")
-    earliest = cells[is_test].iloc[int(np.where(np.isinf(row_times), np.inf, row_times)[is_test].argmin())]
-    notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
-    train, test = split.split_by_mask(rows.positions, is_test)
-    if private and start is not None and rows.table_groups is not None:
-        # Otherwise, one early row would move its whole group into the training set.
-        is_early = np.isfinite(row_times[train]) & (row_times[train] < start)
-        notes.append(f"left out {pluralize(int((~is_early).sum()), 'later or undated row')} of the training groups")
-        train = train[is_early]
-    elif unknown := int(np.isinf(times).sum()):
-        notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
-    # Validation on the latest training rows would make the side of a row depend on other rows.
-    return replace(rows, table_times=None if private else times), (train, test)
-
-
-def _split_fold(file_name: str, rows: SourceRows, fold: Fold, group: str) -> tuple[Indices, Indices]:
-    if group:
-        return replace(fold, column=group, whole=True).split(file_name, rows.positions, rows.table_groups)
-    if not fold.column:
-        return fold.split(file_name, rows.positions)
-    name = find_name(fold.column, rows.table.columns)
-    if name is None:
-        suggestion = did_you_mean_suffix(fold.column, rows.table.columns)
-        raise DataError(
-            f"{file_name} has no column {fold.column!r} to group the folds by{suggestion or '.'} Available columns: "
-            f"{', '.join(rows.table.columns)}."
-        )
-    return fold.split(file_name, rows.positions, rows.table[name].astype(str).to_numpy(dtype=np.str_))

@@ -1,17 +1,19 @@
 """Summarizes how the columns of a table were interpreted, and which flags change that."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from p2pfl.data.examples import Data, Task
+from p2pfl.data.examples import Data
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.declarations.column import Column, Role
 from p2pfl.data.tables.declarations.schema_file import TableSchema
 from p2pfl.data.tables.declarations.specification import CategoricalColumn, NumericColumn, decode_table_preprocessing
+from p2pfl.data.tables.encoding.auto import is_text_code
 from p2pfl.data.tables.encoding.preprocessing import is_categorical
+from p2pfl.data.tables.encoding.samples import is_task_open
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
@@ -57,15 +59,30 @@ def summarize_columns(table: Table) -> list[ColumnSummary]:
     return [_summarize_column(column, table.frame[column.name]) for column in table.schema.columns]
 
 
-def described_schema(table: Table, task: Task | None) -> TableSchema:
-    """Return a table's schema with the types that were inferred, so that later exports are read in the same way."""
+def described_schema(table: Table, data: Data | None) -> TableSchema:
+    """Return a table's schema with the types that were inferred, so that later exports are read in the same way.
+
+    What `auto` reads differently from other models is left open.
+    """
+    encoded = decode_table_preprocessing(data.preparation).columns if data else ()
+    codes = {column.name for column in encoded if column.is_code}
+    task = data.task if data and not (data.task == "regression" and is_task_open(data)) else None
     columns = (
         replace(column, kind="category" if is_categorical(table.frame[column.name]) else "number")
-        if column.role == "input" and column.kind is None
+        if column.role == "input" and column.kind is None and column.name not in codes
         else column
         for column in table.schema.columns
     )
     return replace(table.schema, task=task or table.schema.task, other_columns="ignored", columns=tuple(columns))
+
+
+def optional_input_notes(table: Table, ignored: Sequence[str]) -> Iterator[str]:
+    """Yield a note for each of the `ignored` columns that `auto` could use."""
+    for name in ignored:
+        is_date = is_date_column(table.frame[name].dropna())
+        if is_date or is_text_code(name, table.frame[name]):
+            contents = "dates" if is_date else "codes"
+            yield f"column {name!r} holds {contents}. --model auto can use them if you do not ignore the column."
 
 
 def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
@@ -101,7 +118,7 @@ def summarize_table(data: Data) -> tuple[tuple[str, str], ...]:
     table = decode_table_preprocessing(data.preparation)
     numbers = [column.name for column in table.columns if isinstance(column, NumericColumn)]
     categories = [
-        f"{categorical_column.name} ({len(categorical_column.categories)})"
+        f"{categorical_column.name} ({'hashed' if categorical_column.is_code else len(categorical_column.categories)})"
         for categorical_column in table.columns
         if isinstance(categorical_column, CategoricalColumn)
     ]

@@ -14,6 +14,7 @@ TextTask: TypeAlias = Literal["next word", "class"]
 NEXT_WORD: Final = "next word"
 CLASS: Final = "class"
 MAX_LENGTH: Final = 1000
+WORD_BUCKETS: Final = 1 << 15
 CONTEXT_WORDS = 4  # next-word prediction: number of preceding words in the input
 NEXT_WORD_VOCABULARY_SIZE = 3000  # next-word prediction: vocabulary size, including the padding and unknown tokens
 
@@ -27,6 +28,8 @@ class TextPreprocessing(msgspec.Struct, frozen=True, omit_defaults=True, tag_fie
         fingerprint: The hash of the vocabulary.
         vocabulary: The name of the vocabulary, if it is built in.
         words: The space-separated words of a custom vocabulary.
+        buckets: The number of IDs, after those of the vocabulary, that other words are hashed to. With 0, they are
+            unknown.
     """
 
     predicts: TextTask
@@ -34,6 +37,7 @@ class TextPreprocessing(msgspec.Struct, frozen=True, omit_defaults=True, tag_fie
     fingerprint: str
     vocabulary: str = ""
     words: str = ""
+    buckets: Annotated[int, msgspec.Meta(ge=0, le=WORD_BUCKETS)] = 0
 
     @staticmethod
     def from_vocabulary(predicts: TextTask, length: int, vocabulary: Vocabulary) -> "TextPreprocessing":

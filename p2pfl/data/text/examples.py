@@ -11,7 +11,7 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.data.examples import NO_CLASS, Data, Examples, hold_back
-from p2pfl.data.text.encoding import CLASS, NEXT_WORD, TextPreprocessing, pad_or_truncate
+from p2pfl.data.text.encoding import CLASS, NEXT_WORD, WORD_BUCKETS, TextPreprocessing, pad_or_truncate
 from p2pfl.data.text.reading import TextCorpus, TextSource, read_texts
 from p2pfl.data.text.vocabulary import PADDING, UNKNOWN, Vocabulary
 from p2pfl.errors import DataError
@@ -25,7 +25,9 @@ _SENTENCE_BOUNDARY = re.compile(r"(?<=[.!?…])[\"'”’»)\]]*\s+|\n\s*\n")
 _MIN_COVERAGE, _TYPICAL_COVERAGE = 0.3, 0.75  # vocabulary coverage below which an error or a note is issued
 
 
-def load_texts(source: TextSource, form: TextPreprocessing | None = None, whole: bool = False) -> Data:
+def load_texts(
+    source: TextSource, form: TextPreprocessing | None = None, whole: bool = False, *, hashes_words: bool = False
+) -> Data:
     """Load texts as a dataset for next-word prediction or classification.
 
     About 20% of the samples are held out, unless the source has a test set. For next-word prediction, each sentence
@@ -36,6 +38,7 @@ def load_texts(source: TextSource, form: TextPreprocessing | None = None, whole:
         source: The location of the texts and the loading options.
         form: The text preprocessing of an existing model. It overrides the options in `source`.
         whole: See `load_data`.
+        hashes_words: Whether a classifier without a `form` tells unknown words apart by their hashes.
 
     Raises:
         DataError: If the texts or the vocabulary cannot be used for training.
@@ -48,7 +51,8 @@ def load_texts(source: TextSource, form: TextPreprocessing | None = None, whole:
     else:
         vocabulary = Vocabulary.read(source.vocabulary) if source.vocabulary else Vocabulary.builtin()
     if texts.classes:
-        data = _build_classification_dataset(source, texts, vocabulary, whole)
+        buckets = WORD_BUCKETS * hashes_words if form is None else form.buckets
+        data = _build_classification_dataset(source, texts, vocabulary, whole, buckets)
         return replace(data, measured=frozenset(["classes"]), public_classes=texts.class_folders)
     data = _build_next_word_dataset(source, texts, vocabulary, whole)
     return replace(data, measured=frozenset(["task"])) if texts.is_task_guessed else data
@@ -111,7 +115,9 @@ def _build_next_word_dataset(source: TextSource, texts: TextCorpus, vocabulary: 
     )
 
 
-def _build_classification_dataset(source: TextSource, texts: TextCorpus, vocabulary: Vocabulary, whole: bool) -> Data:
+def _build_classification_dataset(
+    source: TextSource, texts: TextCorpus, vocabulary: Vocabulary, whole: bool, buckets: int
+) -> Data:
     length = source.length or DEFAULT_CLASSIFICATION_LENGTH
     labels = tuple(sorted(set(texts.classes)))
     if len(labels) > MAX_CLASSES:
@@ -119,7 +125,7 @@ def _build_classification_dataset(source: TextSource, texts: TextCorpus, vocabul
             f"{source.target or source.path.name} has {len(labels)} distinct classes, such as {labels[0][:40]!r}, but "
             f"at most {MAX_CLASSES} are supported. Merge them into fewer classes."
         )
-    rows = [vocabulary.encode(text[: _MAX_CHARS_PER_WORD * length])[:length] for text in texts.texts]
+    rows = [vocabulary.encode(text[: _MAX_CHARS_PER_WORD * length], buckets)[:length] for text in texts.texts]
     notes = (
         *texts.notes,
         *_check_vocabulary_coverage(source, vocabulary, sum(map(len, rows)), sum(row.count(UNKNOWN) for row in rows)),
@@ -132,7 +138,7 @@ def _build_classification_dataset(source: TextSource, texts: TextCorpus, vocabul
         split_indices = hold_back(
             (f"{label} {text}".encode() for label, text in zip(texts.classes, texts.texts, strict=True)), whole=whole
         )
-    form = TextPreprocessing.from_vocabulary(CLASS, length, vocabulary)
+    form = msgspec.structs.replace(TextPreprocessing.from_vocabulary(CLASS, length, vocabulary), buckets=buckets)
     inputs = np.array([pad_or_truncate(row, length) for row in rows], dtype=np.int32)
     targets = np.array([index_by_label[label] for label in texts.classes], dtype=np.int32)
     return _build_data(source, form, inputs, targets, texts.writers, split_indices, len(labels), labels, notes)

@@ -6,6 +6,7 @@ import importlib.resources
 import math
 import re
 import unicodedata
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -113,9 +114,13 @@ class Vocabulary:
         """A hash of the ordered word list. Two models are compatible only if their vocabulary hashes are equal."""
         return hashlib.sha256("\n".join(self.words).encode()).hexdigest()[:16]
 
-    def encode(self, text: str) -> list[int]:
-        """Tokenize a text and return the vocabulary ID of each word."""
-        return [self._id_by_word.get(word, UNKNOWN) for word in split_words(text)]
+    def encode(self, text: str, buckets: int = 0) -> list[int]:
+        """Tokenize a text and return the ID of each word. Unknown words are hashed to `buckets` further IDs, if any."""
+        return [
+            self._id_by_word.get(word)
+            or (len(self.words) + zlib.crc32(word.encode()) % buckets if buckets else UNKNOWN)
+            for word in split_words(text)
+        ]
 
     def decode_ids(self, ids: Iterable[int]) -> list[str]:
         """Return the words that correspond to the given vocabulary IDs."""

@@ -5,12 +5,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.encoding.preprocessing import MISSING
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.column_advice import ColumnAdvice
 from p2pfl.grid.catalog.schemas import MAX_VALUES, Schema, sort_labels
 from p2pfl.printable import printable
+from p2pfl.specs.matching import respell
 
 _MIN_FEATURE_OVERLAP = 0.5  # fraction of the remote table's features that the local table must have
 

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from dataclasses import replace
 
+from msgspec import structs
 from torch import nn
 
 from p2pfl.errors import UsageError
@@ -41,25 +42,31 @@ class VerdictExtension(LiveExtension):
 
     def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
         run, is_trained = self.run, vector is not None and bool(self.run.history)
-        if vector is not None and is_trained and run.recipe and run.recipe.personalize and may_fine_tune(run, outcome):
-            self._personalized, self._outcome_text = self._personalize(vector, outcome.round)
         has_averaged = run.counters.totals(run.isolation.mixed_rounds).mixed > 0
         self.comparison = Comparison(run.config, run.settings, outcome.round, has_averaged, run.warn)
+        if vector is not None and is_trained and run.recipe and run.recipe.personalize and may_fine_tune(run, outcome):
+            self._personalized, self._outcome_text = self._personalize(vector, outcome.round)
         if vector is not None and is_trained and outcome.exception is None and run.driver.is_idle:
-            self.comparison.score(run.driver.learner, vector, self._personalized)
+            self.comparison.score(run.driver.learner, vector, self._personalized, run.model_file)
 
     def _personalize(self, common: Vector, round: int) -> tuple[Vector | None, str]:
         """Personalize and save the final model, and return it (or None) and a sentence for the user."""
         config, learner, files = self.run.config, self.run.driver.learner, self.run.config.output.files
-        if not isinstance(learner, TorchLearner) or (vector := personalize(learner, common, round)) is None:
+        metadata, own_weights = config.model_metadata(round), self.comparison.own_weights
+        vector = personalize(learner, common, round) if isinstance(learner, TorchLearner) else None
+        finding = "Personalizing lowered the validation loss."
+        if vector is None and own_weights and not metadata.decision_weights:
+            vector, finding = common, "A class is rare here, but the common model has no threshold for it."
+        if vector is None or learner is None:
             return None, "Not personalized: no gain was found on validation samples. Use the common model."
         place = "Result.personalized"
         if files is not None:
-            files.save_round_model(PERSONALIZED_DIR, vector, learner.layout, config.model_metadata(round))
+            metadata = structs.replace(metadata, decision_weights=own_weights)
+            files.save_round_model(PERSONALIZED_DIR, vector, learner.layout, metadata)
             if files.personalized_path.is_file():  # otherwise the failure has been reported
                 record_model_source(self.run, files.personalized_path)
                 place = str(files.personalized_path)
-        return vector, f"Personalizing lowered the validation loss. For data like this peer's, use {place}"
+        return vector, f"{finding} For data like this peer's, use {place}"
 
     def on_result(self, result: Result) -> Result:
         learner, module = self.run.driver.learner, None

@@ -8,11 +8,10 @@ from msgspec.structs import replace
 
 from p2pfl.data.scales import scale_from_range, units_may_differ
 from p2pfl.data.schema.agreement import unify_columns
-from p2pfl.data.schema.spelling import unify_spellings
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.printable import MAX_LISTED, format_names, pluralize
-from p2pfl.specs.matching import find_name
+from p2pfl.specs.matching import find_name, unify_spellings
 
 if TYPE_CHECKING:
     from p2pfl.grid.catalog.cards import DatasetCard

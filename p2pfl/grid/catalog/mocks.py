@@ -201,12 +201,11 @@ def _numeric_inputs(width: int, table: "TablePreprocessing | None") -> tuple[lis
         return list(range(width)), torch.zeros(width), torch.ones(width)
     from p2pfl.data.tables.encoding.preprocessing import NumericColumn
 
-    indices, moments, offset = [], [], 0
-    for column in table.columns:
+    indices, moments = [], []
+    for column, offset in table.offsets():
         if isinstance(column, NumericColumn):
             indices.append(offset)
             moments.append((column.mean, column.std))
-        offset += 1 if isinstance(column, NumericColumn) else len(column.categories)
     mean_and_std = torch.tensor(moments).reshape(-1, 2)
     return indices, mean_and_std[:, 0], mean_and_std[:, 1]
 

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from p2pfl.data.examples import Data, Task
 from p2pfl.data.images.loading import majority_shape
-from p2pfl.data.schema.spelling import respell
 from p2pfl.data.sources.load import image_source
 from p2pfl.data.tables.declarations.column import Column, ColumnDeclaration
 from p2pfl.data.tables.declarations.schema_file import NO_GROUP, TableSchema
@@ -34,8 +33,9 @@ from p2pfl.data.tables.encoding.preprocessing import (
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
 from p2pfl.data.tables.interpreting.times import format_time
-from p2pfl.data.tables.loading import check_target, select_rows, split_rows
+from p2pfl.data.tables.loading import check_target, select_rows
 from p2pfl.data.tables.parsing.decoding import is_table
+from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
@@ -44,7 +44,7 @@ from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.size_limits import parse_image_size
 from p2pfl.specs import did_you_mean_suffix, is_function_reference
-from p2pfl.specs.matching import find_name
+from p2pfl.specs.matching import find_name, respell
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:

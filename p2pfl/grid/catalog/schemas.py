@@ -6,7 +6,7 @@ The only information derived from the data itself is the input shape and the col
 
 import math
 from collections.abc import Iterable
-from typing import Annotated, Literal, TypeAlias, cast
+from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -52,7 +52,7 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @classmethod
     def from_column(cls, column: Column) -> "ColumnSchema":
         """Return the public part of a column's description. A column that is not an input has the kind "text"."""
-        kind = cast("ColumnKind", (column.kind or "number") if column.role == "input" else "text")
+        kind: ColumnKind = (column.kind or "number") if column.role == "input" else "text"
         return cls(name=column.name, kind=kind, low=column.low, high=column.high, values=column.categories or ())
 
     @classmethod

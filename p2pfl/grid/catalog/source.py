@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import msgspec
 
-from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.declarations.column import Range
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.schemas import sort_labels
 from p2pfl.recipe.read_options import ReadOptions, read_options
 from p2pfl.specs import is_file_function_reference, is_function_reference
+from p2pfl.specs.matching import respell
 from p2pfl.types import Missing
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseGate, ReleasePolicy
 from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.budget.source import ReleaseSource
-from p2pfl.data.schema.spelling import respell
 from p2pfl.data.tables.encoding.preprocessing import (
     category_indices,
 )
@@ -48,6 +47,7 @@ from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumR
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.printable import printable
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Values
+from p2pfl.specs.matching import respell
 from p2pfl.trust.identity import Identity
 
 if TYPE_CHECKING:

@@ -14,7 +14,9 @@ from torch import nn
 from torch.onnx.ops import symbolic
 
 from p2pfl.data.images.decoding import prepare_image
+from p2pfl.data.tables.declarations.specification import InputColumn
 from p2pfl.data.tables.encoding import preprocessing
+from p2pfl.data.tables.encoding.features import list_features
 from p2pfl.data.tables.encoding.preprocessing import NumericColumn, TablePreprocessing
 from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.decision import decide
@@ -31,6 +33,7 @@ except ImportError as error:
 
 _TOLERANCE = 1e-5
 _LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize)  # ONNX needs a key for each spelling
+_LOWERCASE = "StringNormalizer"
 _PILLOW_ONE = 1 << 22  # Pillow resizes with fixed-point weights of this precision
 _ADVICE = "To write only the model card, add --card-only. The model still works with p2pfl.load_model."
 
@@ -61,22 +64,38 @@ def _look_up(keys: torch.Tensor, **table: Any) -> torch.Tensor:
 
 def _encode(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Tensor:
     """Encode columns like `encode_inputs`. Numbers are scaled in float64, because float32 cannot hold a timestamp."""
-    cells, features = [], list[tuple[int, float, float]]()  # (column, mean, std), or (column, category, 0) if one-hot
-    for position, (values, column) in enumerate(zip(columns, table.columns, strict=True)):
-        if isinstance(column, NumericColumn):
-            features.append((position, column.mean, column.std))
-        else:
-            features += [(position, index, 0) for index in range(len(column.categories))]
-            names = {spell(name) for name in column.categories for spell in _LETTER_CASES}
-            numbers = pd.to_numeric(pd.Series(column.categories), errors="coerce").dropna().astype(float)
-            names |= {format(number, style) for number in numbers for style in ("", ".15g", ".2f")}
-            keys = sorted({"", *(key for name in names for key in (name, f" {name}", f"{name} ", f" {name} "))})
-            indices = preprocessing.category_indices(pd.Series([key or None for key in keys]), column.categories)
-            values = _look_up(values, keys_strings=keys, values_int64s=indices.tolist()).double()
-        cells.append(values)
-    source, center, std = torch.tensor(features, dtype=torch.float64).T
-    offsets = torch.stack(cells, 1)[:, source.long()] - center
-    return torch.where(std > 0, (offsets / std).where(offsets.isfinite(), 0), (offsets == 0).double()).float()
+    cells: dict[tuple[int, bool], torch.Tensor] = {}
+    positions_by_function: dict[Any, list[int]] = {}
+    features = [*list_features(table)]
+    for position, (function, source, _, _, uses_keys) in enumerate(features):
+        positions_by_function.setdefault(function, []).append(position)
+        if (source, uses_keys) not in cells:
+            cells[source, uses_keys] = _to_numbers(columns[source], table.columns[source], uses_keys)
+    stacked, slots, parts = torch.stack([*cells.values()], 1), {key: slot for slot, key in enumerate(cells)}, []
+    for function, positions in positions_by_function.items():
+        chosen = [features[position] for position in positions]
+        a, b = torch.tensor([(each.a, each.b) for each in chosen], dtype=torch.float64).T
+        parts.append(function(torch, stacked[:, [slots[each.column, each.uses_keys] for each in chosen]], a, b).float())
+    return torch.cat(parts, 1)[:, np.argsort(np.concatenate([*positions_by_function.values()])).tolist()]
+
+
+def _to_numbers(values: torch.Tensor, column: InputColumn, uses_keys: bool) -> torch.Tensor:
+    """Trace the conversion of a raw column to the cells of a `Feature`."""
+    if isinstance(column, NumericColumn):
+        return values
+    if uses_keys:
+        options: dict[str, Any] = {"case_change_action": "LOWER", "locale": "C"}
+        lower = symbolic(f"::{_LOWERCASE}", [values], options, dtype=values.dtype, shape=values.shape)
+        options = {"positive": 0}
+        return symbolic(
+            "com.microsoft::MurmurHash3", [lower], options, dtype=torch.int32, shape=values.shape, version=1
+        ).double()
+    names = {spell(name) for name in column.categories for spell in _LETTER_CASES}
+    numbers = pd.to_numeric(pd.Series(column.categories), errors="coerce").dropna().astype(float)
+    names |= {format(number, style) for number in numbers for style in ("", ".15g", ".2f")}
+    keys = sorted({"", *(key for name in names for key in (name, f" {name}", f"{name} ", f" {name} "))})
+    indices = preprocessing.category_indices(pd.Series([key or None for key in keys]), column.categories)
+    return _look_up(values, keys_strings=keys, values_int64s=indices.tolist()).double()
 
 
 def _resize(pixels: torch.Tensor, height: int, width: int) -> torch.Tensor:
@@ -132,6 +151,9 @@ def _convert(pipeline: _Pipeline, feed: dict[str, Any]) -> bytes:
     for value, name in zip([*graph.inputs, *graph.outputs], [*feed, *outputs], strict=True):
         is_string = feed[name].dtype == object if name in feed else name in outputs[:-1]
         value.name, value.dtype = name, ir.DataType.STRING if is_string else value.dtype
+    for node in graph:
+        if node.op_type == _LOWERCASE:
+            node.outputs[0].dtype = ir.DataType.STRING
     ir.passes.common.NameFixPass()(model)  # a column may have the name of a tensor
     ir.passes.common.ClearMetadataAndDocStringPass()(model)  # the exporter records local paths and source code
     model.metadata_props["classes"] = json.dumps(pipeline.facts.labels)
@@ -147,7 +169,7 @@ def _random_rows(table: TablePreprocessing) -> Iterator[tuple[dict[str, Any], An
         feed = {
             column.name: np.where(random.random(rows) < 0.1, np.nan, random.normal(column.mean, column.std, rows))
             if isinstance(column, NumericColumn)
-            else random.choice(np.array([*column.categories, "", "(unknown)"], dtype=object), rows)
+            else random.choice(np.array([*column.categories, "", "(Unknown)"], dtype=object), rows)
             for column in table.columns
         }
         yield feed, preprocessing.encode_inputs(pd.DataFrame(feed).mask(lambda frame: frame == ""), table)

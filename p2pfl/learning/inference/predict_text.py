@@ -56,7 +56,7 @@ def predict_texts(model: SavedModel, texts: Sequence[str], top: int) -> list[dic
     text_format = decode_text_preprocessing(model.facts.preparation)
     vocabulary = text_format.load_vocabulary()
     if text_format.predicts != NEXT_WORD:
-        rows = [pad_or_truncate(vocabulary.encode(text), text_format.length) for text in texts]
+        rows = [pad_or_truncate(vocabulary.encode(text, text_format.buckets), text_format.length) for text in texts]
         return predict(model, torch.tensor(rows, dtype=torch.float32), top, "classification")
     module = _build_text_model(model, text_format)
     predictions = []

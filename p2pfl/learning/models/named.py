@@ -12,6 +12,7 @@ from torch import nn
 
 from p2pfl.data.examples import Data
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing, is_text_preprocessing
 from p2pfl.data.text.vocabulary import Vocabulary
 from p2pfl.errors import ModelError, UsageError
@@ -26,7 +27,7 @@ from p2pfl.specs import is_function_reference, parse
 
 Builder: TypeAlias = Callable[..., nn.Module]  # (input_shape, outputs) or () -> module
 _DEFAULT_TEXT_MODEL = "gru"
-_TEXT_MODELS = ("gru", "transformer")
+_TEXT_MODELS = ("gru", "transformer", "bag-of-words")
 _DEFAULT_MODELS = ("mlp", "scattering")  # default models of a recipe, without and with differential privacy
 
 
@@ -44,12 +45,14 @@ def build_model(
       features and on the brightness and contrast of each channel.
     - `resnet18` or another pretrained model of timm (unfreeze=0, size, augment=crop): A linear layer on a pretrained
       backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
-    - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables.
+    - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables. The option
+      codes=N says that the last N inputs are hashed codes.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
     - `gru` (hidden=64) and `transformer` (hidden=64, layers=2, heads=4): Text models. They predict the next word if
       `outputs` equals the vocabulary size. The option words=N sets the size of a declared vocabulary.
+    - `bag-of-words` (words): A linear text classifier.
 
     Args:
         spec: The name of a built-in model with its options, a function, or the name of a function. A function is called
@@ -95,7 +98,7 @@ def default_model_for(data: str, spec: str, target: str | None = None) -> str:
 def data_profile(data: Data) -> DataProfile:
     """Return the kind and shape of a dataset, from which `auto` chooses. Any other array counts as a table."""
     if is_text_preprocessing(data.preparation):
-        return DataProfile("text", data.input_shape, data.outputs)
+        return DataProfile("text", data.input_shape, data.outputs, bool(data.preparation.get("buckets")))
     if data.preparation.get("kind") == NEXT_WORD:
         return DataProfile("chats", data.input_shape, data.outputs)
     return DataProfile("image" if _is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
@@ -127,7 +130,7 @@ def adapt_model_spec(data: Data, spec: str) -> str:
                 f"{name} is a text model, but dataset {data.name} does not contain text. Use mlp or another model for "
                 "numeric inputs."
             )
-        return spec
+        return _with_codes(name, options, data) if data.preparation.get("kind") == "table" else spec
     if spec in _DEFAULT_MODELS:
         name = _DEFAULT_TEXT_MODEL
     elif name not in _TEXT_MODELS:
@@ -135,9 +138,20 @@ def adapt_model_spec(data: Data, spec: str) -> str:
             f"model {name} needs numeric inputs, but dataset {data.name} contains text. Use "
             f"{' or '.join(_TEXT_MODELS)}."
         )
-    vocabulary_size = len(decode_text_preprocessing(data.preparation).load_vocabulary().words)
+    form = decode_text_preprocessing(data.preparation)
+    if name == "bag-of-words" and form.predicts == NEXT_WORD:
+        raise ModelError("model bag-of-words predicts the class of a text, not its next word. Use gru or transformer.")
+    vocabulary_size = len(form.load_vocabulary().words) + form.buckets
     if vocabulary_size != _builtin_vocabulary_size() and "words=" not in options:
         options = f"{options},words={vocabulary_size}".lstrip(",")
+    return f"{name}:{options}" if options else name
+
+
+def _with_codes(name: str, options: str, data: Data) -> str:
+    if (codes := decode_table_preprocessing(data.preparation).code_width) and "codes=" not in options:
+        if name != "tabm":
+            raise ModelError(f"model {name} cannot use hashed codes. Use --model tabm, or remove --auto-encoding.")
+        options = f"{options},codes={codes}".lstrip(",")
     return f"{name}:{options}" if options else name
 
 
@@ -270,7 +284,7 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 
 
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
-    from p2pfl.learning.models.tabm import TabM
+    from p2pfl.learning.models.tabm import TabM, WithCodes
 
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
@@ -278,7 +292,17 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     hidden, layers, members = (parse_model_width(name, options.get(name, size)) for name, size in sizes.items())
     if members.bit_count() != 1:
         raise ModelError(f"members={members} is not a power of two. Use a value such as members=8.")
-    return TabM(shape[0], outputs, hidden, layers, members, _parse_dropout(options))
+    codes = parse_model_width("codes", options["codes"]) if "codes" in options else 0
+    if codes > shape[0]:
+        raise ModelError(f"codes={codes} exceeds the {shape[0]} inputs of a row. Remove the option.")
+    model = TabM(max(1, shape[0] - codes), outputs, hidden, layers, members, _parse_dropout(options))
+    return WithCodes(model, codes, outputs) if codes else model
+
+
+def _build_bag_of_words(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
+    from p2pfl.learning.models.text import BagOfWords
+
+    return BagOfWords(_vocabulary_size(shape, options), outputs)
 
 
 def _build_gru(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
@@ -350,8 +374,9 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "scattering": (_build_scattering, ("hidden", "dropout")),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
-    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout")),
+    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes")),
     "point": (_build_point, ()),
+    "bag-of-words": (_build_bag_of_words, ("words",)),
     "gru": (_build_gru, ("hidden", "words")),
     "transformer": (_build_transformer, ("hidden", "layers", "heads", "words")),
 }

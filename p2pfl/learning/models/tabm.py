@@ -6,6 +6,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from p2pfl.data.tables.declarations.specification import CODE_BUCKETS
+
 _INPUT_BOUND = 12.0  # in standard deviations; it limits the effect of outliers
 # These factors make the linear path learn first, which suits small tables.
 _CLASSIFICATION_GAIN, _REGRESSION_GAIN = 2.0, 10.0
@@ -13,6 +15,7 @@ _FREQUENCY_STD = 6.0  # of the initial frequencies, in radians per standard devi
 _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
 _WAVES_PER_FEATURE = 3
+_CODE_GAIN = 2.0
 
 
 class TabM(nn.Module):
@@ -68,3 +71,22 @@ class TabM(nn.Module):
             coin = functional.dropout(ones, 0.5, self.training) / 2
             shares = torch.cat([shares * coin, shares * (1 - coin)], 1)
         return shares
+
+
+class WithCodes(nn.Module):
+    """A model for a table whose last inputs are hashed codes. Each hash bucket adds a learned effect to the outputs.
+
+    Source: Weinberger et al., "Feature hashing for large scale multitask learning", 2009.
+    """
+
+    def __init__(self, model: nn.Module, codes: int, outputs: int) -> None:
+        super().__init__()
+        self.model, self.codes = model, codes
+        self.effects = nn.Parameter(torch.zeros(CODE_BUCKETS, outputs))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Map rows [batch, columns] to logits or values [batch, outputs]."""
+        others = inputs[:, : -self.codes] if inputs.shape[1] > self.codes else 0 * inputs[:, :1]
+        buckets = inputs[:, -self.codes :].long().clamp(0, CODE_BUCKETS - 1)
+        outputs: torch.Tensor = self.model(others)
+        return outputs.add(functional.embedding(buckets, self.effects).sum(1), alpha=_CODE_GAIN)

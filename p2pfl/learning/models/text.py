@@ -1,4 +1,4 @@
-"""Implements a GRU and a small transformer for next-word prediction and text classification.
+"""Implements a GRU and a small transformer for next-word prediction and text classification, and a bag of words.
 
 The models use only basic operations, so that `torch.func` can train many peers in one batch and compute per-sample
 gradients. The output layer for next-word prediction is tied to the word embeddings, which keeps the models small.
@@ -17,6 +17,8 @@ _EMBEDDING_STD = 0.03  # embeddings are normalized, so smaller ones change more 
 _BIAS_SCALE = 3.0  # multiplies the effective learning rate of the bias by its square
 _OUTPUT_NORM = 16.0  # norm of the vector that is compared with the embeddings
 _SMALL_VOCABULARY_SIZE = 1000  # in smaller vocabularies, words recur more often and their updates would overshoot
+_RAREST_RANK = 1000  # later words, and hashed ones, are weighted equally
+_BAG_BIAS_SCALE = 0.2  # every text has a gradient for the bias, but few have one for a given word
 
 
 class Reader(nn.Module):
@@ -148,3 +150,25 @@ def _log_word_frequencies(vocabulary_size: int) -> torch.Tensor:
         if len(log_frequency) == vocabulary_size
         else (-torch.arange(3.0, vocabulary_size + 3.0).log()).log_softmax(0)
     )
+
+
+class BagOfWords(nn.Module):
+    """A linear classifier on TF-IDF features. The weight of a word comes from typical text, not from any peer's data.
+
+    Source: Wang and Manning, "Baselines and bigrams: simple, good sentiment and topic classification", 2012.
+    """
+
+    bare_parameters = True  # see `learning.dp.dp_sgd`
+
+    def __init__(self, words: int, classes: int) -> None:
+        super().__init__()
+        self.scores = nn.Parameter(torch.zeros(words, classes))
+        self.bias = nn.Parameter(torch.zeros(classes))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Return the logits for token ids of shape [n, length], which may be floats or integers."""
+        token_ids = inputs.long()
+        # By Zipf's law, the inverse document frequency grows with the logarithm of a word's rank.
+        weights = (token_ids.clamp(max=_RAREST_RANK) + 1).log().to(self.bias.dtype)  # 0 for padding
+        weights = functional.normalize(weights, dim=1).unsqueeze(1)
+        return (weights @ functional.embedding(token_ids, self.scores)).squeeze(1) + _BAG_BIAS_SCALE * self.bias

@@ -5,54 +5,53 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
-import torch
 
 from p2pfl.data.examples import JSON, Examples
 from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images.specification import DRAFT, image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
-from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes
+from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes, validation_keys
 from p2pfl.data.schema.merge import merge_schemas
+from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
 from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
 from p2pfl.data.schema.scale_check import fitting_scales
 from p2pfl.data.schema.schema import (
+    AUTO_TRAITS,
     MAX_SCHEMA_BYTES,
+    MIN_ROWS_TO_DISCLOSE,
+    PeerSchema,
     TensorSchema,
-    build_peer_schema,
     column_scales,
     decode_agreed_schema,
+    decode_network_facts,
     encode_schema,
-    numeric_column_names,
-    numeric_column_values,
+    with_names,
     without_scales,
 )
 from p2pfl.data.sources.load import BUNDLED, Data, image_source, is_builtin_data, is_table_source, load_data, part_of
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
-from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.data.validation import split_train_validation
 from p2pfl.errors import DataError, RecipeError
-from p2pfl.learning.decision import compute_decision_weights
-from p2pfl.learning.learner import Loss, Metric
+from p2pfl.learning.decision import class_counts, compute_decision_weights, counts_by_label, uses_decision_weights
+from p2pfl.learning.learner import Loss
 from p2pfl.learning.models.named import adapt_model_spec, build_model, data_profile
-from p2pfl.learning.models.next_word import top3_accuracy
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.learning.step.model_data import with_input_form
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.peer_metrics import attach_metrics
+from p2pfl.learning.training.task_metrics import left_out_note, task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
-from p2pfl.optimization.losses import NamedLoss
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
-from p2pfl.protocol.schema_types import LocalSchema, Scales
-from p2pfl.recipe.auto import DataProfile
+from p2pfl.protocol.schema_types import CLASS_COUNT, LocalSchema, Scales
+from p2pfl.recipe.auto import DataProfile, is_auto, needs_classes
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.specs import is_file_function_reference, is_function_reference, strip_function_directory
@@ -95,6 +94,8 @@ class LearnerBuilder:
     _encoding: Mapping[str, JSON] | None = field(default=None, init=False)  # the initial model's preprocessing
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
     _is_resumed: bool = field(default=False, init=False)  # a checkpoint has fixed the schema
+    _request: NetworkRecipe | None = field(default=None, init=False)  # the recipe before `auto` is resolved
+    _is_network_auto: bool = field(default=False, init=False)  # see `NetworkFacts`
 
     @property
     def name(self) -> str:
@@ -109,6 +110,31 @@ class LearnerBuilder:
     def legacy(self) -> bool:
         """Whether the run continues the work of an earlier release, and therefore loads its data as that did."""
         return self.earlier is not None and self.earlier.metadata.is_legacy
+
+    @property
+    def _asks_for_auto(self) -> bool:
+        """Whether the recipe, the user or the model that the run continues from calls for the encoding of `auto`."""
+        model = self.own_model if self._request is None else self._request.model
+        saved = {} if self.earlier is None else self.earlier.metadata.preparation
+        is_saved = saved.get("buckets") or any(column.keys() & AUTO_TRAITS for column in saved.get("columns", ()))
+        return bool(is_auto(model) or self.options.get("auto_encoding") or is_saved)
+
+    @property
+    def read_options(self) -> ReadOptions:
+        """The options for reading the data, including those that `auto` implies."""
+        is_automatic = (self._asks_for_auto or self._is_network_auto) and not self._is_private
+        return self.options | ReadOptions(auto_encoding=True) if is_automatic else self.options
+
+    def follow(self, request: NetworkRecipe, agreed_schema: bytes = b"") -> None:
+        """Set the recipe that the members request and the schema that they have, which decide how the data is read."""
+        before = self.read_options
+        self._request, self._is_network_auto = request, decode_network_facts(agreed_schema).is_auto
+        if (
+            before != self.read_options
+            and self._full_dataset
+            and self._full_dataset.preparation.get("kind") in ("table", "text")
+        ):
+            self._full_dataset = None
 
     def continue_from(self, earlier: EarlierModel | None) -> None:
         """Set the checkpoint or initial model that determines how the data is loaded."""
@@ -138,7 +164,7 @@ class LearnerBuilder:
     def _load_dataset(self, name: str, encoding: Mapping[str, JSON] | None = None) -> Data:
         return load_data(
             name,
-            **self.options,
+            **self.read_options,
             encoding=encoding,
             one_class=not self.is_demo_data and is_table_source(name, self.options),
             root=self.root,
@@ -158,6 +184,10 @@ class LearnerBuilder:
         if self._has_fixed_shape and shape not in ((), full_dataset.input_shape):
             # Resizing twice would lose detail.
             full_dataset = self._load_dataset(self.name, {**full_dataset.preparation, **image_preprocessing(shape)})
+        if recipe.alpha and full_dataset.train.rows is not None:  # a label skew needs classes
+            from p2pfl.data.tables.encoding.samples import with_task
+
+            full_dataset = with_task(full_dataset, "classification")
         self.notes = ()
         if not is_builtin_data(full_dataset):
             from p2pfl.data.sources.seen_rows import record_split
@@ -276,35 +306,41 @@ class LearnerBuilder:
         is_table = full_dataset.preparation.get("kind") == "table"
         is_fixed = decided or (is_declared and is_table)
 
-        @lru_cache(maxsize=4)  # called again on every event in the lobby
-        def encode_local_schema(columns: tuple[str, ...], summed: Scales = ()) -> bytes:
-            schema = build_peer_schema(
-                full_dataset,
-                columns,
-                kept={} if is_fixed else fitting_scales(full_dataset, self.kept),
-                summed=dict(summed),
-                decided=is_fixed,
-                dealt=self.part is not None,
-                public=is_private,
-            )
-            public_classes = {*schema.classes, *classes}  # declared classes are public, even if they are rare locally
-            return encode_schema(
-                msgspec.structs.replace(
-                    schema, classes=tuple(label for label in full_dataset.labels if label in public_classes)
-                )
+        request = self._request or NetworkRecipe()
+        has_counts = sum(class_counts(full_dataset.train)) >= MIN_ROWS_TO_DISCLOSE and self.part is None
+        counts = decode_network_facts(agreed_schema).class_counts if decided else ()
+        known = {
+            CLASS_COUNT + label: (float(count), 1.0) for label, count in zip(full_dataset.labels, counts, strict=False)
+        }
+        has_words = full_dataset.preparation.get("kind") == "text"
+        wishes = {
+            "is_auto": self._asks_for_auto and not (has_words and privacy),  # `auto` keeps a GRU under privacy noise
+            "sums_classes": has_counts and uses_decision_weights(request),
+        }
+
+        def describe(columns: tuple[str, ...]) -> PeerSchema:
+            kept = {} if is_fixed else fitting_scales(full_dataset, self.kept)
+            flags = {"decided": is_fixed, "dealt": self.part is not None, "public": is_private}
+            schema = build_peer_schema(full_dataset, columns, kept=kept, **flags)
+            # Declared classes are public, even if they are rare locally.
+            labels = [label for label in full_dataset.labels if label in {*schema.classes, *classes}]
+            open_task = None if needs_classes(msgspec.structs.asdict(request)) else schema.open_task
+            return msgspec.structs.replace(
+                schema, classes=tuple(labels) or schema.classes, open_task=open_task, **wishes
             )
 
+        # Only a table's schema depends on the columns. For other data, do not keep the dataset alive.
+        fixed = describe(())
+        encode_local_schema = _schema_encoder(describe if is_table else lambda columns: fixed, known)
         negotiate = partial(merge_schemas, classes=tuple(classes))
-        agreement = negotiate((("this peer", encode_local_schema(tuple(numeric_column_names(full_dataset)))),))
+        agreement = negotiate((("this peer", encode_local_schema(tuple(local_scales(full_dataset)), ())),))
         if agreement.refused:
             raise DataError(f"this peer{agreement.refused[0]}")
         local_schema = agreement.common
-        encoded = encode_local_schema(())
-        fits_size_limit = max(len(local_schema), len(encoded)) <= MAX_SCHEMA_BYTES
+        fits_size_limit = max(len(local_schema), len(encode_schema(fixed))) <= MAX_SCHEMA_BYTES
         self.local_schema = (
             LocalSchema(
-                # Only a table's schema depends on the arguments. For other data, do not keep the dataset alive.
-                encode_local_schema if is_table else lambda columns, summed: encoded,
+                encode_local_schema,
                 negotiate,
                 local_schema,
                 encode_schema(without_scales(decode_agreed_schema(local_schema))),
@@ -322,7 +358,7 @@ class LearnerBuilder:
 
     def column_values(self, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:
         """Return the numeric values of the given columns for all training rows."""
-        return numeric_column_values(self.read(), columns)
+        return summable_values(self.read(), columns)
 
     def disable_schema(self) -> None:
         """Disable schema conversion, so that the local data is used unchanged regardless of other peers' schemas."""
@@ -333,7 +369,12 @@ class LearnerBuilder:
         if self.local_schema is None:
             return data_profile(self.read())
         common = decode_agreed_schema(self.local_schema.common)
-        return data_profile(convert_to_schema(self._with_public_schema(self.read(), common.labels).data, common).data)
+        profile = data_profile(
+            convert_to_schema(self._with_public_schema(self.read(), common.labels).data, common).data
+        )
+        return replace(
+            profile, is_current=profile.is_current and decode_network_facts(self.local_schema.common).is_auto
+        )
 
     def __call__(self, recipe: NetworkRecipe) -> TorchLearner:
         """Load the data, build the recipe's model, and return a learner for them.
@@ -353,8 +394,11 @@ class LearnerBuilder:
         self.notes += (data.notes if self.reports_file_notes else ()) + public.notes
         if self.local_schema is not None:
             converted = convert_to_schema(data, decode_agreed_schema(self.local_schema.common))
-            data, self.notes = converted.data, self.notes + converted.notes
-            self._suspect_columns, self.schema_notes = converted.suspect_columns, converted.notes
+            is_subset = bool(recipe.class_names) or self._is_private  # the user has chosen the classes
+            data = replace(converted.data, left_out=None) if is_subset else converted.data
+            self._suspect_columns = converted.suspect_columns
+            self.schema_notes = (*converted.notes, *filter(None, [left_out_note(data)]))
+            self.notes += self.schema_notes
             is_declared = self._is_declared and data.preparation.get("kind") == "table"
             if is_declared and self.local_schema.common != self.local_schema.standalone:
                 self.notes += (
@@ -373,7 +417,8 @@ class LearnerBuilder:
                 f"{data.train.reason}. Remove --validation."
             )
         if fraction := validation_fraction(data.train, self.validation, recipe):
-            train, validation_set = split_train_validation(data.train, fraction, recipe.seed_for("data"))
+            keys = validation_keys(data.train, public.data, data)
+            train, validation_set = split_train_validation(data.train, fraction, recipe.seed_for("data"), keys)
             if self.record_rows is not None:
                 train, validation_set = self._keep_sides(train, validation_set, "validation")
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))
@@ -435,10 +480,18 @@ class LearnerBuilder:
         if self.loaded is None or self.recipe is None:
             return ModelMetadata()
         metadata = self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
-        # Partitions share the test set of the whole. Only a run that stops early has decision weights.
-        counted = self.read() if self.part is not None and self.recipe.stops_early else self.loaded
-        weights = compute_decision_weights(counted, metadata.labels, self.recipe)
+        counts = decode_network_facts(self.local_schema.common if self.local_schema else b"").class_counts
+        if self.part is not None and self.recipe.stops_early:  # every member has the samples of all partitions
+            counts = tuple(counts_by_label(self.read(), metadata.labels))
+        weights = compute_decision_weights(counts, metadata.labels, self.recipe)
         return msgspec.structs.replace(metadata, decision_weights=weights, revision=self._revision() or msgspec.UNSET)
+
+    def own_decision_weights(self) -> tuple[float, ...] | msgspec.UnsetType:
+        """Return the decision weights for this peer's own samples, which suit a model that only it uses."""
+        if self.loaded is None or self.recipe is None or self.part is not None:
+            return self.facts().decision_weights
+        labels = self.loaded.labels
+        return compute_decision_weights(counts_by_label(self.loaded, labels), labels, self.recipe)
 
     def label_counts(self) -> dict[str, int]:
         """Return the number of training samples per class name.
@@ -451,6 +504,22 @@ class LearnerBuilder:
             return {"examples": len(self.loaded.train)}
         counts = Counter(self.loaded.train.targets.tolist())
         return {label: counts.get(index, 0) for index, label in enumerate(self.loaded.labels)}
+
+
+def _schema_encoder(
+    describe: Callable[[tuple[str, ...]], PeerSchema], known: Mapping[str, Scale]
+) -> Callable[[tuple[str, ...], Scales], bytes]:
+    """Return `LocalSchema.encode`, which adds the results of secure sums to those `known` from a checkpoint."""
+
+    @lru_cache(maxsize=4)  # called again on every event in the lobby
+    def encode(columns: tuple[str, ...], summed: Scales) -> bytes:
+        schema = describe(columns)
+        names = [*(column.name for column in schema.columns + schema.dates), schema.target]
+        return encode_schema(
+            msgspec.structs.replace(schema, kept={**with_names(dict(summed), names), **known, **schema.kept})
+        )
+
+    return encode
 
 
 def preprocessing_privacy_warning(data: str, privacy: PrivacySettings | None, target: str | None = None) -> str:
@@ -474,30 +543,3 @@ def _dataset_loss(name: str) -> Loss | None:
     from p2pfl.data.sources.quadratic import loss_for_dataset
 
     return loss_for_dataset(name)
-
-
-def task_metrics(data: Data, loss: Loss | None = None) -> dict[str, Metric]:
-    """Return the task-specific metrics of a dataset, which supplement or replace the default accuracy.
-
-    Regression uses the mean absolute error in the original unit of the target. Next-word prediction uses top-3
-    accuracy.
-
-    Args:
-        loss: The custom loss function, if any. With targets of 0 and 1, it suggests that the outputs are logits.
-    """
-    if data.preparation.get("kind") == NEXT_WORD:
-        return {"accuracy": top3_accuracy}
-    targets = data.train.targets
-    if data.task != "regression" or targets.shape[1] != data.outputs:  # such as quadratics with Hessians
-        return {}
-    if loss is not None and not isinstance(loss, NamedLoss) and ((targets == 0) | (targets == 1)).all():
-        return {}
-    scale = data.preparation.get("target_std", 1.0)
-    return {"mae": partial(_mean_absolute_error, factor=float(scale) if isinstance(scale, int | float) else 1.0)}
-
-
-def _mean_absolute_error(outputs: Any, targets: Any, factor: float) -> float | None:
-    """Return the scaled mean absolute error, or None if the model does not predict one value for each target."""
-    if not isinstance(outputs, torch.Tensor) or outputs.numel() != targets.numel():
-        return None
-    return float((outputs - targets.view_as(outputs)).abs().mean()) * factor

@@ -1,9 +1,11 @@
 """Scores several models on one peer's test samples, and turns the scores into a verdict."""
 
+from typing import TYPE_CHECKING
+
 import torch
 
 from p2pfl.data.examples import NO_CLASS, Examples
-from p2pfl.learning.decision import class_counts, decide, describe_decision, positive_class, rare_classes
+from p2pfl.learning.decision import Weights, class_counts, decide, describe_decision, positive_class, rare_classes
 from p2pfl.learning.inference import binary_metrics as binary
 from p2pfl.learning.models.next_word import is_in_top3, next_word_probabilities
 from p2pfl.learning.training.peer_metrics import outputs_and_targets
@@ -12,6 +14,9 @@ from p2pfl.learning.verdict.difference import effective_size, paired_difference,
 from p2pfl.learning.verdict.record import MAE, MAJORITY_NOTE, Difference, Verdict, conclude
 from p2pfl.printable import pluralize, printable
 from p2pfl.storage.models.model_metadata import ModelMetadata
+
+if TYPE_CHECKING:
+    from p2pfl.learning.verdict.linear_model import Predict
 
 _CHUNK = 256  # samples whose outputs are in memory at once, since a language model has thousands per sample
 _MIN_CLASS_ROWS = 5  # with fewer test samples of a class, a metric that weights all classes equally is mostly noise
@@ -23,23 +28,33 @@ class Scoreboard:
     """The results of several models on the same test samples."""
 
     def __init__(self, train: Examples, test: Examples, metadata: ModelMetadata) -> None:
+        """Create an empty board. A test sample may have a class beyond `metadata.labels`, which a model cannot know."""
         self._train, self._test, self._metadata = train, test, metadata
         self._results: dict[str, torch.Tensor] = {}  # see `_reduce`
+        self._weights: dict[str, Weights] = {"trivial": ()}
         self._is_top3 = metadata.preparation.get("kind") == "next word"
         self._is_regression = test.targets.is_floating_point()
         self._labels: list[str] = []
         self.notes: list[str] = []
 
-    def add(self, name: str, learner: TorchLearner) -> bool:
-        """Score the learner's current model, and return whether its outputs are finite and match the targets."""
-        parts, test = [], self._test
+    def add(self, name: str, model: "TorchLearner | Predict", weights: Weights | None = None) -> bool:
+        """Score a model, and return whether its outputs are finite and match the targets.
+
+        Args:
+            weights: The model's decision weights, unless they are those of the board's metadata.
+        """
+        parts, test, classes = [], self._test, len(self._metadata.labels)
         if not (test.targets.numel() and self._train.targets.numel()):
             return False  # the targets of a custom Dataset are only read batch by batch
+        self._weights[name] = self._metadata.decision_weights if weights is None else weights
         for indices in torch.split(torch.arange(len(test)), _CHUNK):
-            outputs, targets = outputs_and_targets(learner, test.subset(indices))["outputs"], test.targets[indices]
-            if not isinstance(outputs, torch.Tensor) or not self._matches(outputs, targets):
+            chunk, targets = test.subset(indices), test.targets[indices]
+            if classes and not self._is_regression and targets.max() >= classes:  # a learner computes its loss too
+                chunk = chunk.with_targets(targets.clamp(max=classes - 1))
+            outputs = outputs_and_targets(model, chunk)["outputs"] if isinstance(model, TorchLearner) else model(chunk)
+            if not isinstance(outputs, torch.Tensor) or not self._matches(outputs, chunk.targets):
                 return False
-            parts.append(self._reduce(outputs, targets))
+            parts.append(self._reduce(outputs, targets, self._weights[name]))
         self._results[name] = torch.cat(parts)
         if "trivial" not in self._results:
             self._add_trivial(outputs)
@@ -57,8 +72,8 @@ class Scoreboard:
     def _add_trivial(self, outputs: torch.Tensor) -> None:
         seen, targets = self._train.targets, self._test.targets
         if self._is_regression:
-            self._results["trivial"] = self._reduce(seen.mean(0).expand_as(targets), targets)
-            self.notes.append("The trivial baseline always predicts the mean of the training rows.")
+            self._results["trivial"] = self._reduce(seen.median(0).values.expand_as(targets), targets)
+            self.notes.append("The trivial baseline predicts the median of the training rows, or their mean for R².")
             return
         self._labels = [printable(str(label)) for label in self._metadata.labels or range(outputs.shape[1])]
         logits = (seen[seen >= 0].bincount(minlength=outputs.shape[1])[: outputs.shape[1]] + 1e-9).log()
@@ -70,7 +85,7 @@ class Scoreboard:
         usual = "the most frequent words" if self._is_top3 else f"{self._labels[logits.argmax()]!r}, the majority class"
         self.notes.append(f"The trivial baseline always predicts {usual} of the training rows.")
 
-    def _reduce(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    def _reduce(self, outputs: torch.Tensor, targets: torch.Tensor, weights: Weights = ()) -> torch.Tensor:
         """Return the errors of a regression, the logits of two classes, or else whether each prediction is correct."""
         if self._is_regression:
             return (outputs.reshape(targets.shape) - targets).double()
@@ -78,12 +93,12 @@ class Scoreboard:
             return is_in_top3(next_word_probabilities(outputs), targets)
         if outputs.shape[1:] == (2,):
             return outputs
-        return decide(outputs.softmax(1), self._metadata.decision_weights) == targets
+        return decide(outputs.double().softmax(1), weights) == targets
 
     def verdict(self) -> Verdict:
         """Compare the first model that was added with the others."""
         test, first = self._test, next(iter(self._results))
-        test_counts = [count for count in class_counts(test) if count]
+        test_counts = [count for count in class_counts(test)[: 2 if len(self._labels) == 2 else None] if count]
         is_binary = len(self._labels) == 2 and test.targets.ndim == 1
         positive, reason = positive_class(self._labels) if is_binary else (0, "")
         is_balanced = bool(rare_classes(test_counts) or self._metadata.decision_weights) and len(test_counts) > 1
@@ -97,6 +112,8 @@ class Scoreboard:
         groups = sample_groups(test, self._metadata.preparation)
         units = groups if self._is_regression else groups[(test.targets != NO_CLASS).nonzero()[:, 0]]
         strata = test.targets if is_balanced else torch.zeros_like(units)
+        if metric == "AUC":
+            units, strata = units[test.targets < 2], strata[test.targets < 2]
 
         def versus(name: str) -> Difference:
             changes, error = scored[first][0] - scored[name][0], scores[name].get(MAE)
@@ -110,6 +127,8 @@ class Scoreboard:
             notes.append("The ideal Brier score is 0, and the ideal ratio of observed to expected cases (O/E) is 1.")
         if self._is_regression and effective_size(groups) < _MIN_ERROR_UNITS:
             notes.append("A test set this small can miss rare, very large errors. The interval is then too narrow.")
+        if self._is_regression and float(scores[first]["R²"] or 0) > 0 and versus("trivial").value > 0:
+            notes.append("The model predicts means, which suit totals. To lower the absolute error, add --loss mae.")
         if scores[first].get("accuracy", 1) == scores["trivial"].get("accuracy"):
             notes.append(MAJORITY_NOTE)
         return conclude(
@@ -134,18 +153,19 @@ class Scoreboard:
         if self._is_regression:
             errors = result.abs().mean(1) * float(self._metadata.preparation.get("target_std", 1.0))
             variance = float(targets.var(0, correction=0).mean())
+            result = self._train.targets.mean(0) - targets if name == "trivial" else result
             r2 = 1 - float(result.square().mean()) / variance if variance else None
             return errors, {MAE: float(errors.mean()), "R²": r2}
-        is_correct = result
+        is_correct, weights = result, self._weights[name]
         if result.is_floating_point():
-            weights = () if name == "trivial" else self._metadata.decision_weights
-            is_correct = decide(result.softmax(1), weights) == targets
-            found = binary.compute_binary_metrics(result, targets, positive, weights)
+            is_correct = decide(result.double().softmax(1), weights) == targets
+            logits, known = result[targets < 2], targets[targets < 2]  # a further class has no place in these metrics
+            found = binary.compute_binary_metrics(logits, known, positive, weights)
             auc = found.auc if has_auc else None
             others = {"AUC": auc, "sensitivity": found.sensitivity, "specificity": found.specificity}
-            others["Brier score"], others["O/E ratio"] = binary.calibration(result, targets, positive)
+            others["Brier score"], others["O/E ratio"] = binary.calibration(logits, known, positive)
         hits = is_correct[targets != NO_CLASS].double()
         others = {"top-3 accuracy" if self._is_top3 else "accuracy": float(hits.mean()), **others}
         if metric == "balanced accuracy":
             others[metric] = float((targets.bincount(hits) / targets.bincount()).nanmean())
-        return binary.placements(result, targets) if metric == "AUC" else hits, {metric: others[metric], **others}
+        return binary.placements(logits, known) if metric == "AUC" else hits, {metric: others[metric], **others}

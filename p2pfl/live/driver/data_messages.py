@@ -7,7 +7,13 @@ from typing import NamedTuple
 
 from p2pfl.budget.gate import ReleaseGate
 from p2pfl.budget.log import ReleaseKind
-from p2pfl.data.schema.schema import PeerSchema, column_scales, decode_agreed_schema, decode_peer_schema
+from p2pfl.data.schema.schema import (
+    PeerSchema,
+    column_scales,
+    decode_agreed_schema,
+    decode_network_facts,
+    decode_peer_schema,
+)
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
 from p2pfl.errors import P2pflError, ProtocolError
 from p2pfl.printable import format_names
@@ -25,7 +31,7 @@ from p2pfl.protocol.messages import (
     RunDescriptor,
     Start,
 )
-from p2pfl.protocol.schema_types import MaskScales
+from p2pfl.protocol.schema_types import CLASS_COUNT, MaskScales
 from p2pfl.protocol.starting.lobby_gossip import decode_lobby_notice
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA
 from p2pfl.types import PeerId
@@ -124,6 +130,8 @@ class DataMessageLogger:
                 contents = _local_schema_contents(schema, bool(fingerprint), self._resumed)
                 if share and self.scale_request is not None:
                     columns = format_names(self.scale_request.columns, _MAX_COLUMN_NAMES, overflow_label="more columns")
+                    is_counts = self.scale_request.columns[0].startswith(CLASS_COUNT)
+                    columns = "the size of each class" if is_counts else columns
                     return (*contents, _Content("scales", columns, len(self.scale_request.secure_sum.senders)))
                 return contents
             case Goodbye(refusal=refusal) if refusal:
@@ -149,6 +157,10 @@ def _local_schema_contents(encoded: bytes, has_fingerprint: bool, resumed: bool)
     parts = {
         "column names": local_schema.columns,
         "categories": any(column.categories for column in local_schema.columns),
+        "guessed column types": local_schema.dates
+        or local_schema.open_task
+        or any(c.traits for c in local_schema.columns),
+        "that the table is small": local_schema.is_small,
         "declared column scales": is_declared and local_schema.scales,
         "declared units": local_schema.units,
         "class names": local_schema.classes,
@@ -174,8 +186,9 @@ def _agreed_schema_contents(encoded: bytes) -> tuple[_Content, ...]:
     if encoded in (b"", UNSPECIFIED_SCHEMA):
         return ()
     try:
-        common = decode_agreed_schema(encoded)
+        common, has_counts = decode_agreed_schema(encoded), bool(decode_network_facts(encoded).class_counts)
     except ProtocolError:  # a malformed schema came from another peer, so it reveals no local data
         return ()
     has_scales = isinstance(common, TablePreprocessing) and column_scales(common)
-    return (_Content("schema", "the agreed schema with its column scales" if has_scales else "the agreed schema"),)
+    statistics = " and ".join(["column scales"] * bool(has_scales) + ["class sizes"] * has_counts)
+    return (_Content("schema", f"the agreed schema{statistics and ' with its '}{statistics}"),)

@@ -382,6 +382,8 @@ class LearnerSetup:
 
     def _select_schema(self, model: "HasSchema", agreed_schema: bytes, recipe: NetworkRecipe) -> None:
         """Set the schema for building the model: the network's schema if there is one, or else the checkpoint's."""
+        if isinstance(model, LearnerBuilder):
+            model.follow(recipe, agreed_schema or (self.resumed[0].meaning.encode() if self.resumed else b""))
         if self.resumed is None:
             saved = model.initial_schema(recipe) if isinstance(model, LearnerBuilder) else b""
             model.apply_schema(agreed_schema or saved, recipe.class_names, decided=bool(saved), privacy=recipe.privacy)

@@ -35,6 +35,9 @@ def masked_column_sums(
         network: The network name under which this machine records the groups it has answered. With None, nothing is
             recorded.
     """
+    column_values = {
+        name: values if me in effect.groups[name] else values[:0] for name, values in column_values.items()
+    }
     if any(0 < len(values) < MIN_ROWS_TO_DISCLOSE for values in column_values.values()):
         return empty_contribution(effect)
     try:

@@ -234,6 +234,8 @@ class _Column(msgspec.Struct):
     mean: float = 0.0
     std: float = 1.0
     categories: tuple[str, ...] = ()
+    is_date: bool = False
+    is_code: bool = False
 
 
 class _Table(msgspec.Struct):
@@ -322,6 +324,8 @@ def _describe_field(column: _Column, has_declared_range: bool) -> dict[str, Any]
     If `has_declared_range` is true, the column's mean and standard deviation were derived from a declared range, not
     from the data.
     """
+    if column.is_date or column.is_code:
+        return {"name": column.name, "text": "a date such as 2024-01-31" if column.is_date else "a code"}
     if column.kind == "category":
         return {"name": column.name, "values": tuple(value for value in column.categories if value != _MISSING)}
     if has_declared_range:

@@ -88,14 +88,5 @@ def _load_test_set(data: str, peer: str) -> tuple[Examples, str]:
 
 def _decode_row(inputs: Sequence[float], table: preprocessing.TablePreprocessing) -> dict[str, str]:
     """Convert a preprocessed row back to its cell values. Missing numbers keep their imputed value, the mean."""
-    row, offset = {}, 0
-    for column in table.columns:
-        if isinstance(column, preprocessing.NumericColumn):
-            row[column.name] = f"{round(inputs[offset] * column.std + column.mean, 3) + 0.0:g}"
-            offset += 1
-            continue
-        one_hot = inputs[offset : offset + len(column.categories)]
-        value = column.categories[one_hot.index(1.0)] if 1.0 in one_hot else ""
-        row[column.name] = "" if value == preprocessing.MISSING else value
-        offset += len(column.categories)
-    return row
+    cells = preprocessing.decode_inputs(np.array([inputs]), table).iloc[0].replace(preprocessing.MISSING, "")
+    return {str(name): cell if isinstance(cell, str) else f"{round(cell, 3) + 0.0:g}" for name, cell in cells.items()}

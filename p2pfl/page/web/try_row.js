@@ -50,8 +50,8 @@ function Field({ id, field, value, problem, deviation = 0, set }) {
   return html`
     <div class="field">
       <label for=${id}>${field.name}${field.unit && html` <span class="soft">(${field.unit})</span>`}</label>
-      ${"std" in field
-        ? html`<input ...${shared} type="text" inputmode="decimal" autocomplete="off"
+      ${"std" in field || "text" in field
+        ? html`<input ...${shared} type="text" inputmode=${"text" in field ? "text" : "decimal"} autocomplete="off"
             onInput=${(event) => set(event.target.value)} />`
         : html`<select ...${shared} onChange=${(event) => set(event.target.value)}>
             <option value="">unknown</option>
@@ -73,11 +73,11 @@ const defaultRow = (spec) => Object.fromEntries(spec.fields.map((field) => [fiel
 function defaultValue(field) {
   if ("std" in field) return roundToStd(field.mean, field.std);
   if ("yes" in field) return field.yes > 0.5 ? "1" : "0";
-  return field.values[0] ?? "";
+  return field.values?.[0] ?? "";
 }
 
 function rangeHint(field) {
-  if (!("std" in field)) return "";
+  if (!("std" in field)) return field.text ?? "";
   if ("low" in field) return `from ${formatNumber(field.low)} to ${formatNumber(field.high)}`;
   const { mean, std } = field;
   return `typically ${roundToStd(mean - std, std)} to ${roundToStd(mean + std, std)}`;

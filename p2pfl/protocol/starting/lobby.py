@@ -179,6 +179,8 @@ class Lobby:
         """Request a model if the settings have changed, or if the wait for a missing setting is over."""
         if settings != self.target_settings:
             self._discard_data_statistics(settings)
+            if settings.get("model") != (self.target_settings or {}).get("model"):
+                self._common_schema = b""  # only some models can use the encoding of `auto`
             self.target_settings, self.prepared = settings, None
             self._summed_columns, self._shares_frozen_parameters = (), has_legacy_peer
             return self._build_request(settings)

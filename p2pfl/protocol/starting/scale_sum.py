@@ -20,7 +20,7 @@ from math import sqrt
 from p2pfl.privacy.aggregation.masks import SecureSumSender, SecureSumSpec
 from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery, ExactColumnTotals
 from p2pfl.protocol.messages import MemberRecord, ModelReady
-from p2pfl.protocol.schema_types import MaskScales, Scales, ScalesMasked
+from p2pfl.protocol.schema_types import CLASS_COUNT, MaskScales, Scales, ScalesMasked
 from p2pfl.types import PeerId
 
 ALL_MEMBERS = PeerId("everybody")  # placeholder receiver, because all members learn the sum
@@ -98,11 +98,13 @@ class ScaleSum:
         except ValueError:
             return False  # a peer sent an invalid contribution
         self.scales = tuple(
-            {**dict(self.scales), **{name: _mean_and_std(total) for name, total in totals.items()}}.items()
+            {**dict(self.scales), **{name: _mean_and_std(name, total) for name, total in totals.items()}}.items()
         )
         return True
 
 
-def _mean_and_std(total: ExactColumnTotals) -> tuple[float, float]:
+def _mean_and_std(name: str, total: ExactColumnTotals) -> tuple[float, float]:
+    if name.startswith(CLASS_COUNT):
+        return float(total.sum), 1.0
     mean, std = float(total.mean), sqrt(total.variance)
     return mean, std if std > _MIN_RELATIVE_STD * abs(mean) else 1.0

@@ -8,6 +8,7 @@ from p2pfl.recipe.settings.info import (
     ATTACK,
     DATA,
     DATASET_COMMANDS,
+    LIVE_COMMANDS,
     MAX_COUNT,
     NETWORK,
     READING_COMMANDS,
@@ -105,6 +106,17 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     ] = ""
     if_present: Annotated[
         bool, _reading("Skip options such as --ignore and --group if the table lacks their column.", shown=())
+    ] = False
+    auto_encoding: Annotated[
+        bool,
+        SettingInfo(
+            "Encode a table or texts as --model auto does: with dates, hashed codes and words, and inputs that mark "
+            "empty cells. A recipe that auto has resolved needs this to repeat its run.",
+            DATA,
+            LIVE_COMMANDS,
+            reads=True,
+            since="0.2.1",
+        ),
     ] = False
     image_size: Annotated[
         str,

@@ -20,7 +20,7 @@ from p2pfl.learning.learner import (
     supports_accuracy,
 )
 from p2pfl.learning.step_correction import stack_step_corrections
-from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors

@@ -16,7 +16,7 @@ from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Metric
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.training.custom_metrics import SINGLE_PEER_KINDS, ArgumentProviders, CustomMetric, copy_for_metrics
-from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import without_period
 from p2pfl.runtime.worker_pool import single_threaded

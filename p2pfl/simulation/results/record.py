@@ -15,7 +15,7 @@ from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.events import Finished, RunEvent, Started, Warned
 from p2pfl.graphs import named
 from p2pfl.learning.decision import class_counts, rare_classes
-from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.recipe.saved_rounds import BestRound, Row
 from p2pfl.recipe.topology_writing import topology_to_toml
 from p2pfl.simulation.results.csv_rows import (

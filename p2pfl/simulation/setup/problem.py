@@ -19,13 +19,13 @@ from p2pfl.graphs.sample_weighting import fedavg_csr, fedavg_weights, sample_wei
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.spectra import second_eigenvalue_modulus
 from p2pfl.graphs.topology import Topology
-from p2pfl.learning.decision import compute_decision_weights
+from p2pfl.learning.decision import compute_decision_weights, counts_by_label
 from p2pfl.learning.learner import Loss, ScheduleFactory
 from p2pfl.learning.modules import cast_module
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.training_batches import batches_per_epoch
 from p2pfl.learning.training.custom_metrics import CustomMetric
-from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.storage.models.model_files import save_model
@@ -93,7 +93,7 @@ class Problem:
         """
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
         split = "legacy" if self.legacy else "current"
-        weights = compute_decision_weights(self.data, metadata.labels, self.recipe)
+        weights = compute_decision_weights(counts_by_label(self.data, metadata.labels), metadata.labels, self.recipe)
         metadata = msgspec.structs.replace(
             metadata, peer=peer, split=split, decision_weights=weights, revision=self.revision or msgspec.UNSET
         )

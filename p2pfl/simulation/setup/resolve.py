@@ -40,7 +40,7 @@ from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.old_names import lazy_getattr
 from p2pfl.optimization.losses import named_loss
 from p2pfl.printable import pluralize
-from p2pfl.recipe.auto import is_auto
+from p2pfl.recipe.auto import implies_encoding, is_auto, needs_classes
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
@@ -173,7 +173,9 @@ def _complete_from_data(recipe: Recipe, data: Data, *, has_model: bool) -> tuple
     """Choose the settings that depend on the data, and fit a stream or DataLoader to the resulting batch size."""
     if is_auto(recipe.model):
         profile = None if has_model else data_profile(data)
-        recipe = build_run_recipe(resolve_auto(recipe_to_settings(recipe), profile, recipe.peers))
+        settings = resolve_auto(recipe_to_settings(recipe), profile, recipe.peers)
+        is_encoded = bool(data.train.origin) and data.preparation.get("kind") in ("table", "text")
+        recipe = build_run_recipe({**settings, "auto_encoding": is_encoded and not recipe.privacy})
     recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))
     if loader_note := batch_size_note(data.train, recipe.batch_size):
@@ -299,8 +301,13 @@ def _resolve_data(
 
 def data_in(recipe: Recipe, *, legacy: bool = False) -> Data:
     """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded."""
-    options = read_options(msgspec.structs.asdict(recipe))
+    settings = msgspec.structs.asdict(recipe)
+    options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
     data = load_data(recipe.data, **options, fold=fold_of(recipe), legacy=legacy)
+    if data.train.rows is not None and needs_classes(settings):
+        from p2pfl.data.tables.encoding.samples import with_task
+
+        data = with_task(data, "classification")
     groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
     if find_name(parse(recipe.split).options.get("name", ""), groups) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.

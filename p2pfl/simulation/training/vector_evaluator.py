@@ -8,7 +8,7 @@ import torch
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.step.evaluation import Evaluator
 from p2pfl.learning.step.flat_module import FlatModule
-from p2pfl.learning.training.learner_builder import task_metrics
+from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import load_constants
 

@@ -143,6 +143,7 @@ class RunFolderSink:
         self.bytes_received = 0
         self.control_bytes_sent = 0
         self.settings: dict[str, Any] = {}
+        self.is_auto_encoded: Callable[[], bool] = bool  # a local setting, which the recipe needs to repeat the run
 
     def open(self) -> None:
         """Create the run folder and open its files.
@@ -225,7 +226,8 @@ class RunFolderSink:
             case Started():
                 recipe = build_network_recipe(event.settings)
                 self._flush_round = recipe.rounds - 1 if recipe.overlap else None
-                self._writer.replace(RECIPE_FILE, format_recipe_file(recipe))
+                local = b"auto_encoding = true\n" * self.is_auto_encoded()
+                self._writer.replace(RECIPE_FILE, format_recipe_file(recipe) + local)
             case RoundFinished():
                 self._write_metrics_row(event)
             case ShareReceived(peer=peer, other=other):

@@ -75,12 +75,14 @@ _MODEL_OPTIONS = {
     "words": "Size of the vocabulary. It is set automatically if the dataset has a custom vocabulary.",
     "layers": "Number of transformer layers, or of hidden layers for `tabm`.",
     "members": "Number of members of the ensemble, a power of two. More members make evaluation slower.",
+    "codes": "Number of inputs, at the end of a row, that are hashed codes. It is set automatically.",
     "heads": "Number of attention heads. `hidden` must be a multiple of this number.",
 }
 _MODEL_SOURCES = {
     "scattering": scattering,
     "tabm": tabm.TabM,
     "log-bilinear": next_word.LogBilinear,
+    "bag-of-words": text.BagOfWords,
     "gru": text.GRU,
     "transformer": text.Transformer,
 }

@@ -5,7 +5,8 @@ must not import the table readers.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import TypeAlias
 
 import msgspec
 
@@ -14,17 +15,32 @@ from p2pfl.errors import DataError
 from p2pfl.types import JSON, Task
 
 MISSING = "missing"  # the category for empty cells, and for all rows of a file that lacks the column
+CODE_BUCKETS = 1 << 15
+HASHES_PER_CODE = 2  # two codes rarely share both of their buckets
 
 
-class NumericColumn(msgspec.Struct, frozen=True, tag_field="kind", tag="number"):
-    """A numeric column that is standardized as (x - mean) / std. Missing values, if allowed, become 0."""
+class NumericColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag="number"):
+    """A numeric column that is standardized as (x - mean) / std. Missing values, if allowed, become 0.
+
+    Attributes:
+        is_date: Whether the values are days since 1970. Four further inputs hold the time of the year and of the week.
+        marks_gaps: Whether a further input is 1 for an empty cell.
+        is_code: Whether each value is also a category of its own. See `TablePreprocessing.code_width`.
+    """
 
     name: str
     mean: float
     std: float  # positive; 1 for a constant column
+    is_date: bool = False
+    marks_gaps: bool = False
+    is_code: bool = False
+
+    @property
+    def width(self) -> int:
+        return 1 + 4 * self.is_date + self.marks_gaps
 
 
-class CategoricalColumn(msgspec.Struct, frozen=True, tag_field="kind", tag="category"):
+class CategoricalColumn(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag="category"):
     """A categorical column that is one-hot encoded. Unknown values are encoded as all zeros.
 
     Empty cells belong to the category `MISSING`, if the column has that category.
@@ -32,6 +48,14 @@ class CategoricalColumn(msgspec.Struct, frozen=True, tag_field="kind", tag="cate
 
     name: str
     categories: tuple[str, ...]
+    is_code: bool = False  # whether the values, including those that are not listed, are also hashed
+
+    @property
+    def width(self) -> int:
+        return len(self.categories)
+
+
+InputColumn: TypeAlias = NumericColumn | CategoricalColumn
 
 
 class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="table"):
@@ -41,7 +65,7 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     learning rate does not depend on its unit. A prediction p corresponds to the value p * target_std + target_mean.
     """
 
-    columns: tuple[NumericColumn | CategoricalColumn, ...]
+    columns: tuple[InputColumn, ...]
     target: str
     task: Task
     labels: tuple[str, ...] = ()
@@ -50,10 +74,20 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     units: tuple[tuple[str, str], ...] | msgspec.UnsetType = msgspec.UNSET  # (column, unit) that the members declared
 
     @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the input columns and of the target."""
+        return (*(column.name for column in self.columns), self.target)
+
+    @property
     def numeric_columns(self) -> tuple[str, ...]:
         """The names of the columns that must be numeric, including a regression target."""
-        inputs = (column.name for column in self.columns if isinstance(column, NumericColumn))
+        inputs = (column.name for column in self.columns if isinstance(column, NumericColumn) and not column.is_date)
         return (*inputs, *([self.target] if self.task == "regression" else []))
+
+    @property
+    def date_columns(self) -> tuple[str, ...]:
+        """The names of the columns that must contain dates."""
+        return tuple(column.name for column in self.columns if isinstance(column, NumericColumn) and column.is_date)
 
     @property
     def literal_na_columns(self) -> tuple[str, ...]:
@@ -65,7 +99,10 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     def text_columns(self) -> tuple[str, ...]:
         """The names of the columns that must not be parsed as numbers, such as one with "250.0" and "250.00"."""
         values = {column.name: column.categories for column in self.columns if isinstance(column, CategoricalColumn)}
-        names = [*self.literal_na_columns]
+        names = [
+            *self.literal_na_columns,
+            *(each.name for each in self.columns if each.is_code and each.name in values),
+        ]
         for name, texts in {**values, self.target: self.labels}.items():
             numbers = {try_parse_float(text) for text in texts if text != MISSING}
             are_distinct_numbers = None not in numbers and len(numbers) == len({*texts} - {MISSING})
@@ -76,7 +113,19 @@ class TablePreprocessing(msgspec.Struct, frozen=True, tag_field="kind", tag="tab
     @property
     def width(self) -> int:
         """The number of input features per row after encoding."""
-        return sum(1 if isinstance(column, NumericColumn) else len(column.categories) for column in self.columns)
+        return sum(column.width for column in self.columns) + self.code_width
+
+    @property
+    def code_width(self) -> int:
+        """The number of inputs, at the end of a row, that are the indices of hash buckets below `CODE_BUCKETS`."""
+        return HASHES_PER_CODE * sum(column.is_code for column in self.columns)
+
+    def offsets(self) -> Iterator[tuple[InputColumn, int]]:
+        """Yield each column with the position of its first input."""
+        offset = 0
+        for column in self.columns:
+            yield column, offset
+            offset += column.width
 
 
 def try_parse_float(name: str) -> float | None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.data.tables.encoding import preprocessing
+from p2pfl.data.tables.interpreting.times import parse_days
 from p2pfl.data.tables.parsing.numbers import detect_number_format, normalize_numbers
 from p2pfl.errors import DataError
 from p2pfl.printable import printable
@@ -32,11 +33,13 @@ def parse_manual_row(
         text = texts.get(column.name, "").strip()
         if isinstance(column, preprocessing.NumericColumn):
             try:
-                row[column.name] = _parse_number(text)
+                row[column.name] = (
+                    parse_days(column.name, pd.Series([text or None]))[0] if column.is_date else _parse_number(text)
+                )
             except DataError as error:
                 problems[column.name] = str(error)
             continue
-        category = find_name(text, column.categories)
+        category = text if column.is_code else find_name(text, column.categories)
         if text and category is None:
             problems[column.name] = "the model does not know this value. Choose a value from the list."
         else:

@@ -1,13 +1,11 @@
-"""Converts tables to model inputs by standardizing numeric columns and one-hot encoding categorical columns.
-
-The conversion is described by a preprocessing specification (see `specification`). The other modules of this package
-read the files.
-"""
+"""Fits the preprocessing of a table (see `declarations.specification`), and converts cells to model inputs and back."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -19,12 +17,15 @@ from p2pfl.data.tables.declarations.specification import (
     decode_table_preprocessing,
     try_parse_float,
 )
+from p2pfl.data.tables.encoding.features import list_features, text_key
 from p2pfl.data.tables.interpreting.column_types import (
     column_kind,
     is_boolean_column,
+    is_categorical,
     unusable_column_message,
 )
 from p2pfl.data.tables.parsing.files import ignore_column_hint
+from p2pfl.data.tables.parsing.numbers import MISSING_MARKERS
 from p2pfl.errors import DataError
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import match_key
@@ -59,10 +60,11 @@ def fit_preprocessing(
     task: Task | None = None,
     *,
     one_class: bool = False,
+    codes: Collection[str] = (),
 ) -> TablePreprocessing:
     """Fit the table preprocessing: the means, standard deviations and categories of the training rows.
 
-    Class names are collected from all rows.
+    Class names are collected from all rows. The text columns in `codes` are hashed.
 
     Raises:
         DataError: If there is no input column, a string column has more than 50 distinct values, or the target does not
@@ -74,24 +76,40 @@ def fit_preprocessing(
         if name == target:
             continue
         if column_kind(frame[name]) == "text":
-            raise DataError(unusable_column_message(name, frame[name]))
-        if is_categorical(frame[name]):
+            if name not in codes:
+                raise DataError(unusable_column_message(name, frame[name]))
+            columns.append(CategoricalColumn(name, (), is_code=True))
+        elif is_categorical(frame[name]):
             values = {*rows[name].dropna().astype(str).unique(), *([MISSING] if rows[name].isna().any() else [])}
             columns.append(CategoricalColumn(name, tuple(sorted(values))))
         else:
-            columns.append(NumericColumn(name, *_mean_and_std(name, rows[name])))
+            columns.append(NumericColumn(name, *mean_and_std(name, rows[name])))
     if not columns:
         raise DataError(f"the table has no columns other than the target {target!r}. Add at least one input column.")
     inferred_task = _infer_task(target, frame[target], task)
     if inferred_task == "regression":
-        return TablePreprocessing(tuple(columns), target, inferred_task, (), *_mean_and_std(target, rows[target]))
-    labels = tuple(str(value) for value in sorted(_to_int_if_whole(frame[target]).unique().tolist()))
+        return TablePreprocessing(tuple(columns), target, inferred_task, (), *mean_and_std(target, rows[target]))
+    labels = class_names(frame[target])
     if len(labels) < 2 and not one_class:
         raise DataError(
             f"the target column {target!r} has the value {', '.join(labels)} in every row, but classification needs "
             "at least 2 classes"
         )
     return TablePreprocessing(tuple(columns), target, inferred_task, labels)
+
+
+def class_names(column: "pd.Series[Any]") -> tuple[str, ...]:
+    """Return the distinct values of a target column in ascending order."""
+    return tuple(str(value) for value in sorted(_to_int_if_whole(column).unique().tolist()))
+
+
+def with_other_classes(table: TablePreprocessing, frame: "pd.DataFrame") -> TablePreprocessing:
+    """Return the preprocessing with the classes that it lacks appended, if it has the class of any row."""
+    if not table.labels or table.target not in frame:
+        return table
+    is_other = category_indices(frame[table.target], table.labels) < 0
+    others = () if is_other.all() else class_names(frame[table.target][is_other])
+    return msgspec.structs.replace(table, labels=table.labels + others)
 
 
 def encode_inputs(
@@ -106,30 +124,49 @@ def encode_inputs(
     Raises:
         DataError: If a required column is absent, or a numeric column contains text.
     """
-    out = np.zeros((len(frame), table.width), dtype=np.float32)
-    offset = 0
-    for column in table.columns:
-        if column.name not in frame:
-            if missing not in ("mean", "category"):
-                suggestion = did_you_mean_suffix(column.name, frame.columns)
-                raise DataError(
-                    f"the table lacks the required column {column.name!r}{suggestion or '.'} Add the column, or use "
-                    '--missing mean to treat its values as missing (in Python, pass missing="mean").'
-                )
-            if isinstance(column, CategoricalColumn) and MISSING in column.categories:
-                out[:, offset + column.categories.index(MISSING)] = 1
-            offset += 1 if isinstance(column, NumericColumn) else len(column.categories)
-            continue
-        values = frame[column.name]
+    import pandas as pd
+
+    absent = next((column.name for column in table.columns if column.name not in frame), None)
+    if absent is not None and missing not in ("mean", "category"):
+        suggestion = did_you_mean_suffix(absent, frame.columns)
+        raise DataError(
+            f"the table lacks the required column {absent!r}{suggestion or '.'} Add the column, or use "
+            '--missing mean to treat its values as missing (in Python, pass missing="mean").'
+        )
+
+    @lru_cache(maxsize=1)  # the features of a column follow each other
+    def numbers(position: int, uses_keys: bool) -> npt.NDArray[Any]:
+        column = table.columns[position]
+        cells = frame[column.name] if column.name in frame else pd.Series(np.nan, index=frame.index)
         if isinstance(column, NumericColumn):
-            out[:, offset] = np.nan_to_num((_to_float_array(column.name, values) - column.mean) / column.std)
-            offset += 1
-        else:
-            indices = category_indices(values, column.categories)
-            known = np.flatnonzero(indices >= 0)
-            out[known, offset + indices[known]] = 1
-            offset += len(column.categories)
+            return to_float_array(column.name, cells)
+        return _text_keys(cells) if uses_keys else category_indices(cells, column.categories)
+
+    out = np.empty((len(frame), table.width), dtype=np.float32)
+    for index, (function, position, a, b, uses_keys) in enumerate(list_features(table)):
+        out[:, index] = function(np, numbers(position, uses_keys), a, b)
     return out
+
+
+def _text_keys(cells: "pd.Series[Any]") -> npt.NDArray[np.float64]:
+    codes, values = cells.factorize()
+    keys = [0 if text in MISSING_MARKERS else text_key(text) for text in map(str, values)]
+    return np.array([*keys, 0], dtype=np.float64).take(codes)  # an empty cell has the code -1
+
+
+def decode_inputs(inputs: npt.NDArray[Any], table: TablePreprocessing) -> "pd.DataFrame":
+    """Return the cells that model inputs stand for. An empty number comes back as the mean, and hashed text is lost."""
+    import pandas as pd
+
+    cells: dict[str, Any] = {}
+    for column, offset in table.offsets():
+        block = inputs[:, offset : offset + column.width].astype(np.float64)
+        if isinstance(column, NumericColumn):
+            cells[column.name] = block[:, 0] * column.std + column.mean
+        else:
+            indices = np.pad(block, ((0, 0), (0, 1)), constant_values=0.5).argmax(1)
+            cells[column.name] = np.array([*column.categories, ""], dtype=object)[indices]
+    return pd.DataFrame(cells)
 
 
 def encode_targets(frame: "pd.DataFrame", table: TablePreprocessing) -> npt.NDArray[Any]:
@@ -142,7 +179,7 @@ def encode_targets(frame: "pd.DataFrame", table: TablePreprocessing) -> npt.NDAr
         raise DataError(f"the table lacks the target column {table.target!r}. Add that column to the file.")
     column = frame[table.target]
     if table.task == "regression":
-        numbers = (_to_float_array(table.target, column) - table.target_mean) / table.target_std
+        numbers = (to_float_array(table.target, column) - table.target_mean) / table.target_std
         return numbers.astype(np.float32)[:, None]
     indices = category_indices(column, table.labels)
     if (indices < 0).any():
@@ -214,16 +251,8 @@ def _infer_task(name: str, column: "pd.Series[Any]", task: Task | None) -> Task:
     return "regression" if is_continuous(column) else "classification"
 
 
-def is_categorical(column: "pd.Series[Any]") -> bool:
-    """Return whether a column is one-hot encoded.
-
-    A boolean column never is, even if it has empty cells, so that its encoding matches that of peers without empty
-    cells.
-    """
-    return column_kind(column) in ("category", "text") and not (column.hasnans and is_boolean_column(column))
-
-
-def _to_float_array(name: str, column: "pd.Series[Any]") -> npt.NDArray[np.float64]:
+def to_float_array(name: str, column: "pd.Series[Any]") -> npt.NDArray[np.float64]:
+    """Return the numbers of a column, with NaN for empty cells, or raise `DataError` if it contains text."""
     if column_kind(column) not in ("number", "bool") and not is_boolean_column(column):
         raise DataError(
             f"column {name!r} contains text, but the preprocessing settings expect numbers. Correct or remove the "
@@ -232,12 +261,12 @@ def _to_float_array(name: str, column: "pd.Series[Any]") -> npt.NDArray[np.float
     return column.to_numpy(dtype=np.float64)
 
 
-def _mean_and_std(name: str, column: "pd.Series[Any]") -> tuple[float, float]:
+def mean_and_std(name: str, column: "pd.Series[Any]") -> tuple[float, float]:
     """Compute the mean and standard deviation of a column, ignoring empty cells.
 
     The standard deviation of a constant column is reported as 1.
     """
-    values = _to_float_array(name, column)
+    values = to_float_array(name, column)
     values = values[~np.isnan(values)]
     if not len(values):
         raise DataError(f"column {name!r} is empty. You can {ignore_column_hint(name)}.")

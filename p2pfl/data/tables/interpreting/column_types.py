@@ -48,6 +48,15 @@ def is_boolean_column(column: "pd.Series[Any]") -> bool:
     return pd.api.types.infer_dtype(column, skipna=True) == "boolean"
 
 
+def is_categorical(column: "pd.Series[Any]") -> bool:
+    """Return whether a column is one-hot encoded.
+
+    A boolean column never is, even if it has empty cells, so that its encoding matches that of peers without empty
+    cells.
+    """
+    return column_kind(column) in ("category", "text") and not (column.hasnans and is_boolean_column(column))
+
+
 def is_id_name(name: str) -> bool:
     """Return whether a column name, such as "ID", "order_no" or "caseId", suggests an identifier."""
     return bool(_ID.fullmatch(name) or _ID.fullmatch(name.lower()))
@@ -105,8 +114,8 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
         )
     if is_date_column(cells):
         return (
-            f"column {name!r} contains dates, such as {cells.iloc[0]!r}, which cannot be used as inputs. You can "
-            f"{ignore_column_hint(name)}."
+            f"column {name!r} contains dates, such as {cells.iloc[0]!r}, which are only inputs with --model auto. "
+            f"Otherwise, {ignore_column_hint(name)}."
         )
     if cells.is_unique:
         return (
@@ -117,8 +126,8 @@ def unusable_column_message(name: str, column: "pd.Series[Any]") -> str:
     sample = next((cell for cell in cells.unique() if not is_number(str(cell))), cells.iloc[0])
     return (
         f"column {name!r} has {cells.nunique()} distinct text values, such as {sample!r}, but a categorical column "
-        f"can have at most {MAX_CATEGORIES}. Either {ignore_column_hint(name)}, or merge its values into fewer "
-        "categories."
+        f"can have at most {MAX_CATEGORIES}. Either {ignore_column_hint(name)}, merge its values into fewer "
+        "categories, or use --model auto, which hashes codes that repeat."
     )
 
 

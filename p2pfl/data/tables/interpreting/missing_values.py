@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pfl.data.tables.declarations.specification import MISSING
-from p2pfl.data.tables.encoding.preprocessing import is_categorical
-from p2pfl.data.tables.interpreting.column_types import column_kind
+from p2pfl.data.tables.interpreting.column_types import column_kind, is_categorical
+from p2pfl.data.tables.interpreting.personal import find_id_columns
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.files import ignore_column_hint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
@@ -22,6 +22,29 @@ def check_no_empty_columns(frame: "pd.DataFrame", table: Table) -> None:
     """Raise `DataError` if any column of the DataFrame is entirely empty."""
     for name in frame.columns[frame.isna().all()] if len(frame) else ():
         raise DataError(f"column {name!r} is empty.{table.marker_hint([name])} You can {ignore_column_hint(name)}.")
+
+
+def check_rows_have_target(frame: "pd.DataFrame", table: Table) -> list[str]:
+    """Raise `DataError` if input columns have values only in the rows without a target.
+
+    Returns a note instead if these columns can be used as categories, although they carry no information.
+    """
+    target = table.schema.target
+    has_target = frame[target].notna()
+    names = [] if has_target.all() else [str(name) for name in frame.columns[frame[has_target].isna().all()]]
+    if not names:
+        return []
+    text = f"the values of {format_names(names, MAX_COLUMNS_LISTED)} are all in rows without a value of {target!r}. "
+    if ids := table.schema.names("group") or find_id_columns(table.frame, table.frame.columns):
+        text += (
+            f"The table seems to have one row per {ids[0]} and event, as a longitudinal export does. Combine them into "
+            f"one row per {ids[0]}, for example in pandas with table.groupby({ids[0]!r}).first(). Leave out the inputs "
+            "that are only known at the time of the outcome. Alternatively, you can "
+        )
+    text += f"{'You can ' * (not ids)}{ignore_column_hint(names[0])}."
+    if table.schema.missing == "category" and all(is_categorical(frame[name]) for name in names):
+        return [text]
+    raise DataError(text)
 
 
 def handle_missing_values(

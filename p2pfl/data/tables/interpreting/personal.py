@@ -114,17 +114,24 @@ def find_group_column(frame: "pd.DataFrame", names: Iterable[str], *, repeated: 
 
     The ID of a person is preferred to other IDs, and an ID with more values to one with fewer.
     """
+    return next(iter(find_id_columns(frame, names, repeated=repeated)), None)
+
+
+def find_id_columns(
+    frame: "pd.DataFrame", names: Iterable[str], *, repeated: bool = True, keywords: frozenset[str] = frozenset()
+) -> list[str]:
+    """Return all candidates for `find_group_column`, best first. `keywords` are further words that name an ID."""
     candidates = []
     for name in names:
         is_person = is_person_id(name)
-        if not (is_person or split_column_name(name) & _ID_KEYWORDS):
+        if not (is_person or split_column_name(name) & (_ID_KEYWORDS | keywords)):
             continue
         cells = frame[name].dropna()
         is_measurement = column_kind(cells) == "number" and (cells % 1 != 0).any()
         has_enough = cells.nunique() >= (_MIN_PERSONS if is_person else _MIN_DISTINCT_IDS)
         if not is_measurement and has_enough and cells.is_unique != repeated:
             candidates.append((is_person, cells.nunique(), name))
-    return max(candidates)[2] if candidates else None
+    return [name for *_, name in sorted(candidates, reverse=True)]
 
 
 def split_column_name(name: str) -> frozenset[str]:

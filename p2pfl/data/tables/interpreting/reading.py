@@ -21,8 +21,16 @@ from p2pfl.data.tables.declarations.schema_file import (
     with_file_options,
 )
 from p2pfl.data.tables.declarations.specification import TablePreprocessing
-from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column, is_id_name, merge_spellings
+from p2pfl.data.tables.interpreting.column_types import (
+    column_kind,
+    is_boolean_column,
+    is_categorical,
+    is_date_column,
+    is_id_name,
+    merge_spellings,
+)
 from p2pfl.data.tables.interpreting.personal import find_group_column, is_person_id
+from p2pfl.data.tables.interpreting.times import parse_days
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR, TableText, is_table
 from p2pfl.data.tables.parsing.files import TableFile, read_table
@@ -51,6 +59,7 @@ class Table:
         encoding: The scales, categories and classes that a declaration or a saved model has fixed, if any.
         ignored: The columns that are excluded. Their cells do not affect the split by content.
         notes: Messages about the file and about the columns in use.
+        dates: The input columns that were converted to days since 1970.
     """
 
     file: TableFile
@@ -59,6 +68,7 @@ class Table:
     encoding: TablePreprocessing | None
     ignored: frozenset[str]
     notes: tuple[str, ...]
+    dates: tuple[str, ...] = ()
 
     def marker_hint(self, names: Sequence[str]) -> str:
         """Return a sentence that names the texts, such as "NA", that were read as missing in some columns, if any."""
@@ -158,12 +168,26 @@ def read_with_schema(
     frame = file.frame.set_axis([column.name for column in columns], axis=1)
     if detect_group and schema.detect_group and not any(column.role == "group" for column in columns):
         columns = _with_detected_group(frame, columns, encoding, notes)
+    dates = _date_columns(frame, columns, encoding, guesses=options.get("auto_encoding", False))
     for column in columns:
-        if column.role in ("input", "target"):
+        if column.name in dates:
+            frame[column.name] = parse_days(column.name, frame[column.name], schema.date_order)
+        elif column.role in ("input", "target"):
             notes += (*file.column_notes.get(column.file_name, ()), *_unused_recoding_notes(file, column))
             _convert_column(frame, column, notes, merges_spellings=encoding is None and not legacy)
     ignored |= {column.name for column in columns if column.role == "ignored"}
-    return Table(file, frame, replace(schema, columns=tuple(columns)), encoding, frozenset(ignored), tuple(notes))
+    return Table(
+        file, frame, replace(schema, columns=tuple(columns)), encoding, frozenset(ignored), tuple(notes), dates
+    )
+
+
+def _date_columns(
+    frame: "pd.DataFrame", columns: Sequence[Column], encoding: TablePreprocessing | None, *, guesses: bool
+) -> tuple[str, ...]:
+    if encoding is not None:
+        return tuple(name for name in encoding.date_columns if name in frame)
+    untyped = (column.name for column in columns if guesses and column.role == "input" and column.kind is None)
+    return tuple(name for name in untyped if is_categorical(frame[name]) and is_date_column(frame[name].dropna()))
 
 
 def _with_encoded_target(schema: TableSchema, encoding: TablePreprocessing) -> TableSchema:

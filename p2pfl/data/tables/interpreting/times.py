@@ -1,6 +1,7 @@
 """Parses a column of dates or times, and detects tables whose rows are in time order."""
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -18,13 +19,16 @@ if TYPE_CHECKING:
 _DAY_AND_MONTH = re.compile(r"(\d\d?)([-/.])(\d\d?)\2\d")
 _GERMAN_MONTH = re.compile(r"(?i)\b(jan|feb|mär|mai|jun|jul|okt|dez)[a-z]*\.?")
 _ENGLISH_MONTHS = {"mär": "mar", "mai": "may", "okt": "oct", "dez": "dec"}
+# dateutil reads "GMT+2" as two hours behind, and rejects the name of the zone that JavaScript appends.
+_NAMED_OFFSET = re.compile(r"(?i)(?<![a-z])(?:GMT|UTC) *([-+]\d[\d:]*)(?: *\(.*\))?")
+_SECONDS_PER_DAY = 86_400
 _TIME_KEYWORDS = frozenset(("date", "datum", "datetime", "timestamp", "year", "jahr"))
 _SAMPLE_ROWS = 200  # number of evenly spaced rows that are inspected for their order
 _MIN_DISTINCT_TIMES = 5
 
 
 def parse_times(
-    name: str, cells: "pd.Series[Any]", order: str = "", *, exact: bool = False, per_row: bool = False
+    name: str, cells: "pd.Series[Any]", order: str = "", *, exact: bool = False, per_row: bool = False, fix: str = ""
 ) -> npt.NDArray[np.float64]:
     """Convert a column of dates or numbers to numbers that increase with time. Empty cells become -inf.
 
@@ -32,6 +36,7 @@ def parse_times(
         order: "dmy" or "mdy" for dates such as 01/02/2024, or "" to detect the order.
         exact: Whether the times themselves matter, and not only their order.
         per_row: Whether a cell must be read independently of the other cells, as differential privacy requires.
+        fix: The advice for ambiguous dates, if the column is not that of --time.
 
     Raises:
         DataError: If a cell is not a date, or the result depends on whether the day or month comes first.
@@ -45,11 +50,20 @@ def parse_times(
     first, last = (readings[end] if exact else readings[end].argsort() for end in (0, -1))
     if not np.array_equal(first, last) or (per_row and len(orders) > 1):
         example = next(text for text in texts if _DAY_AND_MONTH.match(text))
+        fix = fix or f"Add :order=dmy or :order=mdy to --time, as in --time {shell_quote(f'{name}:order=dmy')}."
         raise DataError(
-            f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. Add "
-            f":order=dmy or :order=mdy to --time, as in --time {shell_quote(f'{name}:order=dmy')}."
+            f"column {name!r} contains dates such as {example!r}, in which the day or the month could come first. {fix}"
         )
     return np.append(readings[0], -np.inf).take(codes)  # an empty cell has the code -1
+
+
+def parse_days(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDArray[np.float64]:
+    """Convert an input column of dates to days since 1970, with NaN for empty cells, or raise `DataError`."""
+    if column_kind(cells) == "number" and cells.notna().any():
+        raise DataError(f"column {name!r} must contain dates, but it contains numbers. Write dates as 2024-01-31.")
+    fix = 'Write them as 2024-01-31, or set date_order = "dmy" or "mdy" in a --preparation file.'
+    seconds = parse_times(name, cells, order, exact=True, fix=fix)
+    return np.where(np.isinf(seconds), np.nan, seconds / _SECONDS_PER_DAY)
 
 
 def parse_start(text: str, cells: "pd.Series[Any]") -> float:
@@ -75,14 +89,14 @@ def format_time(time: float, cells: "pd.Series[Any]") -> str:
     return str(pd.Timestamp(round(time * 1e6), unit="us").isoformat()).removesuffix("T00:00:00")
 
 
-def time_order_warnings(frame: "pd.DataFrame") -> list[str]:
-    """Return a warning if the rows are sorted by a column of dates."""
+def time_order_warnings(frame: "pd.DataFrame", dates: Collection[str] = ()) -> list[str]:
+    """Return a warning if the rows are sorted by a column of dates. `dates` are those that are now numbers."""
     sample = frame.iloc[:: max(1, len(frame) // _SAMPLE_ROWS)]
     for name, dtype in zip(frame.columns, frame.dtypes, strict=True):
         is_time = split_column_name(name) & _TIME_KEYWORDS or (
             dtype.kind == "O" and is_date_column(sample[name].dropna())
         )
-        if is_time and _is_sorted(name, sample[name].dropna()):
+        if (is_time or name in dates) and _is_sorted(name, sample[name].dropna()):
             return [
                 f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to predict "
                 "later events, the test score may be too high. To test on the latest rows, add --time "
@@ -122,8 +136,8 @@ def _to_seconds(name: str, texts: list[str], is_day_first: bool) -> npt.NDArray[
         times = pd.Series(pd.to_datetime(texts, format="ISO8601", errors="coerce", utc=True).as_unit("us"))
         others = np.flatnonzero(times.isna())
         english = [
-            _GERMAN_MONTH.sub(lambda month: _ENGLISH_MONTHS.get(month[1].lower(), month[1]), texts[index])
-            for index in others
+            _GERMAN_MONTH.sub(lambda month: _ENGLISH_MONTHS.get(month[1].lower(), month[1]), text)
+            for text in (_NAMED_OFFSET.sub(r"\1", texts[index]) for index in others)
         ]
         parsed = pd.to_datetime(english, format="mixed", dayfirst=is_day_first, errors="coerce", utc=True)
     if parsed.hasnans:

@@ -1,0 +1,154 @@
+"""Builds the common schema of compatible members, or requests the scales and class counts that it still lacks."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfl.data.scales import Scale
+from p2pfl.data.schema.agreement import merge_column
+from p2pfl.data.schema.differences import is_finite_number
+from p2pfl.data.schema.schema import (
+    AUTO_TRAITS,
+    SCARCE,
+    AgreedSchema,
+    InputColumnSchema,
+    NetworkFacts,
+    PeerSchema,
+    TensorSchema,
+    TextSchema,
+    encode_schema,
+)
+from p2pfl.data.tables.declarations.column import Column
+from p2pfl.data.tables.declarations.specification import MISSING, CategoricalColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.text.encoding import CLASS, WORD_BUCKETS
+from p2pfl.privacy.aggregation.masks import MIN_SENDERS_FOR_TOTALS
+from p2pfl.protocol.schema_types import CLASS_COUNT, SchemaAgreement
+
+MAX_COUNTED_CLASSES = 100  # among more classes, such as words, some are always rare
+_MIN_MEMBERS_FOR_SUM = 1 + MIN_SENDERS_FOR_TOTALS  # each of two members could derive the other's values from the sum
+
+MemberSchemas: TypeAlias = Mapping[int, PeerSchema]  # schemas by member index
+
+
+def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...], has_units: bool) -> SchemaAgreement:
+    """Return the common schema, or the request for what it lacks. `merge_schemas` describes the arguments."""
+    first = next(iter(members.values()))
+    decided = next((schema for schema in members.values() if schema.decided), None)
+    labels = classes or merge_classes([schema.classes for schema in ([decided] if decided else members.values())])
+    if first.kind == "table":
+        plan = _plan_scales(members, decided, sums)
+        if plan.to_sum or plan.to_request:
+            requested = {index: tuple(columns) for index, columns in plan.to_request.items()}
+            return SchemaAgreement(b"", True, plan.to_sum, tuple(members) if plan.to_sum else (), requested)
+        # A unit exempts a column from the check of its values, so a single member's word is not enough.
+        declared = {name: [each.units[name] for each in members.values() if name in each.units] for name in plan.scales}
+        units = tuple((name, each[0]) for name, each in declared.items() if has_units and len(each) > 1)
+        table = _build_table_preprocessing(members, decided, plan.scales)
+        common: AgreedSchema = replace(table, labels=labels, units=units or msgspec.UNSET)
+        is_merged = True
+    elif (form := (decided or first).form) is not None:
+        is_hashed = first.is_auto and form.predicts == CLASS and not decided
+        common = TextSchema(labels, replace(form, buckets=WORD_BUCKETS) if is_hashed else form)
+        is_merged = any((schema.classes, schema.form) != (labels, form) for schema in members.values())
+    else:
+        common = TensorSchema(first.task, labels, (decided or first).shape)
+        is_merged = any(TensorSchema(each.task, each.classes, each.shape) != common for each in members.values())
+    names = [CLASS_COUNT + label for label in labels]
+    senders = tuple(index for index, schema in members.items() if schema.sums_classes)
+    totals = next((each.kept for each in members.values() if each.kept.keys() >= {*names}), None)
+    if totals is None and sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and len(labels) <= MAX_COUNTED_CLASSES:
+        return SchemaAgreement(b"", is_merged, dict.fromkeys(names, senders), senders)
+    counts = tuple(max(0, int(totals[name][0])) for name in names) if totals and senders else ()
+    return SchemaAgreement(encode_schema(common, NetworkFacts(first.is_auto, counts)), is_merged)
+
+
+def merge_classes(sets: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the union of the members' class lists.
+
+    If all lists are identical, their order is preserved. Otherwise, numeric labels are sorted by value and other labels
+    alphabetically.
+    """
+    if len(set(sets)) == 1:
+        return sets[0]
+    return tuple(sorted({label for labels in sets for label in labels}, key=_label_sort_key))
+
+
+def common_column_names(members: Sequence[PeerSchema]) -> tuple[str, ...]:
+    """Return the names of the columns that at least half of the members have, in order of first appearance."""
+    count = Counter(column.name for schema in members for column in schema.columns)
+    return tuple(name for name, member_count in count.items() if 2 * member_count >= len(members))
+
+
+@dataclass
+class _ScalePlan:
+    """The known scales of the numeric columns, and the sources from which to obtain the remaining scales."""
+
+    scales: dict[str, Scale] = field(default_factory=dict)
+    to_sum: dict[str, tuple[int, ...]] = field(default_factory=dict)  # indices of the members that have each column
+    to_request: dict[int, list[str]] = field(default_factory=dict)
+
+
+def _plan_scales(members: MemberSchemas, decided: PeerSchema | None, sums: bool) -> _ScalePlan:
+    """Determine the scale (mean and standard deviation) of each numeric column, or how to obtain it.
+
+    A previously agreed scale is preferred. The next choice is the scale of the combined rows of three or more members.
+    The last choice is the scale of the first member whose column varies, and that has enough values.
+    """
+    if decided is not None:
+        return _ScalePlan(dict(decided.scales))
+    plan = _ScalePlan()
+    columns = columns_by_name(members)
+    first = next(iter(members.values()))
+    numeric_columns = {
+        name: {index: own[name] for index, own in columns.items() if name in own}
+        for name in common_column_names([*members.values()])
+        if all(own[name].categories is None for own in columns.values() if name in own)
+    }
+    if first.task == "regression":
+        numeric_columns[first.target] = dict.fromkeys(members, InputColumnSchema(first.target))
+    for name, by_member in numeric_columns.items():
+        ranks = {
+            index: (own.constant, SCARCE in own.traits, members[index].is_small) for index, own in by_member.items()
+        }
+        owner, group = min(ranks, key=ranks.__getitem__), tuple(index for index, rank in ranks.items() if not rank[1])
+        agreed_scale = next((schema.kept[name] for schema in members.values() if name in schema.kept), None)
+        if scale := agreed_scale or members[owner].scales.get(name):
+            plan.scales[name] = scale
+        elif sums and len(group) >= _MIN_MEMBERS_FOR_SUM and not any(members[index].dealt for index in by_member):
+            plan.to_sum[name] = group
+        else:
+            plan.to_request.setdefault(owner, []).append(name)
+    return plan
+
+
+def _build_table_preprocessing(
+    members: MemberSchemas, decided: PeerSchema | None, scales: Mapping[str, Scale]
+) -> TablePreprocessing:
+    """Build the table preprocessing that all members use to convert their rows to model inputs."""
+    schemas = [decided] if decided is not None else [*members.values()]
+    columns: list[NumericColumn | CategoricalColumn] = []
+    column_maps = columns_by_name(dict(enumerate(schemas))).values()
+    for name in common_column_names(schemas):
+        own = [column_map[name] for column_map in column_maps if name in column_map]
+        traits = {trait: any(trait in column.traits for column in own) for trait in AUTO_TRAITS}
+        if name in scales:
+            columns.append(NumericColumn(name, *scales[name], **traits))
+            continue
+        absent = [Column(name=name, kind="category", categories=(MISSING,))] * (len(own) < len(column_maps))
+        merged = merge_column([*(column.to_column() for column in own), *absent])
+        columns.append(CategoricalColumn(name, merged.categories or (), traits["is_code"]))
+    first = schemas[0]
+    mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)
+    return TablePreprocessing(tuple(columns), first.target, first.task, (), mean, std)
+
+
+def columns_by_name(members: MemberSchemas) -> dict[int, dict[str, InputColumnSchema]]:
+    return {index: {column.name: column for column in schema.columns} for index, schema in members.items()}
+
+
+def _label_sort_key(label: str) -> tuple[bool, float, str]:
+    return (False, float(label), label) if is_finite_number(label) else (True, 0.0, label)

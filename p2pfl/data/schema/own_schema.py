@@ -1,0 +1,157 @@
+"""Describes a peer's own dataset for the other peers, limited to what it may disclose."""
+
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
+
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
+
+from p2pfl.data.examples import Data
+from p2pfl.data.scales import Scale, round_scale
+from p2pfl.data.schema.schema import (
+    MAX_SCHEMA_BYTES,
+    MIN_ROWS_TO_DISCLOSE,
+    REVISION,
+    SCARCE,
+    InputColumnSchema,
+    PeerSchema,
+    column_scales,
+    disclosable_classes,
+    encode_schema,
+    with_column_digest,
+    with_names,
+    without_scales,
+)
+from p2pfl.data.tables.declarations.specification import NumericColumn, TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.text.encoding import NEXT_WORD, decode_text_preprocessing
+from p2pfl.protocol.schema_types import CLASS_COUNT
+from p2pfl.specs.matching import respell
+
+_MAX_COLUMNS_BYTES = MAX_SCHEMA_BYTES * 3 // 4  # fits about 800 columns, and leaves room for other members' additions
+_SMALL_SITE_ROWS = 100  # with fewer rows, a mean is uncertain by over a tenth of a standard deviation
+
+
+def build_peer_schema(
+    data: Data,
+    columns: Collection[str] = (),
+    *,
+    kept: Mapping[str, Scale] = MappingProxyType({}),
+    decided: bool = False,
+    dealt: bool = False,
+    public: bool = False,
+) -> PeerSchema:
+    """Build the schema of a dataset, limited to the information that may be disclosed to other peers.
+
+    Args:
+        data: The dataset as it was loaded.
+        columns: The columns whose scales to include. If `decided` is true, all scales are included.
+        kept: The scales that the members agreed on earlier.
+        decided: Whether this schema is binding for all members, see `PeerSchema`.
+        dealt: Whether every member has the full file, see `PeerSchema`.
+        public: Whether the schema was declared explicitly (see `public_schema`). If so, it is reported in full, without
+            counting samples.
+    """
+    disclose_all, kind = decided or dealt or public, data.preparation.get("kind")
+    base = PeerSchema("array", data.task, decided=decided, matches_spelling=True, revision=REVISION)
+    if kind == "table":
+        base = replace(base, dealt=dealt, units={} if public else declared_units(data))
+        return _table_schema(base, data, columns, kept, disclose_all)
+    # The classes of `chats` are the built-in vocabulary, which also numbers its inputs, so none may be left out.
+    are_classes_public = kind == NEXT_WORD or (kind != "text" and all(map(str.isdecimal, data.labels)))
+    base = replace(base, classes=data.labels if disclose_all or are_classes_public else disclosable_classes(data))
+    if kind == "text":
+        form = decode_text_preprocessing(data.preparation)
+        return replace(base, kind="text", form=replace(form, words="", buckets=form.buckets * decided))
+    return replace(base, kind="image", shape=data.input_shape) if kind == "image" else base
+
+
+def _table_schema(
+    base: PeerSchema, data: Data, columns: Collection[str], kept: Mapping[str, Scale], disclose_all: bool
+) -> PeerSchema:
+    from p2pfl.data.tables.encoding.samples import is_task_open, with_task
+
+    open_task = data.task if is_task_open(data) and not base.decided else None
+    own_scales = local_scales(data) if open_task else column_scales(decode_table_preprocessing(data.preparation))
+    data = with_task(data, "classification") if open_task else data
+    table = decode_table_preprocessing(data.preparation)
+    if is_too_wide := len(encode_schema(without_scales(table))) > _MAX_COLUMNS_BYTES:
+        table = with_column_digest(table)
+        own_scales = {name: scale for name, scale in own_scales.items() if name == table.target}
+    requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
+    schemas = _disclosable_columns(data, table, disclose_all)
+    return replace(
+        base,
+        kind="table",
+        task=table.task,
+        classes=table.labels if disclose_all else disclosable_classes(data),
+        columns=tuple(column for column in schemas if column.contents != "dates"),
+        dates=tuple(column for column in schemas if column.contents == "dates"),
+        target=table.target,
+        scales={
+            name: scale if disclose_all else round_scale(scale)
+            for name, scale in own_scales.items()
+            if base.decided or name in requested
+        },
+        kept={name: kept[name] for name in own_scales if name in kept},
+        many=is_too_wide,
+        units={} if is_too_wide else base.units,
+        open_task=open_task,
+        is_small=not disclose_all and len(data.train) < _SMALL_SITE_ROWS,
+    )
+
+
+def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bool) -> list[InputColumnSchema]:
+    """Return the column schemas to disclose to other peers, omitting rare categories unless `disclose_all` is true."""
+    if disclose_all:
+        return [*map(InputColumnSchema.of, table.columns)]
+    schemas, values = [], summable_values(data, column_scales(table))
+    for column, offset in table.offsets():
+        schema = InputColumnSchema.of(column)
+        if isinstance(column, NumericColumn):
+            own = values[column.name]
+            traits = schema.traits + (SCARCE,) * (len(own) < MIN_ROWS_TO_DISCLOSE)
+            schemas.append(replace(schema, constant=bool((own == own[0]).all()), traits=traits))
+        else:
+            rows = sum(
+                part.inputs[:, offset : offset + column.width].sum(0).numpy() for part in (data.train, data.test)
+            )
+            frequent = np.array(column.categories, dtype=object)[rows >= MIN_ROWS_TO_DISCLOSE]
+            schemas.append(replace(schema, categories=tuple(frequent)))
+    return schemas
+
+
+def declared_units(data: Data) -> dict[str, str]:
+    """Return the units that the user declared for a table's numeric columns."""
+    names, columns = local_scales(data), data.train.rows.schema.columns if data.train.rows else ()
+    units = with_names({column.name: column.unit for column in columns if column.unit}, [*names])
+    return {name: unit for name, unit in units.items() if name in names}
+
+
+def local_scales(data: Data) -> dict[str, Scale]:
+    """Return the scales of a table's numeric columns and of a target that may be a quantity, or {} for other data."""
+    if data.preparation.get("kind") != "table":
+        return {}
+    from p2pfl.data.tables.encoding.preprocessing import mean_and_std
+    from p2pfl.data.tables.encoding.samples import is_task_open, sample_cells
+
+    table = decode_table_preprocessing(data.preparation)
+    scales = column_scales(table)
+    if table.labels and is_task_open(data):
+        scales[table.target] = mean_and_std(table.target, sample_cells(data.train, table, table.names)[table.target])
+    return scales
+
+
+def summable_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArray[np.float64]]:
+    """Return the training values of numeric columns in their original units, without empty cells.
+
+    A column that the table lacks has no values. A name that starts with `CLASS_COUNT` yields 1 for each sample of that
+    class, and 0 for the others. One call takes only names of one of the two kinds.
+    """
+    if all(name.startswith(CLASS_COUNT) for name in columns):
+        labels = np.array(respell([CLASS_COUNT + label for label in data.labels], [*columns]))
+        return {name: (labels == name)[data.train.targets.numpy()].astype(np.float64) for name in columns}
+    from p2pfl.data.tables.encoding.samples import sample_cells
+
+    cells = sample_cells(data.train, decode_table_preprocessing(data.preparation), [*columns])
+    return {name: cells[name].dropna().to_numpy(np.float64) if name in cells else np.zeros(0) for name in columns}

@@ -1,0 +1,109 @@
+"""Guesses which columns hold codes, dates, informative gaps or a count, for the encoding of `--model auto`."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from msgspec.structs import replace
+
+from p2pfl.data.tables.declarations.specification import InputColumn, NumericColumn, TablePreprocessing
+from p2pfl.data.tables.encoding.preprocessing import encode_inputs, is_continuous, mean_and_std
+from p2pfl.data.tables.interpreting.column_types import column_kind
+from p2pfl.data.tables.interpreting.personal import split_column_name
+from p2pfl.data.tables.interpreting.reading import Table
+from p2pfl.data.tables.splitting.leakage import neighbor_differences
+from p2pfl.privacy.aggregation.totals import MIN_ROWS
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_CODE_WORDS = frozenset(("zip", "zipcode", "postcode", "postal", "postleitzahl", "plz", "code", "fips", "icd", "sku"))
+_COUNT_WORDS = frozenset(("count", "counts", "n", "num", "anzahl", "visits", "days", "times"))
+_CLASS_WORDS = frozenset(("class", "klasse", "label", "digit", "type", "category", "code", "group", "cluster", "id"))
+_MIN_CODES = 20  # a model can fit fewer distinct numbers one by one
+_MIN_COUNT_LEVELS = 6  # fewer classes are often in the order of a trend by chance
+_MAX_ROWS = 20_000  # the rows that a guess inspects
+_MIN_Z_SCORE = 4.0
+_MIN_CODE_EFFECT = 0.05  # in the units of `neighbor_differences`
+_MIN_TREND_SHARE = 0.75
+
+
+def is_text_code(name: str, cells: "pd.Series[Any]") -> bool:
+    """Return whether a column has too many different texts to list, but is named like a code or repeats its texts."""
+    return column_kind(cells) == "text" and (_is_named_code(name) or 2 * cells.nunique() <= cells.count())
+
+
+def extend_encoding(encoding: TablePreprocessing, table: Table, train: "pd.DataFrame") -> TablePreprocessing:
+    """Return a fitted encoding with the guesses of `auto`, except where the user has declared a type or the task."""
+    rows, typed = train.iloc[:_MAX_ROWS], {column.name for column in table.schema.columns if column.kind}
+    if has_open_task(train[encoding.target], table.schema.task) and _is_count(encoding, rows):
+        encoding = as_regression(encoding, train[encoding.target])
+
+    def extend(column: InputColumn) -> InputColumn:
+        if not isinstance(column, NumericColumn):
+            return column
+        is_date, gaps = column.name in table.dates, int(train[column.name].isna().sum())
+        is_code = not is_date and column.name not in typed and _is_numeric_code(column.name, rows, encoding)
+        return replace(column, is_date=is_date, marks_gaps=gaps >= MIN_ROWS, is_code=is_code)
+
+    columns = sorted(map(extend, encoding.columns), key=lambda column: column.name in table.dates)  # as peers list them
+    return replace(encoding, columns=tuple(columns))
+
+
+def has_open_task(target: "pd.Series[Any]", declared: str | None) -> bool:
+    """Return whether a target of a few whole numbers could be classes as well as a quantity."""
+    return not declared and column_kind(target) == "number" and target.nunique() > 2 and not is_continuous(target)
+
+
+def as_regression(encoding: TablePreprocessing, target: "pd.Series[Any]") -> TablePreprocessing:
+    """Return an encoding that predicts its target as a number, scaled by the training rows."""
+    mean, std = mean_and_std(encoding.target, target)
+    return replace(encoding, task="regression", labels=(), target_mean=mean, target_std=std)
+
+
+def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequence[str]:
+    """Return a note for each guess that the user may want to correct."""
+    notes = [
+        f"column {column.name!r} holds codes, so each of its values is hashed and gets an effect of its own"
+        for column in extended.columns
+        if column.is_code
+    ]
+    if basic.task != extended.task:
+        notes.append(
+            f"the target {basic.target!r} is read as a quantity. If it has classes, add --task classification."
+        )
+    return notes
+
+
+def _is_named_code(name: str) -> bool:
+    return bool(split_column_name(name) & _CODE_WORDS)
+
+
+def _is_numeric_code(name: str, rows: "pd.DataFrame", encoding: TablePreprocessing) -> bool:
+    """Return whether whole numbers are named like codes, or equal ones have closer targets than adjacent ones."""
+    cells = rows[name].dropna()
+    if column_kind(cells) != "number" or (cells % 1 != 0).any() or cells.nunique() <= _MIN_CODES:
+        return False
+    target = rows[encoding.target][cells.index]
+    differences, is_equal = neighbor_differences(cells, target, has_classes=bool(encoding.labels))
+    if _is_named_code(name) or is_equal.sum() <= _MIN_CODES:
+        return _is_named_code(name)
+    adjacent, equal = differences[~is_equal], differences[is_equal]
+    error = np.sqrt(differences.var() * (1 / len(adjacent) + 1 / len(equal)))
+    return bool(adjacent.mean() - equal.mean() > max(_MIN_CODE_EFFECT, _MIN_Z_SCORE * error))
+
+
+def _is_count(encoding: TablePreprocessing, rows: "pd.DataFrame") -> bool:
+    """Return whether a target is named like a count, or the inputs differ between its values mainly by a trend."""
+    words, (indices, levels) = split_column_name(encoding.target), rows[encoding.target].factorize()
+    if words & (_CLASS_WORDS | _COUNT_WORDS) or len(levels) < _MIN_COUNT_LEVELS:
+        return bool(words & _COUNT_WORDS and not words & _CLASS_WORDS)
+    inputs = encode_inputs(rows, encoding)[:, : encoding.width - encoding.code_width]
+    inputs = inputs[:, inputs.std(0) > 0]
+    totals = np.eye(len(levels), dtype=np.float32)[indices].T @ ((inputs - inputs.mean(0)) / inputs.std(0))
+    values, sizes, columns = levels.to_numpy(np.float64), np.bincount(indices), inputs.shape[1]
+    values = values - np.average(values, weights=sizes)
+    # Both sums of squares are reduced by their expected value for unrelated inputs.
+    trend = np.square(values @ totals).sum() / (sizes @ values**2) - columns
+    between = (np.square(totals).sum(1) / sizes).sum() - columns * (len(levels) - 1)
+    return bool(trend > max(_MIN_Z_SCORE * np.sqrt(2 * columns), _MIN_TREND_SHARE * between))

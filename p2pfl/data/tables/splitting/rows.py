@@ -1,0 +1,121 @@
+"""Chooses the training and test rows of a table, according to its group, its time column or a fold."""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pfl.data.examples import hold_back
+from p2pfl.data.folds import Fold
+from p2pfl.data.partition import Indices
+from p2pfl.data.source_rows import SourceRows
+from p2pfl.data.tables.interpreting.personal import find_group_column
+from p2pfl.data.tables.interpreting.reading import Table
+from p2pfl.data.tables.interpreting.times import parse_start, parse_times, time_order_warnings
+from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
+from p2pfl.data.tables.splitting import split
+from p2pfl.errors import DataError
+from p2pfl.printable import format_names, pluralize, shell_quote
+from p2pfl.specs import did_you_mean_suffix
+from p2pfl.specs.matching import find_name
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def split_rows(
+    table: Table,
+    frame: "pd.DataFrame",
+    notes: list[str],
+    *,
+    fold: Fold | None = None,
+    private: bool = False,
+    legacy: bool = False,
+    whole: bool = False,
+) -> tuple[SourceRows, SourceRows]:
+    """Return the training rows and the test rows of `frame`, a subset of the table's rows, and append to `notes`.
+
+    Args:
+        fold: The cross-validation fold to hold out instead of the default test set.
+        private: Whether the side of a row must not depend on other rows, as differential privacy requires.
+        legacy: Whether ignored columns affect the split, as in release 0.2.0.
+    """
+    cells, index = table.frame.loc[frame.index], frame.index.tolist()
+    group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
+    used = [position for position, name in enumerate(cells.columns) if legacy or name not in table.ignored]
+    train, test = hold_back(split.row_contents(table.file, index, used), whole=whole)
+    order = np.concatenate([test, train])
+    groups = split.group_keys(cells[group], split.row_contents(table.file, index, used)) if group else None
+    rows = SourceRows(cells, table.schema, order, groups)
+    if whole:
+        return replace(rows, positions=test), replace(rows, positions=test)
+    if time and fold is not None:
+        raise DataError("--time and --fold both choose the test rows. Remove one of them.")
+    if time:
+        rows, (train, test) = _split_by_time(rows, time, notes, private)
+    elif fold is not None:
+        train, test = _split_fold(table.file.name, rows, fold, group)
+    elif groups is not None:
+        train, test = split.split_by_mask(order, split.is_test_group(group, groups))
+    notes += [] if time else time_order_warnings(cells, table.dates)
+    may_have_group = (private or legacy) and not group and table.schema.detect_group
+    if may_have_group and (name := find_group_column(cells, cells.columns)):
+        notes.append(
+            f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows of "
+            f"each ID together, start a new run with --group {shell_quote(name)}."
+        )
+    if legacy and table.ignored:
+        notes.append(
+            "the test rows are those of an earlier release, and also depend on the unused columns "
+            f"{format_names(sorted(table.ignored), MAX_COLUMNS_LISTED)}. If these have changed, the model may have "
+            "been trained on some of the test rows."
+        )
+    return replace(rows, positions=train), replace(rows, positions=test)
+
+
+def _split_by_time(
+    rows: SourceRows, name: str, notes: list[str], private: bool
+) -> tuple[SourceRows, tuple[Indices, Indices]]:
+    """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
+    cells, first = rows.table[name], str(rows.schema.test_from)
+    if private and not first:
+        raise DataError(
+            "with differential privacy, the start of the test period must not be computed from the rows. Name it, for "
+            f"example with --time {shell_quote(f'{name}:from=2025-01-01')}."
+        )
+    times = row_times = parse_times(name, cells, rows.schema.date_order, exact=bool(first), per_row=private)
+    start = parse_start(first, cells) if first else None
+    if rows.table_groups is not None:
+        times = split.earliest_in_group(times, rows.table_groups)
+    is_test = split.is_test_time(times, start)
+    subject = "rows" if rows.table_groups is None else "groups that begin"
+    if is_test.all() or not is_test.any():
+        problem = f"no time before {first}, or none from then on" if first else f"one time for all {subject}"
+        raise DataError(f"column {name!r} has {problem}. Change --time{' or remove --group' * (subject != 'rows')}.")
+    earliest = cells[is_test].iloc[int(np.where(np.isinf(row_times), np.inf, row_times)[is_test].argmin())]
+    notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
+    train, test = split.split_by_mask(rows.positions, is_test)
+    if private and start is not None and rows.table_groups is not None:
+        # Otherwise, one early row would move its whole group into the training set.
+        is_early = np.isfinite(row_times[train]) & (row_times[train] < start)
+        notes.append(f"left out {pluralize(int((~is_early).sum()), 'later or undated row')} of the training groups")
+        train = train[is_early]
+    elif unknown := int(np.isinf(times).sum()):
+        notes.append(f"{pluralize(unknown, 'row')} without a value in {name!r} went to the training set")
+    # Validation on the latest training rows would make the side of a row depend on other rows.
+    return replace(rows, table_times=None if private else times), (train, test)
+
+
+def _split_fold(file_name: str, rows: SourceRows, fold: Fold, group: str) -> tuple[Indices, Indices]:
+    if group:
+        return replace(fold, column=group, whole=True).split(file_name, rows.positions, rows.table_groups)
+    if not fold.column:
+        return fold.split(file_name, rows.positions)
+    name = find_name(fold.column, rows.table.columns)
+    if name is None:
+        suggestion = did_you_mean_suffix(fold.column, rows.table.columns)
+        raise DataError(
+            f"{file_name} has no column {fold.column!r} to group the folds by{suggestion or '.'} Available columns: "
+            f"{', '.join(rows.table.columns)}."
+        )
+    return fold.split(file_name, rows.positions, rows.table[name].astype(str).to_numpy(dtype=np.str_))

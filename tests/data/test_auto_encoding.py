@@ -1,0 +1,150 @@
+"""Tests the encodings and guesses of `auto` for tables, alone and among several sites."""
+
+import msgspec
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl.data.schema.convert import convert_to_schema
+from p2pfl.data.schema.merge import merge_schemas
+from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
+from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
+from p2pfl.data.sources.load import load_data
+from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
+from p2pfl.data.tables.encoding.features import text_key
+from p2pfl.data.tables.interpreting.times import parse_times
+from p2pfl.errors import DataError
+from tests.support.messages import mentions, naming
+
+RANDOM = np.random.default_rng(0)
+X, NOISE = RANDOM.normal(size=(2, 600)).round(3)
+
+
+@pytest.fixture
+def load(tmp_path):
+    def write_and_load(columns, rows=None, **options):
+        pd.DataFrame({"x": X, "y": (X + NOISE).round(3)} | columns)[:rows].to_csv(tmp_path / "rows.csv", index=False)
+        return load_data(tmp_path / "rows.csv", **{"target": "y", "missing": "mean", "auto_encoding": True} | options)
+
+    return write_and_load
+
+
+def agree(*datasets, **changes):
+    schemas = [msgspec.structs.replace(build_peer_schema(data, local_scales(data)), is_auto=True) for data in datasets]
+    schemas[-1] = msgspec.structs.replace(schemas[-1], **changes)
+    agreement = merge_schemas(tuple((str(seat), encode_schema(schema)) for seat, schema in enumerate(schemas)))
+    assert not agreement.refused
+    return agreement.common
+
+
+def column(data, name):
+    return next(each for each in decode_table_preprocessing(data.preparation).columns if each.name == name)
+
+
+@pytest.mark.parametrize("text", ["", "a", "ab", "abc", "abcd", "sw1a 1aa", "köln-süd"])
+def test_text_key_is_murmur_hash(text):
+    from sklearn.utils import murmurhash3_32
+
+    assert text_key(text) == text_key(text.encode().upper().decode()) == murmurhash3_32(text)
+
+
+@pytest.mark.parametrize(
+    ("name", "effect", "is_code"), [("area", "jumps", True), ("age", "smooth", False), ("zip", "none", True)]
+)
+def test_numbers_are_codes_by_name_or_by_their_effect(load, name, effect, is_code):
+    random = np.random.default_rng(1)
+    values = random.integers(60, size=600)
+    effects = {"jumps": random.normal(size=60), "smooth": np.sin(np.arange(60) / 10), "none": np.zeros(60)}[effect]
+    assert column(load({name: values, "y": 2 * effects[values] + NOISE}), name).is_code == is_code
+
+
+def test_count_is_a_quantity_but_numbered_classes_are_not(load):
+    counts = np.random.default_rng(1).poisson(np.exp(0.6 + 0.4 * X)).clip(max=9)
+    assert load({"y": counts}).task == "regression"
+    assert (
+        load({"y": counts}, auto_encoding=False).task
+        == load({"y": counts}, task="classification").task
+        == "classification"
+    )
+    assert load({"y": np.array([3, 7, 0, 5, 9, 1, 8, 2, 6, 4])[counts]}).task == "classification"
+
+
+def test_small_site_decides_neither_the_task_nor_the_scale(load):
+    values = (20 + 6 * X).round()
+    small, large = load({"y": values}, rows=15), load({"y": values})
+    common = decode_agreed_schema(agree(small, large))
+    assert (small.task, common.task, common.target_mean, common.target_std) == ("classification", "regression", 20, 6)
+    test = convert_to_schema(small, common).data.test
+    assert (6 * test.targets[:, 0] + 20).tolist() == pytest.approx(values[test.rows.positions])
+
+
+def test_gap_of_one_site_is_marked_at_all_and_filled_with_the_agreed_mean(load):
+    few, many = (
+        load({"lab": np.where(np.arange(600) < gaps, np.nan, NOISE + shift)}) for gaps, shift in ((5, 0), (300, 1))
+    )
+    encoded = agree(few, many)
+    for data in (few, many):
+        train = convert_to_schema(data, decode_agreed_schema(encoded)).data.train
+        is_empty = train.rows.frame["lab"].isna().to_numpy()
+        assert train.inputs[:, 2].tolist() == is_empty.tolist()
+        assert not train.inputs[is_empty, 1].any()
+    earlier_release = msgspec.json.decode(encoded)["columns"]  # it knows no `marks_gaps`
+    assert sum(len(each.get("categories", [0])) for each in earlier_release) == 3
+
+
+def test_earlier_release_at_the_start_gets_the_basic_encoding(load):
+    days = np.datetime64("2024-01-01") + np.arange(600)
+    data = load({"day": days, "zip": np.arange(600) % 50, "lab": np.where(X > 1, np.nan, NOISE)})
+    assert decode_agreed_schema(agree(data, data)).width == data.input_shape[0] == 1 + 5 + 3 + 2
+    common = msgspec.json.decode(agree(data, data, revision=0), type=TablePreprocessing)
+    assert (common.names, convert_to_schema(data, common).data.input_shape) == (("x", "zip", "lab", "y"), (3,))
+
+
+def test_dates_a_week_apart_have_the_same_time_of_the_week(load):
+    train = load({"day": np.datetime64("2024-01-01") + 7 * np.arange(600)}).train
+    assert train.rows.frame["day"].tolist() == (19_723 + 7 * train.rows.positions).tolist()
+    assert not np.ptp(train.inputs[:, -2:].numpy(), axis=0).any()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Mon Jul 15 2024 12:00:00 GMT+0200 (Central European Summer Time)",
+        "2024-07-15 12:00 UTC+2",
+        "15 Jul 2024 06:30 GMT-03:30",
+    ],
+)
+def test_named_offset_has_the_sign_of_iso_8601(text):
+    assert parse_times("at", pd.Series([text])) == pd.Timestamp("2024-07-15T10:00Z").timestamp()
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"y": np.where(X + NOISE > 0, "yes", "no"), "leak": np.where(X + NOISE > 0, NOISE, np.nan)},
+        {"y": X + NOISE > 0, "leak": np.where(X + NOISE > 0, "treated", "home")},
+        {"leak": np.exp(X + NOISE)},
+    ],
+)
+def test_column_that_gives_away_the_target_is_named(load, columns):
+    notes = [note for note in load(columns).notes if "--ignore" in note]
+    assert len(notes) == 1
+    assert mentions(notes[0], "--ignore leak")
+
+
+def test_further_id_is_named_unless_it_lies_within_the_group(load):
+    rows = np.arange(600)
+    data = load({"patient": rows // 4, "stay_id": rows // 2, "family": rows // 12})
+    assert [name for name in ("stay_id", "family") if f"--group {name}" in " ".join(data.notes)] == ["family"]
+
+
+@pytest.mark.parametrize("missing", ["refuse", "drop", "mean", "category"])
+def test_longitudinal_export_is_explained(load, missing):
+    is_baseline = np.arange(600) % 2 == 0
+    columns = {
+        "record_id": np.arange(600) // 2,
+        "age": np.where(is_baseline, 50, np.nan),
+        "y": np.where(is_baseline, np.nan, X),
+    }
+    with pytest.raises(DataError, match=naming("age", "groupby('record_id')")):
+        load(columns, missing=missing)
