@@ -5,6 +5,7 @@ The choices depend only on what all peers know: the agreed schema, the number of
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from math import sqrt
 from typing import Any, Literal
 
 from p2pfl.errors import UsageError
@@ -36,7 +37,8 @@ VALIDATION_FRACTION = 0.15  # the fraction of the training samples that a run wi
 _STILL_IMPROVING = 0.01  # relative decrease of the loss in the last fifth of a run
 _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for
 _MAX_PHOTO_SIZE = 160  # pixels; takes half the time of the backbone's own 224
-_NARROW_TABLE = 50  # inputs
+_NARROW_TABLE, _WIDE_TABLE = 50, 100  # inputs
+_GATE_LR = 0.05
 _KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
 _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
 
@@ -49,19 +51,30 @@ class DataProfile:
     input_shape: tuple[int, ...]
     outputs: int
     is_current: bool = True  # false if a member's release, or the encoding of a text, allows only earlier choices
+    columns: int = 0  # of a table file, in which a categorical column has several inputs
 
 
 def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
     is_regression = data.outputs == 1
     if is_private:
         private: dict[str, Setting] = {"model": "logistic", "lr": 0.3 if is_regression else 1.0, "batch_size": 128}
-        return private if is_regression or not data.is_current else private | {"lr": 0.3, "clip": 5.0}
+        if is_regression or not data.is_current:
+            return private
+        # The gradient of a misclassified row has a norm of about the root of twice its number of columns.
+        clip = float(max(5, round(1.55 * sqrt(1 + (data.columns or data.input_shape[0])))))
+        return private | {"lr": float(f"{7.5 / clip**2:.2g}"), "clip": clip}
     lr = 0.004 if is_regression else 0.01
     if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table
-        lr = float(f"{lr * min(1, _NARROW_TABLE / data.input_shape[0]):.1g}")
+        lr = float(f"{lr * min(1, max(0.02, _NARROW_TABLE / data.input_shape[0])):.1g}")
     training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": lr}
     training |= {"batch_size": 128, "drop_last": True, "steps": 10}
-    return {"model": "tabm", **training, "rounds": 200, "stop_after": 20}
+    is_wide = data.is_current and data.input_shape[0] > _WIDE_TABLE
+    return {
+        "model": f"tabm:gates={round(_GATE_LR / lr)}" if is_wide else "tabm",
+        **training,
+        "rounds": 200,
+        "stop_after": 20,
+    }
 
 
 def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
@@ -19,7 +20,7 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
-from p2pfl.recipe.auto import describe_choices, is_auto
+from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import read_recipe
@@ -121,6 +122,8 @@ def simulate(
     if model is None and train is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
         file = Path(recipe) if isinstance(recipe, str | Path) else None
         check_default_model({**(recipe if isinstance(recipe, Mapping) else {}), **settings}, file)
+    if resume and is_auto(full_recipe.model):
+        full_recipe = _with_saved_choices(full_recipe, _read_saved_recipe(folder))
     is_legacy = resume and folder is not None and is_legacy_run(folder)
     problem = _resolve_with_objects(full_recipe, model, train, test, loss, topology, legacy=is_legacy)
     metric_functions = (
@@ -190,6 +193,13 @@ def merge_recipe(
         with suppress(UsageError):  # reported later, when the topology is built
             merged["peers"] = load_topology(str(merged["topology"])).nodes
     return build_run_recipe(register_custom_functions(merged))
+
+
+def _with_saved_choices(recipe: Recipe, saved: Recipe) -> Recipe:
+    """Resolve `auto` as the saved run did, because its choices differ between releases."""
+    explicit = explicit_settings(msgspec.structs.asdict(recipe)).keys() - {"model", "auto_encoding"}
+    names = {"model", "auto_encoding", *AUTOMATIC_SETTINGS} - explicit
+    return msgspec.structs.replace(recipe, **{name: getattr(saved, name) for name in names})
 
 
 def _read_saved_recipe(folder: Path | None) -> Recipe:

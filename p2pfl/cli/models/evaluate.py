@@ -189,7 +189,10 @@ def _default_missing_policy(metadata: "ModelMetadata", name: str) -> Missing:
     columns = decode_table_preprocessing(metadata.preparation).columns
     return (
         "category"
-        if any(isinstance(column, CategoricalColumn) and MISSING in column.categories for column in columns)
+        if any(
+            isinstance(column, CategoricalColumn) and (column.is_code or MISSING in column.categories)
+            for column in columns
+        )
         else "mean"
     )
 

@@ -58,7 +58,7 @@ def build_agreement(members: MemberSchemas, sums: bool, classes: tuple[str, ...]
         common = TensorSchema(first.task, labels, (decided or first).shape)
         is_merged = any(TensorSchema(each.task, each.classes, each.shape) != common for each in members.values())
     names = [CLASS_COUNT + label for label in labels]
-    senders = tuple(index for index, schema in members.items() if schema.sums_classes)
+    senders = tuple(index for index, schema in members.items() if schema.sums_classes and labels)
     totals = next((each.kept for each in members.values() if each.kept.keys() >= {*names}), None)
     if totals is None and sums and len(senders) >= _MIN_MEMBERS_FOR_SUM and len(labels) <= MAX_COUNTED_CLASSES:
         return SchemaAgreement(b"", is_merged, dict.fromkeys(names, senders), senders)

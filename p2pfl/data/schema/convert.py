@@ -191,11 +191,11 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
         )
     from p2pfl.data.tables.encoding.samples import encode_dataset, with_task
 
-    data = with_task(data, common.task)
+    data, is_own_task = with_task(data, common.task), data.task == common.task
     local = decode_table_preprocessing(data.preparation)
     if common.columns == with_column_digest(local).columns:
         common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
-    if local == common:
+    if local == common and is_own_task:
         return ConvertedData(data)
     local, findings = _respell_table(local, common), [*check_scales(data, common)]
     own = _describe_table(local, with_names(declared_units(data), local.numeric_columns))
@@ -238,6 +238,8 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
                     f"{format_names(unknown)}{advice and '. '}{advice}",
                 )
     notes += tuple(finding.text for finding in findings)
+    if not is_own_task:
+        notes += (f"the network uses the target {common.target!r} for {common.task}. To change that, add --task.",)
     if missing_columns:
         notes += (
             "this peer's table lacks these columns, so it trains with their values treated as missing: "

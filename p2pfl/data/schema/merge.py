@@ -89,10 +89,7 @@ def merge_schemas(
 
 
 def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_classes: bool) -> dict[int, PeerSchema]:
-    """Decide for all members whether the encoding of `auto` applies, and whether an open task is a regression.
-
-    A small sample can hide that a target is a quantity, but hardly feign it. So one member's evidence decides.
-    """
+    """Decide for all members whether the encoding of `auto` applies, and whether an open task is a regression."""
     if not is_current or any(schema.revision < REVISION for schema in members.values()):
         return {
             index: replace(
@@ -101,17 +98,27 @@ def _with_network_decisions(members: MemberSchemas, is_current: bool, *, has_cla
             for index, schema in members.items()
         }
     is_auto = any(schema.is_auto for schema in members.values())
-    fixed = {schema.task for schema in members.values() if not schema.open_task}
-    is_count = is_auto and any(schema.open_task == "regression" for schema in members.values())
-    is_regression = not has_classes and (fixed == {"regression"} or (is_count and not fixed))
     decided = {}
     for index, schema in members.items():
         own = replace(
             schema, columns=schema.columns + schema.dates, is_auto=is_auto, is_small=is_auto and schema.is_small
         )
         own = own if is_auto or schema.decided else _without_traits(own, AUTO_TRAITS[1:])
-        decided[index] = replace(own, task="regression", classes=()) if is_regression and schema.open_task else own
+        alike = [other for other in members.values() if match_key(other.target) == match_key(schema.target)]
+        is_regression = schema.open_task and not has_classes and _is_quantity(alike, is_auto)
+        decided[index] = replace(own, task="regression", classes=()) if is_regression else own
     return decided
+
+
+def _is_quantity(schemas: Sequence[PeerSchema], is_auto: bool) -> bool:
+    """Return whether a target that some members may read either way is a quantity.
+
+    A small sample can hide a quantity, but hardly feign one. With `auto`, one member's evidence therefore decides.
+    """
+    fixed = [schema.task for schema in schemas if not schema.open_task]
+    if is_auto:
+        return "classification" not in fixed and any("regression" in (each.task, each.open_task) for each in schemas)
+    return "classification" not in fixed and 2 * len(fixed) >= len(schemas)
 
 
 def _without_traits(schema: PeerSchema, unwanted: Sequence[str]) -> PeerSchema:

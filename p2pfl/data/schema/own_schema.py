@@ -1,6 +1,7 @@
 """Describes a peer's own dataset for the other peers, limited to what it may disclose."""
 
 from collections.abc import Collection, Mapping
+from math import hypot, log2
 from types import MappingProxyType
 
 import numpy as np
@@ -80,6 +81,8 @@ def _table_schema(
         own_scales = {name: scale for name, scale in own_scales.items() if name == table.target}
     requested, kept = respell([*columns], [*own_scales]), with_names(kept, [*own_scales])
     schemas = _disclosable_columns(data, table, disclose_all)
+    if len(data.train) >= MIN_ROWS_TO_DISCLOSE:  # the mean of a few cells would reveal them
+        own_scales |= {each.name: _magnitude(own_scales[each.name]) for each in schemas if SCARCE in each.traits}
     return replace(
         base,
         kind="table",
@@ -99,6 +102,11 @@ def _table_schema(
         open_task=open_task,
         is_small=not disclose_all and len(data.train) < _SMALL_SITE_ROWS,
     )
+
+
+def _magnitude(scale: Scale) -> Scale:
+    """Return a scale that only shows the size of the values, within a factor of two."""
+    return 0.0, 2.0 ** round(log2(hypot(*scale)))
 
 
 def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bool) -> list[InputColumnSchema]:
@@ -148,10 +156,16 @@ def summable_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArr
     A column that the table lacks has no values. A name that starts with `CLASS_COUNT` yields 1 for each sample of that
     class, and 0 for the others. One call takes only names of one of the two kinds.
     """
+    from p2pfl.data.tables.encoding.samples import sample_cells, with_task
+
     if all(name.startswith(CLASS_COUNT) for name in columns):
+        data = with_task(data, "classification") if columns else data
         labels = np.array(respell([CLASS_COUNT + label for label in data.labels], [*columns]))
         return {name: (labels == name)[data.train.targets.numpy()].astype(np.float64) for name in columns}
-    from p2pfl.data.tables.encoding.samples import sample_cells
-
-    cells = sample_cells(data.train, decode_table_preprocessing(data.preparation), [*columns])
-    return {name: cells[name].dropna().to_numpy(np.float64) if name in cells else np.zeros(0) for name in columns}
+    local = decode_table_preprocessing(data.preparation)
+    cells, scales = sample_cells(data.train, local, [*columns]), with_names(column_scales(local), [*columns])
+    values = {name: cells[name].dropna().to_numpy(np.float64) if name in cells else np.zeros(0) for name in columns}
+    for name in values.keys() & scales.keys():  # see `validation_keys`
+        mean, std = scales[name]
+        values[name] = ((values[name] - mean) / std).astype(np.float32).astype(np.float64) * std + mean
+    return values

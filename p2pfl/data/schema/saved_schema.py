@@ -3,7 +3,14 @@
 import msgspec
 
 from p2pfl.data.examples import Data
-from p2pfl.data.schema.schema import TensorSchema, TextSchema, column_scales, disclosable_classes, encode_schema
+from p2pfl.data.schema.schema import (
+    InputColumnSchema,
+    TensorSchema,
+    TextSchema,
+    column_scales,
+    disclosable_classes,
+    encode_schema,
+)
 from p2pfl.data.tables.declarations.specification import (
     CategoricalColumn,
     TablePreprocessing,
@@ -59,7 +66,8 @@ def schema_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list
             else "numbers"
             for column in (old[key], new[key])
         ]
-        differences += _differ(f"column {old[key].name!r}", *contents)
+        traits = [" and ".join(InputColumnSchema.of(table[key]).traits) or "plain" for table in (old, new)]
+        differences += _differ(f"column {old[key].name!r}", *(traits if exact and len({*contents}) == 1 else contents))
     return differences
 
 

@@ -37,6 +37,11 @@ from p2pfl.vectors.layout import Vector
 if TYPE_CHECKING:
     from p2pfl.learning.verdict.linear_model import Predict
 
+_NO_THRESHOLD_NOTE = (
+    "A class is rare here, but the model has no threshold for it, because the peers have not added up their class "
+    "sizes. To get a model with this site's threshold, add --personalize."
+)
+
 
 @dataclass
 class Comparison:
@@ -88,7 +93,9 @@ class Comparison:
         with self.warning_on_error():
             metadata = self.config.output.facts() if file is None else read_model_metadata(file)
             board = Scoreboard(learner.training_examples, self._test_samples(learner.test_examples, metadata), metadata)
-            board.notes += [note[0].upper() + note[1:]] if (note := self._data and left_out_note(self._data)) else []
+            board.notes.append(left_out_note(self._data) if self._data else "")
+            if self.own_weights and not metadata.decision_weights and personalized is None:
+                board.notes.append(_NO_THRESHOLD_NOTE)
             learner.load(final if file is None else read_vector(file, learner.layout))
             if board.add("together" if self.has_averaged else "alone", learner):
                 self._board = board
@@ -138,8 +145,7 @@ class Comparison:
             self._board.notes.append(f"Training alone failed: {error}")
             return
         self._has_trained_alone = not stopped()
-        model, weights = linear or (learner, self.own_weights)
-        if self._has_trained_alone and not self._board.add("alone", model, weights):
+        if self._has_trained_alone and not self._board.add("alone", linear or learner):
             self._board.notes.append("Training alone failed: the model's outputs are not finite.")
         elif self._has_trained_alone and linear:
             self._board.notes.append("Alone is a linear model, which beat the run's recipe on validation rows.")
@@ -172,8 +178,8 @@ class Comparison:
 
     def _better_linear_model(
         self, learner: TorchLearner, stopped: Callable[[], bool], on_round: Callable[[int], None]
-    ) -> "tuple[Predict, Weights] | None":
-        """Return a regularized linear model and its decision weights, unless the recipe validates better."""
+    ) -> "Predict | None":
+        """Return a regularized linear model, unless the recipe validates better."""
         from p2pfl.learning.verdict.linear_model import fit_linear_model, suits_linear_model
 
         metadata, data = self.config.output.facts(), self._data
@@ -185,22 +191,18 @@ class Comparison:
         train, validation, labels = learner.training_examples, learner.validation_examples, data.labels
         if train is None or validation is None:
             return None
-        if (
-            data.left_out is not None and len(labels) > 2
-        ):  # a site on its own can learn the classes that it keeps secret
+        if data.left_out is not None and len(labels) > 2:  # on its own, a site can also learn its secret classes
             is_held_out = torch.arange(len(data.left_out.train)) % round(1 / VALIDATION_FRACTION) == 1
             train, validation = (
                 part.followed_by(data.left_out.train.subset(torch.nonzero(is_held_out == side)[:, 0]))
                 for part, side in ((train, False), (validation, True))
             )
             labels = data.left_out.labels
-        own = self.own_weights
-        weights = (*own, *[1.0] * (len(labels) - len(own))) if own else UNSET
         candidate, refit = fit_linear_model(train, validation, data.preparation, len(labels), stopped)
         board = Scoreboard(train, validation, metadata)
-        if board.add("together", learner, own) and board.add("alone", candidate, weights):
+        if board.add("together", learner) and board.add("alone", candidate):
             verdict = board.verdict()
             gain = verdict.versus_alone.value if verdict.versus_alone else 0.0
             if (-gain if verdict.metric == MAE else gain) > 0:
                 return None
-        return refit, weights
+        return refit

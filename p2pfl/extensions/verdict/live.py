@@ -19,6 +19,7 @@ from p2pfl.live.final_model import may_fine_tune, record_model_source
 from p2pfl.live.result import Result
 from p2pfl.live.state.config import PeerConfig
 from p2pfl.runtime.tasks import run_with_graceful_stop
+from p2pfl.storage.models.model_metadata import ModelMetadata
 from p2pfl.storage.run_layout import PERSONALIZED_DIR
 from p2pfl.vectors.layout import Vector, load_vector_into_module
 
@@ -39,6 +40,13 @@ class VerdictExtension(LiveExtension):
         may_train_alone = alone or (alone is None and config.options["share_scores"])
         untrained = copy_module(model) if may_train_alone and isinstance(model, nn.Module) else None
         return replace(config, options={**config.options, "untrained": untrained})  # training alone starts from it
+
+    def describe_model(self, metadata: ModelMetadata) -> ModelMetadata:
+        run, model = self.run, self.run.config.training.model
+        is_lone = len(run.members) <= 1 and not run.counters.totals(run.isolation.mixed_rounds).mixed
+        if is_lone and isinstance(model, LearnerBuilder):  # its own rows are those of the whole network
+            return structs.replace(metadata, decision_weights=metadata.decision_weights or model.own_decision_weights())
+        return metadata
 
     def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
         run, is_trained = self.run, vector is not None and bool(self.run.history)

@@ -46,7 +46,8 @@ def build_model(
     - `resnet18` or another pretrained model of timm (unfreeze=0, size, augment=crop): A linear layer on a pretrained
       backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
     - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables. The option
-      codes=N says that the last N inputs are hashed codes.
+      codes=N says that the last N inputs are hashed codes. With gates=N, a factor per column learns N times as fast as
+      the other weights, and selects columns.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
@@ -101,6 +102,9 @@ def data_profile(data: Data) -> DataProfile:
         return DataProfile("text", data.input_shape, data.outputs, bool(data.preparation.get("buckets")))
     if data.preparation.get("kind") == NEXT_WORD:
         return DataProfile("chats", data.input_shape, data.outputs)
+    if data.preparation.get("kind") == "table":
+        columns = len(decode_table_preprocessing(data.preparation).columns)
+        return DataProfile("table", data.input_shape, data.outputs, columns=columns)
     return DataProfile("image" if _is_image_shape(data.input_shape) else "table", data.input_shape, data.outputs)
 
 
@@ -284,7 +288,7 @@ def _build_cnn(shape: tuple[int, ...], outputs: int, options: Mapping[str, str])
 
 
 def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]) -> nn.Module:
-    from p2pfl.learning.models.tabm import TabM, WithCodes
+    from p2pfl.learning.models.tabm import TabM, WithCodes, WithGates
 
     if len(shape) != 1:
         raise ModelError(f"model tabm needs the rows of a table, but the input shape is {list(shape)}. Use cnn or mlp.")
@@ -295,7 +299,10 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     codes = parse_model_width("codes", options["codes"]) if "codes" in options else 0
     if codes > shape[0]:
         raise ModelError(f"codes={codes} exceeds the {shape[0]} inputs of a row. Remove the option.")
-    model = TabM(max(1, shape[0] - codes), outputs, hidden, layers, members, _parse_dropout(options))
+    columns = max(1, shape[0] - codes)
+    model: nn.Module = TabM(columns, outputs, hidden, layers, members, _parse_dropout(options))
+    if "gates" in options:
+        model = WithGates(model, columns, parse_model_width("gates", options["gates"]))
     return WithCodes(model, codes, outputs) if codes else model
 
 
@@ -374,7 +381,7 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "scattering": (_build_scattering, ("hidden", "dropout")),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
-    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes")),
+    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes", "gates")),
     "point": (_build_point, ()),
     "bag-of-words": (_build_bag_of_words, ("words",)),
     "gru": (_build_gru, ("hidden", "words")),

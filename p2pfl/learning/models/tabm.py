@@ -15,7 +15,7 @@ _FREQUENCY_STD = 6.0  # of the initial frequencies, in radians per standard devi
 _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
 _WAVES_PER_FEATURE = 3
-_CODE_GAIN = 2.0
+_CODE_GAIN = 5.0
 
 
 class TabM(nn.Module):
@@ -71,6 +71,27 @@ class TabM(nn.Module):
             coin = functional.dropout(ones, 0.5, self.training) / 2
             shares = torch.cat([shares * coin, shares * (1 - coin)], 1)
         return shares
+
+
+class WithGates(nn.Module):
+    """A model for a wide table whose columns are multiplied by learned factors, which select the useful columns.
+
+    The factors grow exponentially at a fixed mean square, so columns with a consistent gradient suppress the others.
+
+    Source: Kivinen and Warmuth, "Exponentiated gradient versus gradient descent for linear predictors", 1997.
+    """
+
+    def __init__(self, model: nn.Module, columns: int, rate: int) -> None:
+        """Create equal factors, whose logarithms learn `rate` times as fast as the model's weights."""
+        super().__init__()
+        self.model, self.rate = model, rate
+        self.gates = nn.Parameter(torch.zeros(columns))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Map rows [batch, columns] to logits or values [batch, outputs]."""
+        factors = ((2 * self.rate * self.gates).log_softmax(0) / 2).exp() * math.sqrt(len(self.gates))
+        outputs: torch.Tensor = self.model(inputs * factors)
+        return outputs
 
 
 class WithCodes(nn.Module):

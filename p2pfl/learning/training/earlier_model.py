@@ -49,6 +49,10 @@ class EarlierModel:
         """
         if is_other_task(self.metadata, data):
             return b""
+        if data.train.rows is not None:
+            from p2pfl.data.tables.encoding.samples import with_task
+
+            data = with_task(data, "regression" if self.metadata.task == "regression" else "classification")
         is_exact = is_declared and data.preparation.get("kind") in ("table", "image")
         differences = schema_differences(self.metadata, data, exact=is_exact) if is_exact or may_send else []
         differences += encoding_differences(self.metadata, data)[1] if is_exact else []

@@ -95,7 +95,7 @@ class LearnerBuilder:
     _is_private: bool = field(default=False, init=False)  # with privacy noise, the schema must not be inferred
     _is_resumed: bool = field(default=False, init=False)  # a checkpoint has fixed the schema
     _request: NetworkRecipe | None = field(default=None, init=False)  # the recipe before `auto` is resolved
-    _is_network_auto: bool = field(default=False, init=False)  # see `NetworkFacts`
+    _is_network_auto: bool | None = field(default=None, init=False)  # see `NetworkFacts`; None before an agreement
 
     @property
     def name(self) -> str:
@@ -122,18 +122,19 @@ class LearnerBuilder:
     @property
     def read_options(self) -> ReadOptions:
         """The options for reading the data, including those that `auto` implies."""
-        is_automatic = (self._asks_for_auto or self._is_network_auto) and not self._is_private
-        return self.options | ReadOptions(auto_encoding=True) if is_automatic else self.options
+        is_automatic = self._asks_for_auto if self._is_network_auto is None else self._is_network_auto
+        options = self.options | ReadOptions(auto_encoding=True)
+        if self._is_private or not is_automatic:
+            del options["auto_encoding"]
+        return options
 
     def follow(self, request: NetworkRecipe, agreed_schema: bytes = b"") -> None:
         """Set the recipe that the members request and the schema that they have, which decide how the data is read."""
         before = self.read_options
-        self._request, self._is_network_auto = request, decode_network_facts(agreed_schema).is_auto
-        if (
-            before != self.read_options
-            and self._full_dataset
-            and self._full_dataset.preparation.get("kind") in ("table", "text")
-        ):
+        self._request = request
+        self._is_network_auto = decode_network_facts(agreed_schema).is_auto if agreed_schema else None
+        kind = self._full_dataset and self._full_dataset.preparation.get("kind")
+        if before != self.read_options and kind in ("table", "text"):
             self._full_dataset = None
 
     def continue_from(self, earlier: EarlierModel | None) -> None:
@@ -307,7 +308,8 @@ class LearnerBuilder:
         is_fixed = decided or (is_declared and is_table)
 
         request = self._request or NetworkRecipe()
-        has_counts = sum(class_counts(full_dataset.train)) >= MIN_ROWS_TO_DISCLOSE and self.part is None
+        rows = len(full_dataset.train) if is_table else sum(class_counts(full_dataset.train))
+        has_counts = rows >= MIN_ROWS_TO_DISCLOSE and self.part is None
         counts = decode_network_facts(agreed_schema).class_counts if decided else ()
         known = {
             CLASS_COUNT + label: (float(count), 1.0) for label, count in zip(full_dataset.labels, counts, strict=False)

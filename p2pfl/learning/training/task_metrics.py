@@ -12,7 +12,7 @@ from p2pfl.data.text.encoding import NEXT_WORD
 from p2pfl.learning.learner import Loss, Metric
 from p2pfl.learning.models.next_word import top3_accuracy
 from p2pfl.optimization.losses import NamedLoss
-from p2pfl.printable import format_names, pluralize
+from p2pfl.printable import pluralize
 
 
 def task_metrics(data: Data, loss: Loss | None = None) -> dict[str, Metric]:
@@ -51,11 +51,12 @@ def _accuracy(outputs: Any, targets: torch.Tensor, left_out: int) -> float | Non
 
 
 def left_out_note(data: Data) -> str:
-    """Return a sentence on the classes that the network does not use and on how to keep them, or ""."""
+    """Return advice on the classes that the network does not use, or "". A model card shows it, so it names none."""
     if data.left_out is None:
         return ""
     return (
-        f"the model lacks the classes {format_names(data.left_out.labels[len(data.labels) :])}, so they count as "
-        f"errors in {pluralize(len(data.left_out.test), 'test row')}. A peer does not disclose a class with fewer "
-        f"than {MIN_ROWS_TO_DISCLOSE} rows. To keep such classes, list all classes with --classes (classes= in Python)."
+        f"The model lacks {len(data.left_out.labels) - len(data.labels)} of this site's classes, "
+        f"so it is wrong on {pluralize(len(data.left_out.test), 'test row')}. A peer does not disclose a class with "
+        f"fewer than {MIN_ROWS_TO_DISCLOSE} rows. To keep such classes, list all classes with --classes (classes= in "
+        "Python)."
     )

@@ -93,7 +93,8 @@ class Scoreboard:
             return is_in_top3(next_word_probabilities(outputs), targets)
         if outputs.shape[1:] == (2,):
             return outputs
-        return decide(outputs.double().softmax(1), weights) == targets
+        further = [1.0] * (outputs.shape[1] - len(self._metadata.labels))  # classes that only a local model knows
+        return decide(outputs.double().softmax(1), weights and (*weights, *further)) == targets
 
     def verdict(self) -> Verdict:
         """Compare the first model that was added with the others."""

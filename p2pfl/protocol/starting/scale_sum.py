@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping, Sequence
 from math import sqrt
 
 from p2pfl.privacy.aggregation.masks import SecureSumSender, SecureSumSpec
-from p2pfl.privacy.aggregation.totals import ColumnStatisticsQuery, ExactColumnTotals
+from p2pfl.privacy.aggregation.totals import MIN_ROWS, ColumnStatisticsQuery, ExactColumnTotals
 from p2pfl.protocol.messages import MemberRecord, ModelReady
 from p2pfl.protocol.schema_types import CLASS_COUNT, MaskScales, Scales, ScalesMasked
 from p2pfl.types import PeerId
@@ -105,6 +105,6 @@ class ScaleSum:
 
 def _mean_and_std(name: str, total: ExactColumnTotals) -> tuple[float, float]:
     if name.startswith(CLASS_COUNT):
-        return float(total.sum), 1.0
+        return float(MIN_ROWS // 2 if 0 < total.sum < MIN_ROWS else total.sum), 1.0  # model files reveal the total
     mean, std = float(total.mean), sqrt(total.variance)
     return mean, std if std > _MIN_RELATIVE_STD * abs(mean) else 1.0

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2pfl.data.tables.declarations.specification import InputColumn, NumericColumn, TablePreprocessing
 from p2pfl.data.tables.encoding.preprocessing import encode_inputs, is_continuous, mean_and_std
 from p2pfl.data.tables.interpreting.column_types import column_kind
-from p2pfl.data.tables.interpreting.personal import split_column_name
+from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.splitting.leakage import neighbor_differences
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -17,7 +17,9 @@ from p2pfl.privacy.aggregation.totals import MIN_ROWS
 if TYPE_CHECKING:
     import pandas as pd
 
-_CODE_WORDS = frozenset(("zip", "zipcode", "postcode", "postal", "postleitzahl", "plz", "code", "fips", "icd", "sku"))
+_CODE_WORDS = frozenset(("zip", "zipcode", "postcode", "postal", "postleitzahl", "plz", "fips", "icd"))
+_VAGUE_WORDS = frozenset(("code", "sku"))
+_MAX_DISTINCT = 0.9  # the fraction of distinct values above which a column may identify its rows
 _COUNT_WORDS = frozenset(("count", "counts", "n", "num", "anzahl", "visits", "days", "times"))
 _CLASS_WORDS = frozenset(("class", "klasse", "label", "digit", "type", "category", "code", "group", "cluster", "id"))
 _MIN_CODES = 20  # a model can fit fewer distinct numbers one by one
@@ -30,7 +32,11 @@ _MIN_TREND_SHARE = 0.75
 
 def is_text_code(name: str, cells: "pd.Series[Any]") -> bool:
     """Return whether a column has too many different texts to list, but is named like a code or repeats its texts."""
-    return column_kind(cells) == "text" and (_is_named_code(name) or 2 * cells.nunique() <= cells.count())
+    return (
+        column_kind(cells) == "text"
+        and not is_person_id(name)
+        and (_is_named_code(name, cells) or 2 * cells.nunique() <= cells.count())
+    )
 
 
 def extend_encoding(encoding: TablePreprocessing, table: Table, train: "pd.DataFrame") -> TablePreprocessing:
@@ -75,19 +81,21 @@ def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequ
     return notes
 
 
-def _is_named_code(name: str) -> bool:
-    return bool(split_column_name(name) & _CODE_WORDS)
+def _is_named_code(name: str, cells: "pd.Series[Any]") -> bool:
+    """Return whether a column is named like a code. A vague name needs repeated values, since it may also be an ID."""
+    words = split_column_name(name)
+    return bool(words & _CODE_WORDS or (words & _VAGUE_WORDS and cells.nunique() <= _MAX_DISTINCT * cells.count()))
 
 
 def _is_numeric_code(name: str, rows: "pd.DataFrame", encoding: TablePreprocessing) -> bool:
     """Return whether whole numbers are named like codes, or equal ones have closer targets than adjacent ones."""
     cells = rows[name].dropna()
-    if column_kind(cells) != "number" or (cells % 1 != 0).any() or cells.nunique() <= _MIN_CODES:
+    if is_person_id(name) or column_kind(cells) != "number" or (cells % 1 != 0).any() or cells.nunique() <= _MIN_CODES:
         return False
     target = rows[encoding.target][cells.index]
     differences, is_equal = neighbor_differences(cells, target, has_classes=bool(encoding.labels))
-    if _is_named_code(name) or is_equal.sum() <= _MIN_CODES:
-        return _is_named_code(name)
+    if (is_named := _is_named_code(name, cells)) or is_equal.sum() <= _MIN_CODES:
+        return is_named
     adjacent, equal = differences[~is_equal], differences[is_equal]
     error = np.sqrt(differences.var() * (1 / len(adjacent) + 1 / len(equal)))
     return bool(adjacent.mean() - equal.mean() > max(_MIN_CODE_EFFECT, _MIN_Z_SCORE * error))

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
+from unicodedata import normalize
 
 import msgspec
 import numpy as np
@@ -150,7 +151,11 @@ def encode_inputs(
 
 def _text_keys(cells: "pd.Series[Any]") -> npt.NDArray[np.float64]:
     codes, values = cells.factorize()
-    keys = [0 if text in MISSING_MARKERS else text_key(text) for text in map(str, values)]
+    # ONNX can only lowercase ASCII. Title case leaves the other letters as they are usually written.
+    keys = [
+        0 if text in MISSING_MARKERS else text_key(" ".join(normalize("NFKC", text).split()).title())
+        for text in map(str, values)
+    ]
     return np.array([*keys, 0], dtype=np.float64).take(codes)  # an empty cell has the code -1
 
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -63,6 +64,9 @@ def parse_days(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDArr
         raise DataError(f"column {name!r} must contain dates, but it contains numbers. Write dates as 2024-01-31.")
     fix = 'Write them as 2024-01-31, or set date_order = "dmy" or "mdy" in a --preparation file.'
     seconds = parse_times(name, cells, order, exact=True, fix=fix)
+    for text in cells[seconds > datetime.now(UTC).timestamp()].unique():
+        if not re.search(r"\d{4}", str(text)):
+            raise DataError(f"column {name!r} contains {text!r}, whose century is unclear. Write years with 4 digits.")
     return np.where(np.isinf(seconds), np.nan, seconds / _SECONDS_PER_DAY)
 
 
