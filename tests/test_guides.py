@@ -73,6 +73,8 @@ READY_AFTER = {
 }
 # Approximate durations of the slowest pages, which start first so that none of them is left for the end.
 DURATIONS_S = {"README.md": 120, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
+# These pages mostly repeat long computations that the tests of their commands also cover.
+EXHAUSTIVE_PAGES = ("docs/guides/sweeps.md", "docs/guides/analyze.md", "docs/guides/fits.md")
 EXIT_STATUSES = {"p2pfl doctor": 1}  # reports that only the loopback interface is up
 # Commands that run while peers are training. Any other command waits until the peers have finished.
 CONCURRENT_COMMANDS = ("p2pfl start", "p2pfl peers", "p2pfl network", "p2pfl statistics")
@@ -276,7 +278,8 @@ def _page_sequences() -> list[Sequence[str]]:
 
 
 def _marks(page: str) -> list[pytest.MarkDecorator]:
-    return [pytest.mark.computes, pytest.mark.waits(DURATIONS_S.get(page, 10))]
+    tier = [pytest.mark.exhaustive] * (page in EXHAUSTIVE_PAGES)
+    return [*tier, pytest.mark.computes, pytest.mark.waits(DURATIONS_S.get(page, 10))]
 
 
 def test_readme_starts_with_demo_and_test_commands() -> None:

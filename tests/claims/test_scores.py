@@ -54,7 +54,7 @@ def onnx_answers(file, rows, table):
         if column.get("is_date"):
             cells = (pd.to_datetime(cells) - pd.Timestamp(0)).dt.days
         feed[column["name"]] = (
-            cells.to_numpy(float) if column["kind"] == "number" else cells.fillna("").to_numpy(object)
+            cells.to_numpy(float) if column["kind"] == "number" else cells.astype(object).fillna("").to_numpy()
         )
     return onnxruntime.InferenceSession(file).run(None, feed)[0]
 

@@ -5,6 +5,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+import p2pfl
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
@@ -29,11 +30,12 @@ def load(tmp_path):
     return write_and_load
 
 
-def agree(*datasets, **changes):
-    schemas = [msgspec.structs.replace(build_peer_schema(data, local_scales(data)), is_auto=True) for data in datasets]
+def agree(*datasets, is_auto=True, refused=(), **changes):
+    schemas = [build_peer_schema(data, local_scales(data)) for data in datasets]
+    schemas = [msgspec.structs.replace(schema, is_auto=is_auto) for schema in schemas]
     schemas[-1] = msgspec.structs.replace(schemas[-1], **changes)
     agreement = merge_schemas(tuple((str(seat), encode_schema(schema)) for seat, schema in enumerate(schemas)))
-    assert not agreement.refused
+    assert tuple(agreement.refused) == refused
     return agreement.common
 
 
@@ -71,7 +73,7 @@ def test_count_is_a_quantity_but_numbered_classes_are_not(load):
 
 def test_small_site_decides_neither_the_task_nor_the_scale(load):
     values = (20 + 6 * X).round()
-    small, large = load({"y": values}, rows=15), load({"y": values})
+    small, large = load({"y": values, "x": NOISE}, rows=15), load({"y": values})
     common = decode_agreed_schema(agree(small, large))
     assert (small.task, common.task, common.target_mean, common.target_std) == ("classification", "regression", 20, 6)
     test = convert_to_schema(small, common).data.test
@@ -87,7 +89,7 @@ def test_gap_of_one_site_is_marked_at_all_and_filled_with_the_agreed_mean(load):
         train = convert_to_schema(data, decode_agreed_schema(encoded)).data.train
         is_empty = train.rows.frame["lab"].isna().to_numpy()
         assert train.inputs[:, 2].tolist() == is_empty.tolist()
-        assert not train.inputs[is_empty, 1].any()
+        assert not train.inputs.numpy()[is_empty, 1].any()
     earlier_release = msgspec.json.decode(encoded)["columns"]  # it knows no `marks_gaps`
     assert sum(len(each.get("categories", [0])) for each in earlier_release) == 3
 
@@ -148,3 +150,48 @@ def test_longitudinal_export_is_explained(load, missing):
     }
     with pytest.raises(DataError, match=naming("age", "groupby('record_id')")):
         load(columns, missing=missing)
+
+
+def test_minority_or_stranger_does_not_turn_classes_into_a_quantity(load):
+    usual, odd = (load({"y": np.arange(600) % classes}, auto_encoding=False) for classes in (20, 21))
+    assert decode_agreed_schema(agree(usual, usual, odd, is_auto=False, refused=(2,))).task == "classification"
+    stranger = load({"price": NOISE}, target="price")
+    assert decode_agreed_schema(agree(usual, usual, stranger, refused=(2,))).task == "classification"
+
+
+def test_code_is_hashed_alike_in_any_spelling_and_with_a_saved_encoding(load):
+    clean = load({"town": [f"Köln {row % 60}" for row in range(600)]})
+    messy = {"town": [f"{'Köln' if row % 7 else 'KÖLN '} {row % 60}" for row in range(600)]}
+    saved = load(messy, encoding=clean.preparation).train
+    keys = dict(zip(clean.train.rows.positions % 60, clean.train.inputs[:, -2:].tolist(), strict=True))
+    assert saved.inputs[:, -2:].tolist() == [keys[row % 60] for row in saved.rows.positions]
+
+
+@pytest.mark.parametrize("name", ["patient_code", "sample_code"])
+def test_identifier_is_not_hashed(load, name):
+    with pytest.raises(DataError, match=naming(f"--ignore {name}")):
+        load({name: [f"P{row}" for row in range(600)]})
+
+
+def test_date_of_an_unclear_century_is_refused(load):
+    with pytest.raises(DataError, match=naming("born", "3/15/68", "century")):
+        load({"born": ["3/15/68", "4/20/85"] * 300})
+
+
+def test_few_values_are_not_disclosed_as_a_scale(load):
+    sites = [load({"lab": np.where(np.arange(600) < 6, value, np.nan)}) for value in (3700, 4900)]
+    assert [build_peer_schema(site, ["lab"]).scales["lab"] for site in sites] == [(0, 4000)] * 2
+
+
+def test_simulation_resumes_with_the_choices_that_auto_has_made(load, tmp_path, monkeypatch):
+    load({})
+    settings = {"data": str(tmp_path / "rows.csv"), "target": "y", "peers": 2, "model": "auto", "out": tmp_path / "run"}
+    first = p2pfl.simulate(**settings, rounds=1, steps=1)
+    monkeypatch.setattr("p2pfl.recipe.auto._NARROW_TABLE", 0.5)  # as in another release
+    assert p2pfl.simulate(**settings, rounds=2, steps=1, resume=True).recipe.lr == first.recipe.lr
+
+
+def test_unrelated_whole_numbers_are_no_codes_for_a_rare_class(load):
+    random = np.random.default_rng(0)
+    columns = {f"m{size}": random.integers(size, size=600) for size in range(25, 125, 5)}
+    assert not decode_table_preprocessing(load(columns | {"y": X > 1.3}, rows=120).preparation).code_width

@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import p2pfl
 from p2pfl.protocol.peer.lifecycle import LINGER_S
 from tests.support.frozen_models import FROZEN, TRAINED, digits
 from tests.support.live import Live, LiveProcess
@@ -151,3 +152,19 @@ def test_unsupported_setting_excludes_earlier_release_with_warning(live: Live, e
         lambda: peers[0].output_contains("another peer does not support all the settings"),
     )
     assert not peers[0].output_contains("round 1")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("earlier", ["0.2.0"], indirect=True)
+def test_earlier_release_trains_with_auto_on_dates_and_gaps(live: Live, earlier: Path) -> None:
+    flags = ("--target", "visits", "--missing", "mean", "--model", "auto", "--rounds", "3", "--min-peers", "2")
+    peers = []
+    for name, package in (("a", None), ("old", earlier)):
+        rows = (f"{row % 17},{row % 7 or ''},2024-{1 + row % 12:02}-01,{row % 4}\n" for row in range(len(name), 400))
+        (table := live.folder / f"{name}.csv").write_text("x,lab,month,visits\n" + "".join(rows), encoding="utf-8")
+        peers.append(live.start(name, "--data", str(table), *flags, "--alone", "no", package=package))
+    for peer in peers:
+        assert peer.wait_for_exit() == 0, peer.output_tail()
+    new, old = (p2pfl.load_model(live.folder / name / "models" / f"{name}.safetensors") for name in ("a", "old"))
+    row = {"x": 3, "lab": 2, "month": "2024-05-01"}
+    assert new.predict_proba(row) == pytest.approx(old.predict_proba(row), abs=1e-4)

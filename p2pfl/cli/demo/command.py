@@ -166,7 +166,7 @@ def command(
         user_settings = apply_preset(preset, settings, console)
         defaults |= selected.settings_for(user_settings) if selected else digits_settings(user_settings, data)
         settings = validate_settings(**{**defaults, **user_settings})
-        read_settings = {**read_settings, **({"auto_encoding": True} if implies_encoding(settings) else {})}
+        read_settings = {**read_settings, **read_options({"auto_encoding": implies_encoding(settings)})}
         settings = {"rounds": SETTINGS["rounds"].default, **_resolve_auto(settings, data, read_settings, console)}
         _check_topology(settings, peers)
         from p2pfl.data.sources.load import check_default_model

@@ -11,7 +11,6 @@ from p2pfl.data.tables.encoding.preprocessing import encode_inputs, is_continuou
 from p2pfl.data.tables.interpreting.column_types import column_kind
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
-from p2pfl.data.tables.splitting.leakage import neighbor_differences
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 if TYPE_CHECKING:
@@ -26,7 +25,7 @@ _MIN_CODES = 20  # a model can fit fewer distinct numbers one by one
 _MIN_COUNT_LEVELS = 6  # fewer classes are often in the order of a trend by chance
 _MAX_ROWS = 20_000  # the rows that a guess inspects
 _MIN_Z_SCORE = 4.0
-_MIN_CODE_EFFECT = 0.05  # in the units of `neighbor_differences`
+_MIN_CODE_EFFECT = 0.05  # the share of the target's variance that the jumps must explain
 _MIN_TREND_SHARE = 0.75
 
 
@@ -88,17 +87,25 @@ def _is_named_code(name: str, cells: "pd.Series[Any]") -> bool:
 
 
 def _is_numeric_code(name: str, rows: "pd.DataFrame", encoding: TablePreprocessing) -> bool:
-    """Return whether whole numbers are named like codes, or equal ones have closer targets than adjacent ones."""
+    """Return whether whole numbers are named like codes, or the mean target jumps between adjacent ones."""
+    import pandas as pd
+
     cells = rows[name].dropna()
     if is_person_id(name) or column_kind(cells) != "number" or (cells % 1 != 0).any() or cells.nunique() <= _MIN_CODES:
         return False
-    target = rows[encoding.target][cells.index]
-    differences, is_equal = neighbor_differences(cells, target, has_classes=bool(encoding.labels))
-    if (is_named := _is_named_code(name, cells)) or is_equal.sum() <= _MIN_CODES:
+    repeats = len(cells) - cells.nunique()
+    if (is_named := _is_named_code(name, cells)) or repeats <= _MIN_CODES:
         return is_named
-    adjacent, equal = differences[~is_equal], differences[is_equal]
-    error = np.sqrt(differences.var() * (1 / len(adjacent) + 1 / len(equal)))
-    return bool(adjacent.mean() - equal.mean() > max(_MIN_CODE_EFFECT, _MIN_Z_SCORE * error))
+    target = rows[encoding.target][cells.index]
+    values = pd.get_dummies(target, dtype=float) if encoding.labels else target.rank().to_frame()
+    groups = values.groupby(cells)
+    within = np.square((values - groups.transform("mean")).to_numpy()).sum() / repeats
+    sizes = groups.size().to_numpy()
+    weights = 1 / (1 / sizes[1:] + 1 / sizes[:-1])  # without an effect, each weighted jump has the mean `within`
+    jumps = weights * np.square(np.diff(groups.mean().to_numpy(), axis=0)).sum(1)
+    excess = jumps.mean() - within
+    error = max(within * np.sqrt(3 / len(jumps) + 2 / repeats), jumps.std() * np.sqrt(1.5 / len(jumps)))
+    return bool(excess > max(_MIN_Z_SCORE * error, _MIN_CODE_EFFECT * 2 * weights.mean() * values.var().sum()))
 
 
 def _is_count(encoding: TablePreprocessing, rows: "pd.DataFrame") -> bool:

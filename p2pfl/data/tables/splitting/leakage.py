@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.interpreting.personal import find_id_columns
@@ -16,15 +15,13 @@ if TYPE_CHECKING:
 _UNIT_KEYWORDS = frozenset(("family", "familie", "household", "haushalt", "serial", "specimen", "nr", "nummer"))
 _MIN_ROWS, _MAX_ROWS = 40, 2000
 _MIN_CHANCE_MISMATCHES = 15  # with fewer, sorting by one of many unrelated columns could separate the classes
-_MAX_MISMATCH = {False: 0.02, True: 0.1}  # by whether the target has classes; see `neighbor_differences`
+_MAX_MISMATCH = {False: 0.02, True: 0.1}  # by whether the target has classes; see `_neighbor_mismatch`
 
 
-def neighbor_differences(
-    cells: "pd.Series[Any]", target: "pd.Series[Any]", *, has_classes: bool
-) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.bool_]]:
-    """Sort shuffled rows by a column, and return how much adjacent targets differ, and whether their cells are equal.
+def _neighbor_mismatch(cells: "pd.Series[Any]", target: "pd.Series[Any]", has_classes: bool) -> float:
+    """Sort shuffled rows by a column, and return how much adjacent targets differ.
 
-    The mean difference is 1 for an unrelated column, and near 0 for one that determines the target.
+    The result is 1 for an unrelated column, and near 0 for one that determines the target.
 
     Source: von Neumann, "Distribution of the ratio of the mean square successive difference to the variance", 1941.
     """
@@ -36,7 +33,7 @@ def neighbor_differences(
     else:
         ranks = target.rank().to_numpy(np.float64)[order]
         differences, chance = np.square(np.diff(ranks)), 2 * ranks.var()
-    return differences / chance if chance else np.ones(len(differences)), np.diff(codes[order]) == 0
+    return float(differences.mean() / chance) if chance else 1.0
 
 
 def giveaway_warnings(train: "pd.DataFrame", target: str, *, has_classes: bool) -> Iterator[str]:
@@ -44,8 +41,7 @@ def giveaway_warnings(train: "pd.DataFrame", target: str, *, has_classes: bool) 
     rows = train.iloc[:_MAX_ROWS]
     others = len(rows) - rows[target].value_counts().max()
     for name in rows.columns.drop(target) if len(rows) >= _MIN_ROWS and others >= _MIN_CHANCE_MISMATCHES else ():
-        differences, _ = neighbor_differences(rows[name], rows[target], has_classes=has_classes)
-        if differences.mean() < _MAX_MISMATCH[has_classes]:
+        if _neighbor_mismatch(rows[name], rows[target], has_classes) < _MAX_MISMATCH[has_classes]:
             yield (
                 f"column {name!r} alone predicts {target!r} almost perfectly. If it is derived from the target or "
                 f"recorded after it, the test score is too high. To exclude it, add --ignore {shell_quote(name)}."
