@@ -195,3 +195,11 @@ def test_unrelated_whole_numbers_are_no_codes_for_a_rare_class(load):
     random = np.random.default_rng(0)
     columns = {f"m{size}": random.integers(size, size=600) for size in range(25, 125, 5)}
     assert not decode_table_preprocessing(load(columns | {"y": X > 1.3}, rows=120).preparation).code_width
+
+
+def test_rare_categories_are_hashed_and_not_named(load):
+    data = load({"ward": [f"W{row % 30}x" for row in range(600)]}, rows=150)
+    encoded = agree(data, data)
+    assert b"W1x" not in encoded
+    hashed = convert_to_schema(data, decode_agreed_schema(encoded)).data.train.inputs[:, -2:]
+    assert len(hashed.unique(dim=0)) == 30

@@ -22,6 +22,7 @@ _MAX_DISTINCT = 0.9  # the fraction of distinct values above which a column may 
 _COUNT_WORDS = frozenset(("count", "counts", "n", "num", "anzahl", "visits", "days", "times"))
 _CLASS_WORDS = frozenset(("class", "klasse", "label", "digit", "type", "category", "code", "group", "cluster", "id"))
 _MIN_CODES = 20  # a model can fit fewer distinct numbers one by one
+_MAX_RARE_SHARE = 0.2  # of the rows, in categories that a peer does not disclose
 _MIN_COUNT_LEVELS = 6  # fewer classes are often in the order of a trend by chance
 _MAX_ROWS = 20_000  # the rows that a guess inspects
 _MIN_Z_SCORE = 4.0
@@ -30,12 +31,13 @@ _MIN_TREND_SHARE = 0.75
 
 
 def is_text_code(name: str, cells: "pd.Series[Any]") -> bool:
-    """Return whether a column has too many different texts to list, but is named like a code or repeats its texts."""
-    return (
-        column_kind(cells) == "text"
-        and not is_person_id(name)
-        and (_is_named_code(name, cells) or 2 * cells.nunique() <= cells.count())
-    )
+    """Return whether a column has texts that are too many or too rare to list, but repeat or are named like codes."""
+    if column_kind(cells) not in ("category", "text") or is_person_id(name):
+        return False
+    counts = cells.value_counts()
+    is_lost = len(counts) > _MIN_CODES and counts[counts < MIN_ROWS].sum() > _MAX_RARE_SHARE * counts.sum()
+    is_unlisted = is_lost or column_kind(cells) == "text"
+    return is_unlisted and (_is_named_code(name, cells) or 2 * len(counts) <= counts.sum())
 
 
 def extend_encoding(encoding: TablePreprocessing, table: Table, train: "pd.DataFrame") -> TablePreprocessing:

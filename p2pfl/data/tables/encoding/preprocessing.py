@@ -82,7 +82,7 @@ def fit_preprocessing(
             columns.append(CategoricalColumn(name, (), is_code=True))
         elif is_categorical(frame[name]):
             values = {*rows[name].dropna().astype(str).unique(), *([MISSING] if rows[name].isna().any() else [])}
-            columns.append(CategoricalColumn(name, tuple(sorted(values))))
+            columns.append(CategoricalColumn(name, tuple(sorted(values)), name in codes))
         else:
             columns.append(NumericColumn(name, *mean_and_std(name, rows[name])))
     if not columns:
