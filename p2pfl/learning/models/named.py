@@ -302,7 +302,7 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     columns = max(1, shape[0] - codes)
     model: nn.Module = TabM(columns, outputs, hidden, layers, members, _parse_dropout(options))
     if "gates" in options:
-        model = WithGates(model, columns, parse_model_width("gates", options["gates"]))
+        model = WithGates(model, columns, outputs, parse_model_width("gates", options["gates"]))
     return WithCodes(model, codes, outputs) if codes else model
 
 

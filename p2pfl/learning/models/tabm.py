@@ -16,6 +16,7 @@ _MAX_EMBEDDING_SIZE = 6
 _EMBEDDING_BUDGET = 512  # the total size of all embeddings, which are smaller in a wide table
 _WAVES_PER_FEATURE = 3
 _CODE_GAIN = 5.0
+_SOFT_BOUND = 1.5  # in standard deviations
 
 
 class TabM(nn.Module):
@@ -81,15 +82,17 @@ class WithGates(nn.Module):
     Source: Kivinen and Warmuth, "Exponentiated gradient versus gradient descent for linear predictors", 1997.
     """
 
-    def __init__(self, model: nn.Module, columns: int, rate: int) -> None:
+    def __init__(self, model: nn.Module, columns: int, outputs: int, rate: int) -> None:
         """Create equal factors, whose logarithms learn `rate` times as fast as the model's weights."""
         super().__init__()
-        self.model, self.rate = model, rate
+        self.model, self.rate, self.has_classes = model, rate, outputs > 1
         self.gates = nn.Parameter(torch.zeros(columns))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """Map rows [batch, columns] to logits or values [batch, outputs]."""
         factors = ((2 * self.rate * self.gates).log_softmax(0) / 2).exp() * math.sqrt(len(self.gates))
+        if self.has_classes:  # among many columns, the extreme values of some separate the classes by chance
+            inputs = _SOFT_BOUND * (inputs / _SOFT_BOUND).tanh()
         outputs: torch.Tensor = self.model(inputs * factors)
         return outputs
 
