@@ -84,6 +84,8 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             privacy and privacy.epsilon and "A person with several rows is less well protected.",
             f"Secure aggregation: {('yes' if settings.get('secure') else 'no') if settings else _UNKNOWN}",
             f"The exported file reveals the weights, {_TABLE_CONTENTS if columns else 'the classes and input size'}.",
+            any(column.get("is_code") for column in table.get("columns", ()))
+            and "Anyone with the model can look up the effect of a hashed code, even of one that a single row has.",
             facts.decision_weights and "The decision weights in the ONNX and model files show how rare a class is.",
         ],
         "Results": ["withheld, because epsilon does not cover test scores"] if is_private else _results(file, summary),

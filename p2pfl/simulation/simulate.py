@@ -17,6 +17,7 @@ from p2pfl.errors import UsageError
 from p2pfl.graphs.named import is_generator_spec
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
+from p2pfl.learning.decision import describe_decision
 from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
@@ -244,6 +245,8 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
         say(describe_choices(recipe_to_settings(problem.recipe)))
     for title, text in summarize_table(problem.data):
         say(f"{title}: {text}" if title else text)
+    if rule := describe_decision(problem.data.labels, problem.decision_weights):
+        say(f"note: {rule}")
     if problem.data.preparation.get("kind") != "table":  # a table's summary already includes the notes
         for note in problem.data.notes:
             say(f"note: {note}")

@@ -108,3 +108,14 @@ def test_threshold_follows_from_the_pooled_rows_or_is_personal(sites, tmp_path):
     if sites == 2:
         personal = read_model_metadata(tmp_path / "0/models/tuned/site0.safetensors")
         assert personal.decision_weights[1] == pytest.approx(25, rel=0.3)
+
+
+def test_simulation_reports_the_accuracy_of_its_file_with_a_threshold(tmp_path):
+    random, file = np.random.default_rng(0), tmp_path / "rows.csv"
+    frame = pd.DataFrame({"x": random.normal(size=1000).round(3)})
+    frame.assign(ill=np.where(frame["x"] + random.normal(size=1000) > 2.5, "yes", "no")).to_csv(file, index=False)
+    run = p2pfl.simulate(data=str(file), target="ill", model="auto", peers=2, rounds=5, out=tmp_path / "run")
+    rows = pd.read_csv(file).iloc[p2pfl.load_data(file, target="ill").test.rows.positions]
+    predicted = p2pfl.load_model(tmp_path / "run/models/mean.safetensors").predict(rows[["x"]])
+    assert run.summary["accuracy"]["mean"] == pytest.approx(np.mean(predicted == rows["ill"]))
+    assert (predicted == "yes").sum() > (rows["ill"] == "yes").sum()

@@ -109,7 +109,7 @@ def command(
     positions, labels, note = _check_compatibility(file, metadata, known)
     if other_classes:
         note = f"{file} lacks the classes {_format_labels(other_classes)}, so their rows count as errors. "
-        note += "If they are misspelled, add --recode."
+        note += "If they were too rare to be disclosed, train with --classes. If they are misspelled, add --recode."
     chosen_case = _check_case(case, labels if dataset.task == "classification" else ())
     if note:
         typer.echo(f"p2pfl: {note}", err=True)

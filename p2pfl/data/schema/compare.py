@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from p2pfl.data.examples import Data
-from p2pfl.data.schema.convert import convert_to_schema
+from p2pfl.data.schema.convert import convert_to_schema, left_out_note
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales
 from p2pfl.data.schema.scale_check import ScaleFinding, check_scales
@@ -29,7 +29,8 @@ def compare_datasets(datasets: Mapping[str, Data]) -> tuple[tuple[str, ...], tup
     for index, (name, data) in enumerate(datasets.items()):
         if common is not None and index not in agreement.refused:
             try:
-                warnings += (f"{name}: {note}" for note in convert_to_schema(data, common).notes)
+                converted = convert_to_schema(data, common)
+                warnings += (f"{name}: {note}" for note in (*converted.notes, left_out_note(converted.data)) if note)
             except DataError as error:
                 errors.append(f"{name}: {error}")
     refused = {reports[index][0] for index in agreement.refused}

@@ -17,6 +17,7 @@ from p2pfl.data.schema.differences import (
 from p2pfl.data.schema.own_schema import declared_units
 from p2pfl.data.schema.scale_check import check_scales
 from p2pfl.data.schema.schema import (
+    MIN_ROWS_TO_DISCLOSE,
     AgreedSchema,
     InputColumnSchema,
     PeerSchema,
@@ -158,6 +159,18 @@ def renumber_classes(data: Data, labels: tuple[str, ...]) -> tuple[Data, tuple[s
     left_out = replace(data, train=others[0], test=others[1], labels=labels + unknown) if dropped_count else None
     converted = replace(data, train=parts[0], test=parts[1], labels=labels, outputs=len(labels), left_out=left_out)
     return converted, (note,) if dropped_count else ()
+
+
+def left_out_note(data: Data) -> str:
+    """Return advice on the classes that the network does not use, or "". A model card shows it, so it names none."""
+    if data.left_out is None:
+        return ""
+    return (
+        f"The model lacks {len(data.left_out.labels) - len(data.labels)} of this site's classes, "
+        f"so it is wrong on {pluralize(len(data.left_out.test), 'test row')}. A peer does not disclose a class with "
+        f"fewer than {MIN_ROWS_TO_DISCLOSE} rows. To keep such classes, list all classes with --classes (classes= in "
+        "Python)."
+    )
 
 
 def _resize_dataset(data: Data, common: TensorSchema) -> Data:

@@ -29,6 +29,8 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
                 messages.append(
                     f"column {column.name!r} is ignored in {rows}, because its value is missing or is not one of the "
                     f"categories that the model knows ({format_names(column.categories)})"
+                    + ". If it uses other names, add --recode."
+                    * (len(known) > 1 and not known.any())
                 )
             continue
         cells = inputs[:, offset].astype(np.float64)

@@ -82,7 +82,7 @@ def optional_input_notes(table: Table, ignored: Sequence[str]) -> Iterator[str]:
         is_date = is_date_column(table.frame[name].dropna())
         if is_date or is_text_code(name, table.frame[name]):
             contents = "dates" if is_date else "codes"
-            yield f"column {name!r} holds {contents}. --model auto can use them if you do not ignore the column."
+            yield f"column {name!r} holds {contents}, and is ignored. Without that --ignore, --model auto uses it."
 
 
 def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:

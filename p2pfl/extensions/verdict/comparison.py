@@ -12,6 +12,7 @@ from msgspec import UNSET, structs
 from torch import nn
 
 from p2pfl.data.examples import Data, Examples
+from p2pfl.data.schema.convert import left_out_note
 from p2pfl.data.tables.declarations.specification import decode_table_preprocessing
 from p2pfl.errors import DataError, TrainingError, UsageError
 from p2pfl.learning.decision import Weights
@@ -20,7 +21,6 @@ from p2pfl.learning.modules import copy_module
 from p2pfl.learning.training.converged import train_alone
 from p2pfl.learning.training.fine_tuning import fine_tune
 from p2pfl.learning.training.learner_builder import LearnerBuilder
-from p2pfl.learning.training.task_metrics import left_out_note
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.learning.verdict.record import MAE, Verdict
 from p2pfl.learning.verdict.scoreboard import Scoreboard

@@ -148,6 +148,9 @@ def preprocess_rows(
             f"{f'the category {preprocessing.MISSING}' if has_missing_category else 'no category'} in categorical "
             "columns"
         )
+        gaps = [each.name for each in table.columns if getattr(each, "marks_gaps", False) and each.name in frame]
+        if gaps := [repr(name) for name in gaps if frame[name].hasnans]:
+            warn(f"the model has also learned what an empty cell means in {format_names(gaps)}")
     return torch.from_numpy(rows)
 
 

@@ -15,7 +15,7 @@ from p2pfl.data.from_python import with_stream_length
 from p2pfl.data.images.specification import DRAFT, image_preprocessing
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.scales import Scale
-from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, renumber_classes, validation_keys
+from p2pfl.data.schema.convert import ConvertedData, convert_to_schema, left_out_note, renumber_classes, validation_keys
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
 from p2pfl.data.schema.public_schema import undeclared_schema_error, with_public_schema
@@ -46,7 +46,7 @@ from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.learning.training.custom_metrics import CustomMetric
 from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.peer_metrics import attach_metrics
-from p2pfl.learning.training.task_metrics import left_out_note, task_metrics
+from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import shell_quote
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
@@ -431,7 +431,7 @@ class LearnerBuilder:
             data.train,
             data.test if len(data.test) else None,
             loss=_dataset_loss(self.name),
-            metrics=task_metrics(data),
+            metrics=task_metrics(data, weights=self._common_weights(data.labels, recipe)),
             class_names=data.labels,
             seat=self.seat,
             **recipe.learner_kwargs,
@@ -482,11 +482,14 @@ class LearnerBuilder:
         if self.loaded is None or self.recipe is None:
             return ModelMetadata()
         metadata = self.loaded.model_metadata(adapt_model_spec(self.loaded, self.recipe.model))
-        counts = decode_network_facts(self.local_schema.common if self.local_schema else b"").class_counts
-        if self.part is not None and self.recipe.stops_early:  # every member has the samples of all partitions
-            counts = tuple(counts_by_label(self.read(), metadata.labels))
-        weights = compute_decision_weights(counts, metadata.labels, self.recipe)
+        weights = self._common_weights(metadata.labels, self.recipe)
         return msgspec.structs.replace(metadata, decision_weights=weights, revision=self._revision() or msgspec.UNSET)
+
+    def _common_weights(self, labels: Sequence[str], recipe: NetworkRecipe) -> tuple[float, ...] | msgspec.UnsetType:
+        counts = decode_network_facts(self.local_schema.common if self.local_schema else b"").class_counts
+        if self.part is not None and recipe.stops_early:  # every member has the samples of all partitions
+            counts = tuple(counts_by_label(self.read(), labels))
+        return compute_decision_weights(counts, labels, recipe)
 
     def own_decision_weights(self) -> tuple[float, ...] | msgspec.UnsetType:
         """Return the decision weights for this peer's own samples, which suit a model that only it uses."""

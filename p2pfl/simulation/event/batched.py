@@ -20,7 +20,6 @@ from p2pfl.learning.learner import (
     supports_accuracy,
 )
 from p2pfl.learning.step_correction import stack_step_corrections
-from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors
@@ -55,7 +54,7 @@ class BatchedTrainer:
         """Build the vectorized trainer. `batching_failure` must have found no failure."""
         recipe = problem.recipe
         self._problem = problem
-        self._metrics = task_metrics(problem.data, problem.loss)
+        self._metrics = problem.task_metrics
         self._dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         self._module = problem.build_as(self._dtype).eval()
         self.layout: ModelLayout = recipe.model_layout(self._module)

@@ -16,7 +16,6 @@ from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Metric
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.training.custom_metrics import SINGLE_PEER_KINDS, ArgumentProviders, CustomMetric, copy_for_metrics
-from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.learning.training.torch_learner import TorchLearner
 from p2pfl.printable import without_period
 from p2pfl.runtime.worker_pool import single_threaded
@@ -215,7 +214,7 @@ class CustomMetricEvaluator:
     @cached_property
     def _validation_learner(self) -> TorchLearner:
         assert self._problem.validation is not None
-        return self._make_learner(self._problem.validation, task_metrics(self._problem.data, self._problem.loss))
+        return self._make_learner(self._problem.validation, self._problem.task_metrics)
 
     def _validation_scores(self, vector: torch.Tensor) -> dict[str, float]:
         self._validation_learner.load(vector)

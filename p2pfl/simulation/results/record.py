@@ -15,7 +15,6 @@ from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.events import Finished, RunEvent, Started, Warned
 from p2pfl.graphs import named
 from p2pfl.learning.decision import class_counts, rare_classes
-from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.recipe.saved_rounds import BestRound, Row
 from p2pfl.recipe.topology_writing import topology_to_toml
 from p2pfl.simulation.results.csv_rows import (
@@ -219,9 +218,7 @@ class SimulationRecorder:
         self._steps += np.where(report.present, report.steps, 0)
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
-            usual = {*task_metrics(self.problem.data, self.problem.loss)} - {
-                "accuracy"
-            }  # accuracy has a standard column
+            usual = {*self.problem.task_metrics} - {"accuracy"}  # accuracy has a standard column
             self.extra = tuple(sorted(usual.union(report.metrics, self.own.peer_columns)))
         self.last = report
         if report.evaluated:

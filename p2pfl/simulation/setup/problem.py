@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
@@ -20,7 +21,7 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.spectra import second_eigenvalue_modulus
 from p2pfl.graphs.topology import Topology
 from p2pfl.learning.decision import compute_decision_weights, counts_by_label
-from p2pfl.learning.learner import Loss, ScheduleFactory
+from p2pfl.learning.learner import Loss, Metric, ScheduleFactory
 from p2pfl.learning.modules import cast_module
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.learning.step.training_batches import batches_per_epoch
@@ -93,14 +94,26 @@ class Problem:
         """
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
         split = "legacy" if self.legacy else "current"
-        weights = compute_decision_weights(counts_by_label(self.data, metadata.labels), metadata.labels, self.recipe)
         metadata = msgspec.structs.replace(
-            metadata, peer=peer, split=split, decision_weights=weights, revision=self.revision or msgspec.UNSET
+            metadata,
+            peer=peer,
+            split=split,
+            decision_weights=self.decision_weights,
+            revision=self.revision or msgspec.UNSET,
         )
         if self.recipe.privacy is not None:
             metadata = msgspec.structs.replace(metadata, privacy=SIMULATED)
         save_model(path, vector, layout, metadata.of_round(best_round or round))
         TrainingRecord(lambda text: None, self.record_ids).save_as(path)  # storing the rows has reported any problem
+
+    @cached_property
+    def decision_weights(self) -> tuple[float, ...] | msgspec.UnsetType:
+        """The decision weights of the saved models."""
+        return compute_decision_weights(counts_by_label(self.data, self.data.labels), self.data.labels, self.recipe)
+
+    @property
+    def task_metrics(self) -> dict[str, Metric]:
+        return task_metrics(self.data, self.loss, self.decision_weights)
 
     def weights(self, topology: Topology) -> csr_array:
         """Return the mixing matrix [peers, peers] for a round with the given topology, as live peers compute it.
@@ -174,7 +187,7 @@ class Problem:
             self.test,
             loss=self.loss,
             schedule=self.scheduler,
-            metrics=task_metrics(self.data, self.loss),
+            metrics=self.task_metrics,
             class_names=self.data.labels,
             seat=str(peer),
             device=device,

@@ -8,7 +8,6 @@ import torch
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.step.evaluation import Evaluator
 from p2pfl.learning.step.flat_module import FlatModule
-from p2pfl.learning.training.task_metrics import task_metrics
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import load_constants
 
@@ -22,7 +21,7 @@ class VectorEvaluator:
         self._flat.leave_out_frozen(not problem.recipe.share)
         step = problem.batch_loss(self._flat.module)
         self._evaluator = Evaluator(step, problem.test, problem.recipe.batch_size, caches=True)
-        self._metrics = task_metrics(problem.data, problem.loss)
+        self._metrics = problem.task_metrics
 
     def evaluate(
         self,

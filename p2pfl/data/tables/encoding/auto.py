@@ -11,6 +11,7 @@ from p2pfl.data.tables.encoding.preprocessing import encode_inputs, is_continuou
 from p2pfl.data.tables.interpreting.column_types import column_kind
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
+from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 if TYPE_CHECKING:
@@ -75,6 +76,8 @@ def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequ
         for column in extended.columns
         if column.is_code
     ]
+    if gaps := [column.name for column in extended.columns if getattr(column, "marks_gaps", False)]:
+        notes.append(f"a further input tells the model whether a cell is empty in {format_names(gaps)}")
     if basic.task != extended.task:
         notes.append(
             f"the target {basic.target!r} is read as a quantity. If it has classes, add --task classification."

@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
 from p2pfl.data.tables.interpreting.personal import split_column_name
+from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import shell_quote
 
@@ -60,9 +61,9 @@ def parse_times(
 
 def parse_days(name: str, cells: "pd.Series[Any]", order: str = "") -> npt.NDArray[np.float64]:
     """Convert an input column of dates to days since 1970, with NaN for empty cells, or raise `DataError`."""
-    if column_kind(cells) == "number" and cells.notna().any():
+    if any(is_number(str(cell)) for cell in cells.dropna().unique()[:_SAMPLE_ROWS]):
         raise DataError(f"column {name!r} must contain dates, but it contains numbers. Write dates as 2024-01-31.")
-    fix = 'Write them as 2024-01-31, or set date_order = "dmy" or "mdy" in a --preparation file.'
+    fix = 'Write them as 2024-01-31. For a table, you can also set date_order = "dmy" or "mdy" in --preparation.'
     seconds = parse_times(name, cells, order, exact=True, fix=fix)
     for text in cells[seconds > datetime.now(UTC).timestamp()].unique():
         if not re.search(r"\d{4}", str(text)):
@@ -74,11 +75,11 @@ def parse_start(text: str, cells: "pd.Series[Any]") -> float:
     """Convert the start of the test period to the scale of `parse_times` for a column, or raise `DataError`."""
     import pandas as pd
 
-    is_number = column_kind(cells) == "number"
+    is_numeric = column_kind(cells) == "number"
     try:
-        return float(text) if is_number else pd.to_datetime(text, format="ISO8601", utc=True).timestamp()
+        return float(text) if is_numeric else pd.to_datetime(text, format="ISO8601", utc=True).timestamp()
     except ValueError as error:
-        expected = "a number, like the values of the time column" if is_number else "a date in the form 2025-01-31"
+        expected = "a number, like the values of the time column" if is_numeric else "a date in the form 2025-01-31"
         raise DataError(
             f"the start of the test period, {text!r}, must be {expected}. Correct from= in --time."
         ) from error
