@@ -166,7 +166,7 @@ def command(
         user_settings = apply_preset(preset, settings, console)
         defaults |= selected.settings_for(user_settings) if selected else digits_settings(user_settings, data)
         settings = validate_settings(**{**defaults, **user_settings})
-        read_settings = {**read_settings, **read_options({"auto_encoding": implies_encoding(settings)})}
+        read_settings = {**read_settings, **_encoding_settings(settings)}
         settings = {"rounds": SETTINGS["rounds"].default, **_resolve_auto(settings, data, read_settings, console)}
         _check_topology(settings, peers)
         from p2pfl.data.sources.load import check_default_model
@@ -212,6 +212,10 @@ def command(
                     holder_scenario, folder, console, model if is_function_reference(model) else None
                 )
             demo_page.wait_until_closed(console)
+
+
+def _encoding_settings(settings: Settings) -> Settings:
+    return {"auto_encoding": True} if implies_encoding(settings) else {}
 
 
 def _resolve_auto(settings: Settings, data: str, read_settings: Settings, console: Console) -> Settings:

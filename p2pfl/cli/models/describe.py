@@ -115,7 +115,7 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     table, data, error = read_with_schema(path, reading, detect_group=True), None, ""
     if table.schema.target:
         try:
-            data = load_data(path, **reading, one_class=True, auto_encoding=True)
+            data = load_data(path, **reading | ReadOptions(auto_encoding=True), one_class=True)
         except DataError as problem:
             error = str(problem)
     notes += table.notes if data is None else data.notes

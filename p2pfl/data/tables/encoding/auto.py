@@ -121,7 +121,7 @@ def _is_count(encoding: TablePreprocessing, rows: "pd.DataFrame") -> bool:
     inputs = encode_inputs(rows, encoding)[:, : encoding.width - encoding.code_width]
     inputs = inputs[:, inputs.std(0) > 0]
     totals = np.eye(len(levels), dtype=np.float32)[indices].T @ ((inputs - inputs.mean(0)) / inputs.std(0))
-    values, sizes, columns = levels.to_numpy(np.float64), np.bincount(indices), inputs.shape[1]
+    values, sizes, columns = np.asarray(levels, np.float64), np.bincount(indices), inputs.shape[1]
     values = values - np.average(values, weights=sizes)
     # Both sums of squares are reduced by their expected value for unrelated inputs.
     trend = np.square(values @ totals).sum() / (sizes @ values**2) - columns
