@@ -15,7 +15,7 @@ from p2pfl.learning.verdict.record import Verdict
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.settings import SETTINGS, NetworkSettings
 from p2pfl.storage.models.model_metadata import ModelMetadata
-from p2pfl.storage.run_layout import MODELS_DIR, PARTITION_FILE, PERSONALIZED_DIR
+from p2pfl.storage.run_layout import MODELS_DIR, PARTITION_FILE
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.summary import comparison_rows
 
@@ -54,7 +54,6 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
         and (name in _MAIN_SETTINGS or settings[name] != SETTINGS[name].default)
     ]
     rule = "" if is_private else describe_decision(facts.labels, facts.decision_weights)
-    origin = "this site" if file.resolve().parent.name == PERSONALIZED_DIR else "the sites that trained the model"
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
     source = _selected_round(best, is_secure_result=bool(settings.get("secure") and facts.common_model))
     source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
@@ -68,7 +67,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             f"Task: {facts.task or _UNKNOWN}",
             columns and f"Target: {table.get('target')}{units.get(table.get('target'), '')}",
             facts.labels and f"Classes: {format_names(facts.labels, _MAX_NAMES)}",
-            rule and f"{rule} This rule follows from the class frequencies at {origin}, and may not suit another site.",
+            rule and f"{rule} This rule follows from the class frequencies in training, and may not suit another site.",
         ],
         "Sites": [
             f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",

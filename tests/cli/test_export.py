@@ -86,9 +86,9 @@ def test_privacy_budget_withholds_totals_and_warns(run: Run) -> None:
     assert not any(number in card(run, "run") for number in ("321", "0.912"))
 
 
-def test_threshold_is_attributed_to_the_site_and_withheld_under_a_budget(run: Run) -> None:
+def test_threshold_is_explained_and_withheld_under_a_budget(run: Run) -> None:
     write_clinic_model(MODEL, decision_weights=(1.0, 4.0))
-    assert mentions(card(run, MODEL), "20.0 %", "frequencies at this site", "decision weights")
+    assert mentions(card(run, MODEL), "20.0 %", "frequencies in training", "decision weights")
     save_model_source(MODEL, ReleaseSource("patients"))
     set_limit("patients", Limit(1.0))
     assert "20.0 %" not in card(run, MODEL)

@@ -156,10 +156,12 @@ def summable_values(data: Data, columns: Collection[str]) -> dict[str, npt.NDArr
     A column that the table lacks has no values. A name that starts with `CLASS_COUNT` yields 1 for each sample of that
     class, and 0 for the others. One call takes only names of one of the two kinds.
     """
+    if not columns:
+        return {}
     from p2pfl.data.tables.encoding.samples import sample_cells, with_task
 
     if all(name.startswith(CLASS_COUNT) for name in columns):
-        data = with_task(data, "classification") if columns else data
+        data = with_task(data, "classification")
         labels = np.array(respell([CLASS_COUNT + label for label in data.labels], [*columns]))
         return {name: (labels == name)[data.train.targets.numpy()].astype(np.float64) for name in columns}
     local = decode_table_preprocessing(data.preparation)

@@ -76,6 +76,8 @@ _MODEL_OPTIONS = {
     "layers": "Number of transformer layers, or of hidden layers for `tabm`.",
     "members": "Number of members of the ensemble, a power of two. More members make evaluation slower.",
     "codes": "Number of inputs, at the end of a row, that are hashed codes. It is set automatically.",
+    "gates": "Adds a factor per column, which selects the useful columns of a wide table. The factors learn this many "
+    "times as fast as the other weights.",
     "heads": "Number of attention heads. `hidden` must be a multiple of this number.",
 }
 _MODEL_SOURCES = {
