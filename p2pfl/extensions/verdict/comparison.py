@@ -157,7 +157,7 @@ class Comparison:
         setup, recipe = self.config.training, build_network_recipe(self.settings)
         if isinstance(setup.model, LearnerBuilder):
             builder = copy.copy(setup.model)
-            builder.validation = validation or builder.validation
+            builder.validation, builder.is_fresh = validation or builder.validation, bool(validation)
             model: nn.Module | Build = builder.__call__  # a plain function keeps the agreed schema
         else:
             model = copy_module(self.config.options["untrained"])

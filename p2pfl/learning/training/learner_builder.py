@@ -89,6 +89,7 @@ class LearnerBuilder:
     earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
     record: TrainingRecord | None = field(default=None, init=False)  # the rows that this model was trained on
     record_rows: Callable[..., None] | None = field(default=None, init=False)  # adds the loaded rows to a record
+    is_fresh: bool = field(default=False, init=False)  # whether any training row may serve for validation
     _suspect_columns: tuple[str, ...] = field(default=(), init=False)  # see `ConvertedData`
     _full_dataset: Data | None = field(default=None, init=False)
     _encoding: Mapping[str, JSON] | None = field(default=None, init=False)  # the initial model's preprocessing
@@ -198,9 +199,8 @@ class LearnerBuilder:
             self.record_rows = partial(record_split, train=train, test=test)
         samples_per_round = recipe.steps * recipe.batch_size * (1 if self.part is None else self.part[1])
         full_dataset = replace(full_dataset, train=with_stream_length(full_dataset.train, samples_per_round))
-        if self.part is None:
-            return full_dataset
-        return part_of(full_dataset, self.part, recipe.alpha if recipe.alpha > 0 else None, recipe.seed_for("data"))
+        alpha = recipe.alpha if recipe.alpha > 0 else None
+        return full_dataset if self.part is None else part_of(full_dataset, self.part, alpha, recipe.seed_for("data"))
 
     def _keep_sides(self, train: Examples, held_out: Examples, stage: str) -> tuple[Examples, Examples]:
         if self.record is not None:
@@ -421,7 +421,7 @@ class LearnerBuilder:
         if fraction := validation_fraction(data.train, self.validation, recipe):
             keys = validation_keys(data.train, public.data, data)
             train, validation_set = split_train_validation(data.train, fraction, recipe.seed_for("data"), keys)
-            if self.record_rows is not None:
+            if self.record_rows is not None and not self.is_fresh:
                 train, validation_set = self._keep_sides(train, validation_set, "validation")
                 self.record_rows = partial(self.record_rows, validation=(train, validation_set))
             data = replace(data, train=train)
