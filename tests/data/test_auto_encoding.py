@@ -187,14 +187,16 @@ def test_simulation_resumes_with_the_choices_that_auto_has_made(load, tmp_path, 
     load({})
     settings = {"data": str(tmp_path / "rows.csv"), "target": "y", "peers": 2, "model": "auto", "out": tmp_path / "run"}
     first = p2pfl.simulate(**settings, rounds=1, steps=1)
-    monkeypatch.setattr("p2pfl.recipe.auto._NARROW_TABLE", 0.5)  # as in another release
-    assert p2pfl.simulate(**settings, rounds=2, steps=1, resume=True).recipe.lr == first.recipe.lr
+    monkeypatch.setattr("p2pfl.recipe.auto._WIDE_TABLE", 0)  # as in another release
+    assert p2pfl.simulate(**settings, rounds=2, steps=1, resume=True).recipe.model == first.recipe.model
 
 
 def test_unrelated_whole_numbers_are_no_codes_for_a_rare_class(load):
     random = np.random.default_rng(0)
-    columns = {f"m{size}": random.integers(size, size=600) for size in range(25, 125, 5)}
-    assert not decode_table_preprocessing(load(columns | {"y": X > 1.3}, rows=120).preparation).code_width
+    columns = {f"m{size}": random.integers(size, size=600) for size in range(40, 100)}
+    assert not decode_table_preprocessing(
+        load(columns | {"y": np.arange(600) % 15 == 0}, rows=100).preparation
+    ).code_width
 
 
 def test_rare_categories_are_hashed_and_not_named(load):
