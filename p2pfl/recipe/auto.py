@@ -38,7 +38,7 @@ _STILL_IMPROVING = 0.01  # relative decrease of the loss in the last fifth of a 
 _MIN_PHOTO_SIDE = 64  # pixels; smaller images lack the detail that a pretrained backbone looks for
 _MAX_PHOTO_SIZE = 160  # pixels; takes half the time of the backbone's own 224
 _NARROW_TABLE, _WIDE_TABLE = 50, 100  # inputs
-_GATE_LR = 0.05
+_GATE_LR, _NOISY_GATE_LR = 0.05, 0.1
 _KEEP = f"{AUTO}:keep="  # followed by the explicit settings that a recipe could not tell from their defaults
 _UNTIL_CONVERGED: Mapping[str, Setting] = {"rounds": 200, "stop_after": 15, "rollback": True}
 
@@ -68,13 +68,13 @@ def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
         lr = float(f"{lr * min(1, max(0.02, _NARROW_TABLE / data.input_shape[0])):.1g}")
     training: dict[str, Setting] = {"optimizer": "adamw:weight_decay=0.2", "lr": lr}
     training |= {"batch_size": 128, "drop_last": True, "steps": 10}
-    is_wide = data.is_current and data.input_shape[0] > _WIDE_TABLE
-    return {
-        "model": f"tabm:gates={round(_GATE_LR / lr)}" if is_wide else "tabm",
-        **training,
-        "rounds": 200,
-        "stop_after": 20,
-    }
+    model = "tabm"
+    if data.is_current and data.input_shape[0] > _WIDE_TABLE:
+        model = f"tabm:gates={round(_GATE_LR / lr)}"
+        # Noise would drown the one-hot inputs of a table with few columns, and would bias a regression.
+        if not is_regression and (data.columns or data.input_shape[0]) > _WIDE_TABLE:
+            model = f"tabm:gates={round(_NOISY_GATE_LR / lr)},noise=1"
+    return {"model": model, **training, "rounds": 200, "stop_after": 20}
 
 
 def _for_images(data: DataProfile, is_private: bool) -> dict[str, Setting]:

@@ -94,17 +94,18 @@ def test_every_tool_gives_the_score_of_the_verdict(seed, task, tmp_path, monkeyp
             )
 
 
-@pytest.mark.parametrize("sites", [2, 3])
+@pytest.mark.parametrize("sites", [1, 2, 3])
 def test_threshold_follows_from_the_pooled_rows_or_is_personal(sites, tmp_path):
     random, network, targets = np.random.default_rng(0), p2pfl.LocalNetwork(), []
     for site in range(sites):
         frame = pd.DataFrame({"x": random.normal(size=1000).round(3), "ill": np.arange(1000) < 20 + 10 * site})
         frame.to_csv(file := tmp_path / f"{site}.csv", index=False)
         targets.append(p2pfl.load_data(file, target="ill").train.targets.numpy())
-        network.add(f"site{site}", "auto", str(file), target="ill", out=tmp_path / str(site))
+        network.add(f"site{site}", "auto", str(file), target="ill", out=tmp_path / str(site), min_peers=sites)
     results = network.run(2)
     (weights,) = {read_model_metadata(result.file).decision_weights or () for result in results.values()}
-    assert weights == pytest.approx((1, 0.5 / np.concatenate(targets).mean()) if sites > 2 else (), abs=0.01)
+    tolerance = 3 if sites == 1 else 0.01  # a lone peer does not count its validation rows
+    assert weights == pytest.approx((1, 0.5 / np.concatenate(targets).mean()) if sites != 2 else (), abs=tolerance)
     if sites == 2:
         personal = read_model_metadata(tmp_path / "0/models/tuned/site0.safetensors")
         assert personal.decision_weights[1] == pytest.approx(25, rel=0.3)
@@ -119,3 +120,16 @@ def test_simulation_reports_the_accuracy_of_its_file_with_a_threshold(tmp_path):
     predicted = p2pfl.load_model(tmp_path / "run/models/mean.safetensors").predict(rows[["x"]])
     assert run.summary["accuracy"]["mean"] == pytest.approx(np.mean(predicted == rows["ill"]))
     assert (predicted == "yes").sum() > (rows["ill"] == "yes").sum()
+
+
+def test_initial_model_decides_a_task_that_auto_would_guess(tmp_path):
+    random, file, init = np.random.default_rng(0), tmp_path / "rows.csv", None
+    values = random.normal(size=1000).round(3)
+    pd.DataFrame({"x": values, "y": random.poisson(np.exp(0.6 + 0.4 * values)).clip(max=9)}).to_csv(file, index=False)
+    assert p2pfl.load_data(file, target="y", auto_encoding=True).task == "regression"
+    for run, options in enumerate([{"task": "classification"}, {}]):
+        network = p2pfl.LocalNetwork()
+        for name in "ab":
+            network.add(name, "auto", str(file), target="y", out=tmp_path / f"{name}{run}", init=init, **options)
+        init = network.run(1)["a"].file
+        assert read_model_metadata(init).task == "classification"

@@ -13,6 +13,7 @@ from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.data.sources.load import load_data
 from p2pfl.data.tables.declarations.specification import TablePreprocessing, decode_table_preprocessing
 from p2pfl.data.tables.encoding.features import text_key
+from p2pfl.data.tables.encoding.manual_row import parse_manual_row
 from p2pfl.data.tables.interpreting.times import parse_times
 from p2pfl.errors import DataError
 from tests.support.messages import mentions, naming
@@ -176,6 +177,13 @@ def test_identifier_is_not_hashed(load, name):
 def test_date_of_an_unclear_century_is_refused(load):
     with pytest.raises(DataError, match=naming("born", "3/15/68", "century")):
         load({"born": ["3/15/68", "4/20/85"] * 300})
+
+
+@pytest.mark.parametrize(("text", "days"), [("1970-02-01", 31), ("31.1.1970", 30), ("1/2/1970", None), ("soon", None)])
+def test_typed_date_is_read_or_refused_with_an_example(load, text, days):
+    table = decode_table_preprocessing(load({"day": np.datetime64("2024-01-01") + np.arange(600) % 90}).preparation)
+    row, problems = parse_manual_row({"day": text}, table)
+    assert row["day"][0] == days if days else mentions(problems["day"], "2024-01-31")
 
 
 def test_few_values_are_not_disclosed_as_a_scale(load):

@@ -136,7 +136,7 @@ def test_invalid_custom_function_is_rejected(custom_module: str) -> None:
             "resnet",
             (4,),
             2,
-            ("mlp, cnn, scattering, logistic, log-bilinear, tabm, gru, transformer", "package"),
+            ("mlp, cnn, scattering, logistic, log-bilinear, tabm, bag-of-words, gru, transformer", "package"),
         ),
         ("mlp:width=3", (4,), 2, ("mlp", "option 'width'", "hidden, dropout")),
         ("logistic:hidden=3", (4,), 2, ("no options",)),

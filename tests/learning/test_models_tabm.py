@@ -44,6 +44,14 @@ def test_safe_graph_matches_the_module_in_both_modes() -> None:
     assert torch.allclose(*(_member_outputs(each)[0].sort(0).values for each in (graph, model)), atol=1e-5)
 
 
+@pytest.mark.parametrize("is_graph", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_gates_add_noise_only_in_training(is_graph: bool) -> None:
+    model = _random_model("tabm:hidden=16,members=1,gates=1,noise=1")
+    model = SafeModule(*export(model, torch.randn(5, 3))) if is_graph else model
+    assert len(_member_outputs(model)[0]) == 2**3
+    assert model.eval()(torch.ones(20, 3)).std(0).max() < 1e-6
+
+
 def test_outliers_have_a_bounded_effect() -> None:
     model = _random_model().eval()
     assert torch.allclose(model(torch.full((1, 3), 1e30)), model(torch.full((1, 3), 100.0)), atol=1e-3)
@@ -57,7 +65,8 @@ def test_model_is_small_and_has_no_buffers(columns: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "shape", "named"), [("tabm:members=3", (4,), "members=3"), ("tabm", (1, 8, 8), "[1, 8, 8]")]
+    ("spec", "shape", "named"),
+    [("tabm:members=3", (4,), "members=3"), ("tabm", (1, 8, 8), "[1, 8, 8]"), ("tabm:noise=1", (4,), "gates")],
 )
 def test_unsuitable_option_or_shape_is_rejected(spec: str, shape: tuple[int, ...], named: str) -> None:
     with pytest.raises(ModelError, match=naming(named)):

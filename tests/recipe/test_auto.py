@@ -20,6 +20,12 @@ def resolved(profile=TABLE, /, **settings):
     return build_run_recipe(resolve_auto(recipe_to_settings(recipe), profile, settings.get("peers", 4)))
 
 
+@pytest.mark.parametrize(("columns", "outputs", "has_noise"), [(300, 2, True), (20, 2, False), (300, 1, False)])
+def test_wide_table_gets_gates_and_noise_only_for_classes_of_many_columns(columns, outputs, has_noise):
+    model = resolved(DataProfile("table", (300,), outputs, columns=columns)).model
+    assert ("gates" in model, "noise" in model) == (True, has_noise)
+
+
 def test_table_gets_the_table_network_on_a_graph_that_suits_the_number_of_peers() -> None:
     recipe = resolved()
     assert (recipe.model.partition(":")[0], recipe.topology, recipe.weighting) == ("tabm", "complete", "examples")

@@ -47,7 +47,7 @@ def build_model(
       backbone, for photos. It needs the `timm` extra. See the manual page "Train on images".
     - `tabm` (hidden=80, layers=3, members=4, dropout=0): An ensemble with shared weights, for tables. The option
       codes=N says that the last N inputs are hashed codes. With gates=N, a factor per column learns N times as fast as
-      the other weights, and selects columns.
+      the other weights, and selects columns. With noise=N, training adds noise of size N after these factors.
     - `logistic`: A single linear layer.
     - `point`: A learned vector that is also the output, for the quadratic datasets.
     - `log-bilinear` (width=32): A next-word model for the `chats` dataset.
@@ -302,7 +302,10 @@ def _build_tabm(shape: tuple[int, ...], outputs: int, options: Mapping[str, str]
     columns = max(1, shape[0] - codes)
     model: nn.Module = TabM(columns, outputs, hidden, layers, members, _parse_dropout(options))
     if "gates" in options:
-        model = WithGates(model, columns, outputs, parse_model_width("gates", options["gates"]))
+        noise = parse_model_width("noise", options["noise"]) if "noise" in options else 0
+        model = WithGates(model, columns, outputs, parse_model_width("gates", options["gates"]), noise)
+    elif "noise" in options:
+        raise ModelError("the option noise only applies together with gates. Add gates=100, or remove noise.")
     return WithCodes(model, codes, outputs) if codes else model
 
 
@@ -381,7 +384,7 @@ _BUILDERS: Mapping[str, tuple[Callable[[tuple[int, ...], int, Mapping[str, str]]
     "scattering": (_build_scattering, ("hidden", "dropout")),
     "logistic": (_build_logistic, ()),
     "log-bilinear": (next_word.build_log_bilinear, ("width",)),
-    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes", "gates")),
+    "tabm": (_build_tabm, ("hidden", "layers", "members", "dropout", "codes", "gates", "noise")),
     "point": (_build_point, ()),
     "bag-of-words": (_build_bag_of_words, ("words",)),
     "gru": (_build_gru, ("hidden", "words")),

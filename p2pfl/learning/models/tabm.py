@@ -78,14 +78,15 @@ class WithGates(nn.Module):
     """A model for a wide table whose columns are multiplied by learned factors, which select the useful columns.
 
     The factors grow exponentially at a fixed mean square, so columns with a consistent gradient suppress the others.
+    In training, `noise` is added after the factors, so that the model cannot memorize rows by suppressed columns.
 
     Source: Kivinen and Warmuth, "Exponentiated gradient versus gradient descent for linear predictors", 1997.
     """
 
-    def __init__(self, model: nn.Module, columns: int, outputs: int, rate: int) -> None:
+    def __init__(self, model: nn.Module, columns: int, outputs: int, rate: int, noise: int) -> None:
         """Create equal factors, whose logarithms learn `rate` times as fast as the model's weights."""
         super().__init__()
-        self.model, self.rate, self.has_classes = model, rate, outputs > 1
+        self.model, self.rate, self.noise, self.has_classes = model, rate, noise, outputs > 1
         self.gates = nn.Parameter(torch.zeros(columns))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
@@ -93,7 +94,10 @@ class WithGates(nn.Module):
         factors = ((2 * self.rate * self.gates).log_softmax(0) / 2).exp() * math.sqrt(len(self.gates))
         if self.has_classes:  # among many columns, the extreme values of some separate the classes by chance
             inputs = _SOFT_BOUND * (inputs / _SOFT_BOUND).tanh()
-        outputs: torch.Tensor = self.model(inputs * factors)
+        inputs = inputs * factors
+        if self.noise:  # the term is 0 in evaluation, and else 1 or -1
+            inputs = inputs + self.noise * (functional.dropout(torch.ones_like(inputs), 0.5, self.training) - 1)
+        outputs: torch.Tensor = self.model(inputs)
         return outputs
 
 

@@ -78,6 +78,7 @@ _MODEL_OPTIONS = {
     "codes": "Number of inputs, at the end of a row, that are hashed codes. It is set automatically.",
     "gates": "Adds a factor per column, which selects the useful columns of a wide table. The factors learn this many "
     "times as fast as the other weights.",
+    "noise": "Size of the noise that training adds to the inputs after the gates, in standard deviations.",
     "heads": "Number of attention heads. `hidden` must be a multiple of this number.",
 }
 _MODEL_SOURCES = {

@@ -33,9 +33,7 @@ def parse_manual_row(
         text = texts.get(column.name, "").strip()
         if isinstance(column, preprocessing.NumericColumn):
             try:
-                row[column.name] = (
-                    parse_days(column.name, pd.Series([text or None]))[0] if column.is_date else _parse_number(text)
-                )
+                row[column.name] = _parse_date(text) if column.is_date else _parse_number(text)
             except DataError as error:
                 problems[column.name] = str(error)
             continue
@@ -45,6 +43,16 @@ def parse_manual_row(
         else:
             row[column.name] = category or None
     return pd.DataFrame([row]), problems
+
+
+def _parse_date(text: str) -> float:
+    """Parse a manually entered date as a number of days, returning NaN for an empty string."""
+    import pandas as pd
+
+    try:
+        return float(parse_days("", pd.Series([text or None]))[0])
+    except DataError:
+        raise DataError(f"{printable(text[:32])!r} is not a clear date. Enter a date such as 2024-01-31.") from None
 
 
 def _parse_number(text: str) -> float:
