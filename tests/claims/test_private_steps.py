@@ -49,7 +49,7 @@ def make(name):
     inputs, targets = torch.randn(ROWS, *shape, generator=source), torch.arange(ROWS) % 2
     if kind == "custom":
         return Custom(), inputs, targets
-    if kind in ("gru", "transformer", "log-bilinear"):
+    if kind in ("gru", "transformer", "log-bilinear", "bag-of-words"):
         inputs = torch.randint(2, WORDS, (ROWS, 6), generator=source).float()
     if kind == "test_resnet":
         pytest.importorskip("timm")
