@@ -8,6 +8,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -166,5 +167,5 @@ def test_earlier_release_trains_with_auto_on_dates_and_gaps(live: Live, earlier:
     for peer in peers:
         assert peer.wait_for_exit() == 0, peer.output_tail()
     new, old = (p2pfl.load_model(live.folder / name / "models" / f"{name}.safetensors") for name in ("a", "old"))
-    row = {"x": 3, "lab": 2, "month": "2024-05-01"}
+    row = pd.DataFrame([{"x": 3, "lab": 2, "month": "2024-05-01"}])
     assert new.predict_proba(row) == pytest.approx(old.predict_proba(row), abs=1e-4)
