@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,9 @@ from p2pfl.events import Started
 from p2pfl.graphs.named import schedule
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import Sweep
+from p2pfl.runtime.processes import can_fork, start_child, stop_children
 from p2pfl.simulation.state import resuming
+from p2pfl.simulation.sweeps import processes
 from p2pfl.simulation.sweeps.jobs import SweepJob, create_baseline_job, create_job, load_finished_result, run_job
 from p2pfl.simulation.sweeps.sweep import Step, own_columns
 from p2pfl.storage.run_lock import lock_run_folder
@@ -184,6 +187,21 @@ def test_workers_need_no_main_guard_and_crash_fails_only_one_run(tmp_path: Path)
     assert process.returncode == 0, process.stderr
     (line,) = process.stdout.splitlines()
     assert mentions(line, in_process["accuracy_mean"][0], "process", "status 3")
+
+
+@pytest.mark.skipif(not can_fork(), reason="only forks start quickly enough")
+def test_worker_exits_quietly_if_sweep_exits_during_job(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def run_until_stopped(job, stopped):
+        while not stopped():
+            time.sleep(0.001)
+        return {"folder": job.folder, "error": None, "summary": None}
+
+    monkeypatch.setattr(processes, "run_job", run_until_stopped)
+    worker = start_child(processes._serve_jobs, create_job(Recipe(**BASE), tmp_path), method="fork")
+    stop_children([worker], None)
+    assert (worker.wait(), capfd.readouterr().err) == (0, "")
 
 
 @pytest.mark.exhaustive

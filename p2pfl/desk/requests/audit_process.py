@@ -3,6 +3,7 @@
 import base64
 import io
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
 from multiprocessing.connection import Connection
 from typing import Any
@@ -32,14 +33,13 @@ def run_audit_process(pipe: Connection, request_id: str) -> None:
     def send_state(**state: Any) -> None:
         pipe.send_bytes(msgspec.json.encode(state))
 
-    try:
-        send_state(**audit_request(request_id, send_state))
-    except P2pflError as error:
-        send_state(state="failed", why=printable(str(error)))
-    except BrokenPipeError:
-        pass  # the console has exited
-    except MemoryError:
-        send_state(state="failed", why="there is not enough memory to run the audit")
+    with suppress(ConnectionError):  # the console has exited
+        try:
+            send_state(**audit_request(request_id, send_state))
+        except P2pflError as error:
+            send_state(state="failed", why=printable(str(error)))
+        except MemoryError:
+            send_state(state="failed", why="there is not enough memory to run the audit")
 
 
 def audit_request(

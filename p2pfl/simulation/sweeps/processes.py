@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
 
@@ -106,4 +107,6 @@ def _serve_jobs(pipe: Connection, first_job: SweepJob | None = None) -> None:
         jobs.put(first_job)
     listen_to_parent(pipe, on_message, on_end, _GRACE_S)
     while (job := jobs.get()) is not None:
-        pipe.send_bytes(msgspec.json.encode(run_job(job, stop.is_set)))
+        row = run_job(job, stop.is_set)
+        with suppress(OSError):  # the parent has exited, for example after a second Ctrl-C
+            pipe.send_bytes(msgspec.json.encode(row))
