@@ -58,6 +58,10 @@ class Evaluation:
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
+class TrainingFinished(Exception):
+    """Raised by the `train` method of a learner in an open-ended run, when it has no more steps to take."""
+
+
 class Learner(Protocol):
     """The interface through which a peer trains and evaluates its model on local data.
 

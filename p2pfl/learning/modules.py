@@ -14,6 +14,8 @@ from p2pfl.learning.devices import fork_default_rng
 from p2pfl.runtime.random_state import fork_global_rngs
 from p2pfl.vectors.layout import HALF_DTYPES
 
+OWN_LOOP_ADVICE = 'To keep your own training, use p2pfl.gossip or its callbacks. See the guide "Keep your own loop".'
+
 
 def check_is_model(model: object) -> None:
     """Raise `ModelError` unless `model` is a module, a name, or a function that may build a module."""
@@ -24,18 +26,58 @@ def check_is_model(model: object) -> None:
         )
 
 
+def own_training_notes(model: nn.Module) -> tuple[str, ...]:
+    """Return a warning if a module defines its own training, as a Lightning module does, which p2pfl would ignore."""
+    note = (
+        f"{type(model).__name__} has its own training_step, which p2pfl does not call: it trains the output of "
+        f"forward() against the targets. {OWN_LOOP_ADVICE}"
+    )
+    return (note,) if callable(getattr(model, "training_step", None)) else ()
+
+
+def check_single_optimizer(optimizer: object) -> None:
+    """Raise `ModelError` if several optimizers were passed, or were returned by an optimizer function."""
+    if isinstance(optimizer, list | tuple | dict):
+        raise ModelError(f"p2pfl trains with one optimizer, but got a {type(optimizer).__name__}. {OWN_LOOP_ADVICE}")
+
+
 def copy_module(module: nn.Module) -> nn.Module:
     """Return a deep copy of a module, including what `copy.deepcopy` rejects or drops.
 
-    `deepcopy` rejects attributes that were computed from parameters, as in `weight_norm`, and drops gradient hooks.
+    `deepcopy` rejects attributes that were computed from parameters, as in `weight_norm`, and some sparse buffers. It
+    also drops gradient hooks.
     """
     attributes = (value for layer in module.modules() for value in (*vars(layer).values(), *layer.buffers(False)))
     computed = [value for value in attributes if isinstance(value, torch.Tensor) and not value.is_leaf]
+    computed += [buffer for buffer in module.buffers() if buffer.layout != torch.strided]
     duplicate = copy.deepcopy(module, {id(value): value.detach().clone() for value in computed})
     for original, parameter in zip(module.parameters(), duplicate.parameters(), strict=True):
         for register, hook in gradient_hooks(original):
             register(parameter, hook)
     return duplicate
+
+
+def graph_nodes(loss: torch.Tensor) -> set[Any]:
+    """Return the nodes of the autograd graph that computed a loss."""
+    nodes, pending = set(), [loss.grad_fn]
+    while pending:
+        if (node := pending.pop()) is not None and node not in nodes:
+            nodes.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+    return nodes
+
+
+def is_reentrant(loss: torch.Tensor) -> bool:
+    """Return whether a loss uses reentrant checkpointing, whose gradients only `backward` can compute."""
+    return any(node.name() == "CheckpointFunctionBackward" for node in graph_nodes(loss))
+
+
+def try_gradient(loss: torch.Tensor, trial_model: nn.Module) -> None:
+    """Compute the gradient of a copied model's loss, if possible without storing it in a tensor outside the copy."""
+    if is_reentrant(loss):
+        loss.backward()  # type: ignore[no-untyped-call]  # not annotated in torch
+    else:
+        torch.autograd.grad(loss, [p for p in trial_model.parameters() if p.requires_grad], allow_unused=True)
 
 
 def gradient_hooks(parameter: torch.Tensor) -> list[tuple[Any, Any]]:

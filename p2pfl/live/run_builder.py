@@ -92,7 +92,7 @@ class RunBuilder:
             if note not in undecided:
                 self._run.warn(note, CHECK_DATA)
         for note in getattr(learner, "notes", ()):
-            self._run.warn(note)
+            self._run.warn(note, CHECK_DATA)
 
     def _has_received_weights(self) -> bool:
         return self._run.core is not None and self._run.core.has_shared_initial_weights

@@ -59,7 +59,7 @@ def make_optimizer(spec: str) -> Optimizer:
         if not isinstance(result, torch.optim.Optimizer):
             raise RecipeError(
                 f"optimizer function {function_and_options[0]} must return a torch.optim.Optimizer, got "
-                f"{type(result).__name__}"
+                f"{type(result).__name__}. p2pfl trains with one optimizer. For several, use p2pfl.gossip in your loop."
             )
         return result
 

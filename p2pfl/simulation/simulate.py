@@ -20,6 +20,7 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.learning.decision import describe_decision
 from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
+from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
@@ -117,6 +118,7 @@ def simulate(
     topology = None if topology is None else as_topology(topology)
     arguments = {"model": model, "topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
     settings |= {key: value for key, value in arguments.items() if isinstance(value, str)}
+    check_single_optimizer(settings.get("optimizer"))
     if isinstance(topology, Topology | Schedule) and recipe is None and not resume:
         settings.setdefault("peers", topology.nodes)
     full_recipe = merge_recipe(_read_saved_recipe(folder) if resume and recipe is None else recipe, settings)

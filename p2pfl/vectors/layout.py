@@ -200,9 +200,15 @@ def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_froz
 
 
 def persistent_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the module's persistent floating-point buffers, by name."""
-    saved = model.state_dict(keep_vars=True)
+    """Return the module's persistent, dense floating-point buffers, by name."""
+    saved = dense_state_names(model)
     return {name: buffer for name, buffer in model.named_buffers() if buffer.is_floating_point() and name in saved}
+
+
+def dense_state_names(model: nn.Module) -> set[str]:
+    """Return the keys of a module's `state_dict`, without sparse buffers, which are neither sent nor saved."""
+    state = model.state_dict(keep_vars=True)
+    return {name for name, value in state.items() if getattr(value, "layout", torch.strided) == torch.strided}
 
 
 def _remaining_state(model: nn.Module, in_vector: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor | str]:
@@ -212,7 +218,7 @@ def _remaining_state(model: nn.Module, in_vector: Mapping[str, torch.Tensor]) ->
     all_tensors = {**dict(parameters), **dict(model.named_buffers(remove_duplicate=False))}
     if all_tensors.keys() == in_vector.keys():
         return {}
-    saved = model.state_dict(keep_vars=True).keys() - in_vector.keys()
+    saved = dense_state_names(model) - in_vector.keys()
     canonical_names = {name: names.get(id(tensor), name) for name, tensor in all_tensors.items() if name in saved}
     rest: dict[str, torch.Tensor | str] = {}
     for name, canonical_name in canonical_names.items():

@@ -255,6 +255,11 @@ class PrivateTraining:
             return dp_sgd
         dry_run = try_first_batch(step, examples, None, 1)
         loss.conversion, self._maps_tensor_to_tensor = step.conversion, dry_run.maps_tensor_to_tensor
+        if dry_run.is_reentrant:
+            raise ModelError(
+                "sample-level differential privacy needs each sample's gradient, which reentrant checkpointing does "
+                "not provide. Pass use_reentrant=False to checkpoint()."
+            )
         if dry_run.returns_loss:
             raise ModelError(
                 "sample-level differential privacy requires a model that returns its predictions, but this model "

@@ -16,7 +16,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import describe_tensors, tensors_in
 from p2pfl.errors import DataError, ModelError, P2pflError
 from p2pfl.learning.learner import as_class_indices, is_classification
-from p2pfl.learning.modules import copy_module, preserve_rng_state
+from p2pfl.learning.modules import copy_module, graph_nodes, is_reentrant, preserve_rng_state, try_gradient
 from p2pfl.learning.step.evaluation import Evaluator
 from p2pfl.learning.step.flat_module import UnsharedTensorSnapshot
 from p2pfl.learning.step.loss import BatchLoss, InputConversion
@@ -47,12 +47,14 @@ class DryRun:
         maps_tensor_to_tensor: Whether the model takes one tensor and returns one tensor, from which the loss follows.
         returns_loss: Whether the model computes its own loss.
         loss_parameters: The ids of the tensors that the loss was differentiated for.
+        is_reentrant: Whether the model uses reentrant checkpointing.
     """
 
     modifies_frozen: bool = False
     maps_tensor_to_tensor: bool = True
     returns_loss: bool = False
     loss_parameters: frozenset[int] = frozenset()
+    is_reentrant: bool = False
 
 
 def try_first_batch(
@@ -128,7 +130,7 @@ def _try_training(
     if isinstance(examples, LazyExamples) and "NaN" in examples.reason and trial.loss is None and loss.isnan():
         raise DataError("some targets are NaN. Remove these samples, or pass a loss function that ignores them.")
     try:
-        torch.autograd.grad(loss, [p for p in model.parameters() if p.requires_grad], allow_unused=True)
+        try_gradient(loss, model)
     except Exception as error:  # a custom module can raise any exception
         if len(frozen) < len(list(model.parameters())):
             raise ModelError(f"the gradient of the loss cannot be computed: {_first_error_line(error)}") from error
@@ -136,17 +138,9 @@ def _try_training(
         any(not torch.equal(model.get_parameter(name), values) for name, values in frozen.items()),
         not trial.passes_targets and all(isinstance(part, torch.Tensor) for part in (inputs, outputs, targets)),
         trial.own_loss(outputs, targets) is not None,
-        _graph_leaves(loss),
+        frozenset(id(node.variable) for node in graph_nodes(loss) if hasattr(node, "variable")),
+        is_reentrant(loss),
     )
-
-
-def _graph_leaves(loss: torch.Tensor) -> frozenset[int]:
-    nodes, pending = set(), [loss.grad_fn]
-    while pending:
-        if (node := pending.pop()) is not None and node not in nodes:
-            nodes.add(node)
-            pending += [parent for parent, _ in node.next_functions]
-    return frozenset(id(node.variable) for node in nodes if hasattr(node, "variable"))
 
 
 def _try_evaluation(trial: BatchLoss, examples: Examples, batch_size: int, labels: Sequence[str]) -> None:

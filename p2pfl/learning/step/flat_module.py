@@ -9,7 +9,14 @@ from torch import nn
 from p2pfl.errors import ModelError
 from p2pfl.learning.devices import check_dtype_supported
 from p2pfl.types import Buffers
-from p2pfl.vectors.layout import HALF_DTYPES, ModelLayout, Vector, clamp_running_variances, module_layout
+from p2pfl.vectors.layout import (
+    HALF_DTYPES,
+    ModelLayout,
+    Vector,
+    clamp_running_variances,
+    dense_state_names,
+    module_layout,
+)
 
 
 class FlatModule:
@@ -110,28 +117,29 @@ class UnsharedTensorSnapshot:
         """
         self._model = model
         self._layout = layout
-        unshared = model.state_dict(keep_vars=True).keys() - {name for name, _ in layout.tensors}
+        buffers = dict(model.named_buffers())
+        unshared = dense_state_names(model) - {name for name, _ in layout.tensors} if buffers else ()
         self._buffers = {
             name: buffer.detach().clone()
-            for name, buffer in model.named_buffers()
+            for name, buffer in buffers.items()
             if (buffer.is_floating_point() or buffer.is_complex()) and name in unshared
         }
-        self._checksums = _frozen_checksums(layout)
+        self._checksums = _frozen_checksums(model, layout)
 
     def check(self) -> None:
         """Raise `ModelError` if an unshared buffer or a frozen parameter has changed since the snapshot."""
         for name, buffer in self._model.named_buffers():
-            if name in self._buffers and not torch.equal(buffer, self._buffers[name]):
+            if name in self._buffers and not torch.equal(buffer, self._buffers[name].to(buffer)):
                 raise ModelError(
                     f"the model's buffer {name!r} changed during training. Set buffers = mix to average buffers "
                     "between peers, or buffers = local to keep a separate copy on each peer. Both settings need real "
                     "numbers. If the buffer is a cache, register it with persistent=False."
                 ).fixed_by("buffers")
-        for name, checksum in _frozen_checksums(self._layout).items():
+        for name, checksum in _frozen_checksums(self._model, self._layout).items():
             if checksum != self._checksums[name]:
                 raise ModelError(
                     f"parameter {name!r} changed during training, but it is not shared with other peers because it "
-                    "has requires_grad=False. Set share = * to share all parameters."
+                    "had requires_grad=False at the start. Set share = * to share all parameters."
                 )
 
 
@@ -151,8 +159,9 @@ def check_no_unfrozen_parameters(
             )
 
 
-def _frozen_checksums(layout: ModelLayout) -> dict[str, int]:
+def _frozen_checksums(model: nn.Module, layout: ModelLayout) -> dict[str, int]:
     """Return a checksum of each unshared frozen parameter, which avoids the memory cost of a copy."""
     int_dtypes = {2: torch.int16, 4: torch.int32, 8: torch.int64}
-    words = {name: parameter.view(int_dtypes[parameter.itemsize]) for name, parameter in layout.frozen.items()}
+    frozen = {name: model.get_parameter(name).detach() for name in layout.frozen}  # `.data` may have been replaced
+    words = {name: parameter.view(int_dtypes[parameter.itemsize]) for name, parameter in frozen.items()}
     return {name: int(values.sum(dtype=values.dtype)) for name, values in words.items()}

@@ -21,7 +21,7 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import tensors_in
 from p2pfl.errors import ModelError, suppress_warnings
 from p2pfl.learning.learner import Loss
-from p2pfl.learning.modules import copy_module, lazy_tensor_names, perturbed_weights, preserve_rng_state
+from p2pfl.learning.modules import copy_module, lazy_tensor_names, perturbed_weights, preserve_rng_state, try_gradient
 from p2pfl.learning.step.dry_run import run_with_conversions, trial_batch
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.seeds import derive_seed
@@ -99,7 +99,7 @@ def _try_examples(
             outputs = run_with_conversions(step, inputs, targets) if may_convert else step.forward(inputs, targets)
             with _LargestTensorMode() as mode:
                 value = step.compute(outputs, inputs, targets)
-            torch.autograd.grad(value, [p for p in step.model.parameters() if p.requires_grad], allow_unused=True)
+            try_gradient(value, step.model)
     except Exception:  # a custom module can raise any exception, which the dry run reports
         return None
     has_pixels = getattr(inputs, "dtype", None) == torch.uint8

@@ -11,6 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from p2pfl.errors import ModelError, suppress_warnings
 from p2pfl.learning.learner import OptimizerFactory, ScheduleFactory
+from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.step import optimizer_state
 from p2pfl.optimization.optimizer import OptimizerConfig
 from p2pfl.vectors.layout import ModelLayout
@@ -53,7 +54,9 @@ class ModuleOptimizer:
         self._stepping, self._lr, self._lr_factor = stepping, stepping.lr_at(0), 1.0
         custom_factory, self.torch_optimizer = stepping.optimizer.own, None
         if optimizer is not None:
+            check_single_optimizer(optimizer)
             self.torch_optimizer = optimizer(list(model.parameters()))
+            check_single_optimizer(self.torch_optimizer)
         elif custom_factory is not None:
             self.torch_optimizer = custom_factory(list(self._trainable.values()), stepping.lr)
         # The initial learning rate of each parameter group, if the recipe's schedule applies to this optimizer.

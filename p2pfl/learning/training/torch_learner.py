@@ -31,7 +31,7 @@ from p2pfl.learning.learner import (
     Training,
     is_classification,
 )
-from p2pfl.learning.modules import preserve_rng_state
+from p2pfl.learning.modules import own_training_notes, preserve_rng_state
 from p2pfl.learning.step.class_weights import class_weighted_loss
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.evaluation import Evaluator
@@ -173,7 +173,7 @@ class TorchLearner:
             )
         self._device, loss = torch.device(device), loss or named_loss
         datasets = to_learner_datasets(train, test)
-        self.notes = tuple(filter(None, [batch_size_note(datasets.train, batch_size)]))
+        self.notes = (*own_training_notes(model), *filter(None, [batch_size_note(datasets.train, batch_size)]))
         train_part = None if datasets.train is None else with_stream_length(datasets.train, batch_size * (steps or 0))
         self._converted_train = datasets.train  # identifies the data in the privacy ledger
         self._may_run_on_samples = getattr(model, "mixes", "") is not None  # see `try_first_batch`
@@ -207,7 +207,6 @@ class TorchLearner:
         self.plan: PrivacyPlan | None = None if self._private_training is None else self._private_training.plan
         self._outgoing_hook = leaving
         self._eval_batch_size = evaluated_at_once
-        self._has_trained = False
         self._step_correction: StepCorrection | None = None
         self._poison_labels: Callable[[torch.Tensor], torch.Tensor] | None = None  # label attack, set by `mislead`
         self._local_evaluator: Evaluator | None = None  # for `own_loss`
@@ -369,7 +368,7 @@ class TorchLearner:
         self._optimizer.start_round(round)
         loss_sum = torch.zeros((), dtype=self.layout.torch_dtype, device=self._device)
         steps = 0
-        snapshot = None if self._has_trained else UnsharedTensorSnapshot(self.model, self.layout)
+        snapshot = UnsharedTensorSnapshot(self.model, self.layout)
         self.model.train()
         key = derive_seed(self._seed, "training", self._seat, round)
         fork_rngs = preserve_rng_state if isinstance(self._train, LazyExamples) else fork_default_rng
@@ -390,11 +389,9 @@ class TorchLearner:
                     budget_s is not None and _is_budget_exhausted(budget_s, time.perf_counter() - start_time, steps)
                 ):
                     break
-        self._has_trained = True
         loss = float(loss_sum) / max(1, steps)
         self._optimizer.end_round(loss)
-        if snapshot is not None:
-            snapshot.check()
+        snapshot.check()
         self._flat.sync()
         if private is not None:
             return Training(steps, self._planned_steps, None, time.perf_counter() - start_time)

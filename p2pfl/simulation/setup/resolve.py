@@ -1,6 +1,7 @@
 """Resolves a recipe into a simulation problem: dataset, partitions, test set, model and topologies."""
 
 import copy
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -25,14 +26,14 @@ from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.data.tables.declarations.schema_file import NO_GROUP
 from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.text.reading import parse_text_source
-from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError
+from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnusedInput
 from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.learning.learner import DatasetLike, Loss
 from p2pfl.learning.models.named import Builder, adapt_model_spec, build_model, data_profile
-from p2pfl.learning.modules import cast_module, check_is_model, copy_module, lazy_tensor_names
+from p2pfl.learning.modules import cast_module, check_is_model, copy_module, lazy_tensor_names, own_training_notes
 from p2pfl.learning.step.dry_run import DryRun, try_first_batch
 from p2pfl.learning.step.loss import BatchLoss, InputConversion, check_mixed_precision
 from p2pfl.learning.step.model_data import initialize_lazy_layers, select_examples, with_input_form
@@ -119,6 +120,8 @@ def resolve(
     check_mixed_precision(recipe.mixed_precision, layout.torch_dtype)
     of_object = isinstance(data.train, LazyExamples) or is_sequences(data.train.targets)
     if is_custom:
+        for note in own_training_notes(module):
+            warnings.warn(note, UnusedInput, stacklevel=4)
         step = BatchLoss(module, loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
         if isinstance(model, nn.Module) and not dry_run.loss_parameters.isdisjoint(map(id, model.parameters())):
