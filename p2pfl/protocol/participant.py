@@ -247,6 +247,11 @@ class Stop:
 
 
 @dataclass(frozen=True)
+class FinishTraining:
+    """An event reporting that the learner has no more steps to take. See `ProtocolRules.is_open_ended`."""
+
+
+@dataclass(frozen=True)
 class PrepareDeferred:
     """An event reporting that a model cannot be built yet, because it needs a setting that another peer may request."""
 
@@ -279,6 +284,7 @@ Event: TypeAlias = (
     | PeersAdmitted
     | Tick
     | Stop
+    | FinishTraining
 )
 
 

@@ -60,6 +60,8 @@ class ProtocolRules:
         hides_size: Whether offers omit the step count and training time, which reveal the number of samples.
         stop_after: Number of rounds without a better validation loss after which the run ends, or 0 to run all rounds.
         common_model: Whether the recipe asks that all members end with the same weights.
+        is_open_ended: Whether the learner decides when its training ends, as a user's own loop does. Members may then
+            finish in different rounds, and none pauses or takes fewer steps for the others.
         is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
     """
@@ -87,6 +89,7 @@ class ProtocolRules:
     hides_size: bool = False
     stop_after: int = 0
     common_model: bool = False
+    is_open_ended: bool = False
     is_robust: bool = False
     warns_about_links: bool = False
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)

@@ -81,6 +81,17 @@ def test_snapshot_is_served_once_and_released_by_round() -> None:
     assert served.release_snapshots(before=6) == [Drop("snapshot-5")]
 
 
+def test_snapshot_is_released_once_its_recipients_have_passed_its_round() -> None:
+    served = ServedShares()
+    for recipient in "ab":
+        served.serve_snapshot(5, "snapshot-5", VECTOR, recipient=recipient)
+    served.mark_passed("a", 6)
+    served.mark_passed("b", 5)
+    assert served.release_unneeded() == []
+    served.mark_passed("b", 6)
+    assert served.release_unneeded() == [Drop("snapshot-5")]
+
+
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 30)), max_size=30))
 def test_served_shares_are_bounded_and_dropped_exactly_once(reports: list[tuple[str, int]]) -> None:
     served, bodies = ServedShares(), set()

@@ -398,6 +398,8 @@ class VirtualNetwork:
         self.feed(owner, ShareRequested(node.peer, offer.token))
         if vector.dtype == torch.int32:
             return self.feed(node, Fetched(peer, offer, vector, True))
+        if offer.kind == "snapshot":  # as after a real download, the receiver may overwrite it
+            vector = vector.clone()
         return self.feed(node, Fetched(peer, offer, vector, *finite_and_norm(vector)))
 
     # Fault injection

@@ -82,7 +82,8 @@ class ClosingRounds:
             self._weights.copy_private(own.vector, model.vector)
         if self._is_robust:
             received = {tag: model for tag, model in received.items() if is_near(model.vector, own.vector)}
-        terms, out = [(mixing[tag], model.vector) for tag, model in received.items()], torch.empty_like(own.vector)
+        terms = [(mixing[tag], model.vector) for tag, model in received.items()]
+        out = terms[-1][1] if terms else torch.empty_like(own.vector)  # a received model is not needed again
         mix(own.vector, 1 - sum(weight for weight, _ in terms), terms, out)
         self._weights.copy_private(own.vector, out)
         contributors = (tag for model in (own, *received.values()) for tag in split_tags(model.contributors))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfl.extensions.agreement.board import Board
 from p2pfl.extensions.agreement.closing import ClosingRounds
@@ -29,6 +30,7 @@ from p2pfl.extensions.agreement.proposals import (
     has_majority_finished,
     is_anyone_busy,
     is_refused,
+    latest_offers,
     propose_result,
     propose_voters,
     reveals_one_model,
@@ -42,6 +44,7 @@ from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.peer.lifecycle import LINGER_S
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.model_history import RoundModel
+from p2pfl.protocol.rounds.progress import VIEW_CHANGE_DELAY_ROUNDS
 from p2pfl.trust.identity import is_valid_signature
 from p2pfl.types import PeerId
 
@@ -114,17 +117,22 @@ class Ending:
             for tag, status in self._board.current_statuses().items()
             if status.run == state.run and quorum.is_present(tag, now)
         }
+        for tag, status in others.items():  # members without a link learn of each other's end only here
+            self.retire(self._peer(tag), status.finished_in)
         self.links = []
         self._withheld = self._find_withheld(others) if self.transfers.withholding else set()
         effects = self._finish_if_due(others, now) + self._close(others, now)
         statuses = {**others, self._me: self._status()}
+        needs_quorum = not (self._rules.is_open_ended and self._lifecycle.state == "running")
         if state.record is None:
-            effects += quorum.update(state, self._limit_s, now) + self._vote(statuses, now)
+            effects += quorum.update(state, self._limit_s, now) if needs_quorum else []
+            effects += self._vote(statuses, now)
         effects += self._download(statuses, now)
         if state.record is not None:
             self._collect_signatures(state.record, others, now)
         self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._status()))
-        self._give_up_if_due(statuses, now)
+        if needs_quorum:
+            self._give_up_if_due(statuses, now)
         return effects + self.serve()
 
     def serve(self) -> list[Effect]:
@@ -144,7 +152,15 @@ class Ending:
         sums = self._history.partial_sums
         partial_sums = (*sums[:1], *sums[1:][1 - MAX_LISTED :])
         signature = self.signatures.get(self._components.table.me.peer, b"")
-        return Status(run, phase, models.record(run), holds, refuses, partial_sums, signature, self._is_satisfied)
+        status = Status(run, phase, models.record(run), holds, refuses, partial_sums, signature, self._is_satisfied)
+        if not self._rules.is_open_ended or self._lifecycle.state != "finished":
+            return status
+        return replace(status, finished_in=self._lifecycle.round, rounds_alone=self._history.rounds_alone)
+
+    def retire(self, peer: PeerId, finished_in: int) -> None:
+        """Arrange the topology of an open-ended run without a finished member, which would otherwise divide it."""
+        if self._rules.is_open_ended and finished_in:
+            self._components.table.retire(peer, finished_in + VIEW_CHANGE_DELAY_ROUNDS)
 
     def _finish_if_due(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Stop training once the end is agreed. Stop joining once no member trains, and so none admits a peer."""
@@ -175,9 +191,11 @@ class Ending:
         """Return the state that this peer would propose."""
         state = self.voter.state
         has_ended = bool(state.closers) or has_majority_finished(state, statuses)
-        is_overdue = self._overdue.has_held(has_ended, self._rules.max_wait_s if state.closers else LINGER_S, now)
+        training_s = inf if self._rules.is_open_ended else LINGER_S  # granted to the members that have not finished
+        is_overdue = self._overdue.has_held(has_ended, self._rules.max_wait_s if state.closers else training_s, now)
         if has_ended and (is_overdue or not is_anyone_busy(state, statuses)):
-            return propose_result(state, self._offers(statuses), may_average=not self._rules.secure)
+            offers = latest_offers(self._offers(statuses)) if self._rules.is_open_ended else self._offers(statuses)
+            return propose_result(state, offers, may_average=not self._rules.secure)
         active = [tag for tag in split_tags(state.voters) if self._quorum.is_active(tag)]
         return None if has_ended else propose_voters(state, statuses, active)
 

@@ -100,6 +100,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         partial_sums: The first and the latest rounds in which the member recovered a secure sum without some senders.
         signature: The member's signature of the agreed record.
         is_satisfied: Whether the member has the signatures of all that it waits for.
+        finished_in: In an open-ended run, the first round that the finished member has not taken part in.
+        rounds_alone: In an open-ended run, the number of the finished member's last rounds without averaging.
     """
 
     run: ShortText
@@ -110,6 +112,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     partial_sums: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_LISTED)] = ()
     signature: Signature = b""
     is_satisfied: bool = False
+    finished_in: Count = 0
+    rounds_alone: Count = 0
 
 
 def tag_of(peer: PeerId) -> Tag:

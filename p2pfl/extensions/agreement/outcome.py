@@ -19,6 +19,7 @@ class Outcome(TypedDict, total=False):
     required: bool  # whether the run has the setting `common_model`
     agreed: bool  # whether this peer has saved the model that the members agreed on
     text: str  # a sentence for the user
+    cause: str  # why a required model is missing; absent otherwise
     hash: str  # of this peer's shared weights, or empty if it is unknown
     same_at: int  # the members that are known to have these weights, including this peer
     members: int
@@ -44,9 +45,8 @@ def describe_outcome(
         cause = ending.problem or "it was stopped before the end of the run"
         own = f"has saved its own model of round {agreement.saved_round}, not a common one"
         text = f"This peer {own if agreement.saved_round else 'has no common model'}: {cause}.{advice}"
-        return Outcome(
-            required=True, agreed=False, text=text, hash="", same_at=1, members=len(split_tags(state.voters))
-        )
+        voters = len(split_tags(state.voters))
+        return Outcome(required=True, agreed=False, text=text, cause=cause, hash="", same_at=1, members=voters)
     signers = [member for member in members if member.peer in ending.signatures]
     count, total = max(1, len(signers)), max(1, len(ending.members))
     return Outcome(

@@ -56,6 +56,19 @@ def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
     return any(len((senders ^ set(split_tags(others))) - {tag}) == 1 for tag, others in sums)
 
 
+def latest_offers(offers: Mapping[Tag, Status]) -> dict[Tag, Status]:
+    """Return the offers from the latest round of an open-ended run, or from the latest that two members have reached.
+
+    The rounds that one member trains alone at the end pull its model towards its own data. They are left out, unless
+    they are most of the run, or unless that would discard more rounds with members that have since failed.
+    """
+    rounds = {tag: status.model.round for tag, status in offers.items() if status.model}
+    *_, shared, latest = sorted([0, 0, *rounds.values()])
+    alone = max((offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest), default=0)
+    chosen = shared if latest <= 2 * shared and latest - shared < 2 * alone else latest
+    return {tag: offers[tag] for tag in rounds if rounds[tag] == chosen}
+
+
 def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average: bool) -> State | None:
     """Return the state with the result, or with the closing rounds that lead to it. None if no model is offered.
 

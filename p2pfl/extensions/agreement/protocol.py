@@ -212,9 +212,15 @@ class Agreement(ProtocolExtension):
         assert self.ending is not None  # see `reviews_rounds`
         assert self.quorum is not None
         assert self._context is not None
+        if self._context.rules.is_open_ended:
+            return [], "continue"
         state = self.ending.voter.state
         is_uncertain = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE and self.quorum.is_in_doubt(state, now)
         return [], "wait" if is_uncertain or self.quorum.absent_voters(state, now) else "continue"
+
+    def on_member_finished(self, peer: PeerId, rounds: int) -> None:
+        if self.ending is not None:
+            self.ending.retire(peer, rounds)
 
     def on_disconnected(self, peer: PeerId) -> None:
         if self.quorum is not None:

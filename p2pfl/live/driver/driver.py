@@ -18,7 +18,7 @@ import torch
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.errors import BudgetError, SchemaMismatch
 from p2pfl.events import Sink
-from p2pfl.learning.learner import Learner
+from p2pfl.learning.learner import Learner, TrainingFinished
 from p2pfl.learning.training.converged import MovingAverage
 from p2pfl.live.driver.checkpoint_writer import CheckpointWriter
 from p2pfl.live.driver.computation import ComputeWorker, ShareForger, WorkerHooks
@@ -41,6 +41,7 @@ from p2pfl.protocol.participant import (
     Emit,
     Event,
     Fetch,
+    FinishTraining,
     LoadInitialWeights,
     Mix,
     Participant,
@@ -397,20 +398,21 @@ class PeerDriver:
         self.handle(await self._worker.compute_masked_scales(effect))
 
     async def _train(self, effect: TrainRound) -> None:
-        worker, trains_during_exchange = self._worker, effect.plan.trains_during_exchange
+        worker = self._worker
         await self._checkpoint_writer.wait_for_first()
         try:
             event = await (worker.share_before_training(effect) if effect.plan.overlaps else worker.train(effect))
+            if not self._stopping.is_set():
+                self.handle(event)
+            if effect.plan.trains_during_exchange and not self._stopping.is_set():
+                trained = await worker.train_during_exchange(effect)
+                if not self._stopping.is_set():
+                    self.handle(trained)
         except BudgetError as error:
             self.reporter.warn(str(error))
             self.stop()
-            return
-        if not self._stopping.is_set():
-            self.handle(event)
-        if trains_during_exchange and not self._stopping.is_set():
-            trained = await worker.train_during_exchange(effect)
-            if not self._stopping.is_set():
-                self.handle(trained)
+        except TrainingFinished:
+            self.handle(FinishTraining())
 
     async def _admit(self, effect: AllowSnapshot) -> None:
         """Allow a joining peer to download the model, after the release gate has recorded the release."""

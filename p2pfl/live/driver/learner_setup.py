@@ -94,6 +94,17 @@ class HasSchema(Protocol):
     def __call__(self, recipe: NetworkRecipe) -> Learner: ...
 
 
+@runtime_checkable
+class OpenEndedBuilder(Protocol):
+    """A builder of a learner that decides when its training ends. See `ProtocolRules.is_open_ended`."""
+
+    def complete_settings(self, settings: Settings) -> Settings:
+        """Return the network's settings with this learner's defaults, or raise `RecipeError` if it cannot use them."""
+        ...
+
+    def __call__(self, recipe: NetworkRecipe) -> Learner: ...
+
+
 def _with_random_seed(recipe: NetworkRecipe) -> NetworkRecipe:
     """Return a copy of the recipe with a fresh random seed, keeping the data and topology seeds.
 
@@ -239,6 +250,11 @@ class LearnerSetup:
             RecipeError: If the model or data is incompatible with the settings.
         """
         with DEFAULT_RNG_LOCK:  # a custom function may draw initial weights from the global random generator
+            if isinstance(self.model, OpenEndedBuilder):  # as with `auto`, the defaults of the peer that starts win
+                prepared, learner = self._build(self.model.complete_settings(settings), include_frozen)
+                fingerprint = build_network_recipe(settings).fingerprint
+                rules = replace(prepared.rules, is_open_ended=True)
+                return replace(prepared, settings=settings, request_fingerprint=fingerprint, rules=rules), learner
             requested, profile = build_network_recipe(settings), None
             if isinstance(self.model, HasSchema):
                 self._select_schema(self.model, agreed_schema, requested)

@@ -55,6 +55,7 @@ class PeerStatus:
         transfer_timed_out: Whether the peer's last model was still being transferred at the round deadline.
         banned: Whether the peer is banned from the network.
         is_outdated: Whether the peer runs an earlier release, which neither calls back nor asks for it.
+        has_finished: Whether the peer has finished its training, and only waits for the result.
     """
 
     name: str
@@ -65,6 +66,7 @@ class PeerStatus:
     transfer_timed_out: bool = False
     banned: bool = False
     is_outdated: bool = False
+    has_finished: bool = False
 
 
 @dataclass
@@ -304,6 +306,8 @@ class IsolationDetector:
                 else []
             )
             explanation = " ".join([*details, *overflow])
+        elif finished := [status.name for status in statuses.values() if status.has_finished]:
+            explanation = f"Training has already ended at {format_names(finished, _MAX_NAMED_PEERS)}."
         elif any(status.state == "member" for status in statuses.values()):
             explanation = (
                 "The topology assigns no neighbor to this peer. Choose another --topology, or connect more of the "

@@ -123,6 +123,7 @@ class IsolationMonitor:
                 transfer_timed_out=member.peer in self._driver.reporter.timed_out_peers,
                 banned=member.peer in self._access.banned,
                 is_outdated=is_outdated(self._transport, member.peer),
+                has_finished=member.state == "member" and core.has_finished(member.peer),
             )
             for member in core.members
             if member.peer != self._access.peer

@@ -191,6 +191,7 @@ class MemberTable:
         self._name_counts: Counter[str] = Counter()
         self._change_rounds: Counter[int] = Counter()  # the rounds in which members join or depart
         self._views: deque[tuple[float, float, RoundView]] = deque(maxlen=_CACHED_VIEWS)  # with their ranges of rounds
+        self._retirements: dict[PeerId, tuple[int, int]] = {}  # see `retire`: the first round, and the end round
         self._may_be_large = may_be_large
         self.is_large = False
         self.active_count = 0
@@ -289,7 +290,7 @@ class MemberTable:
         for first, end, view in self._views:
             if first <= round < end:
                 return view
-        members = [m for m in self if m.since is not None and m.since <= round and (m.until is None or round < m.until)]
+        members = [m for m in self if m.since is not None and m.since <= round < self._end_round(m)]
         first = max((change for change in self._change_rounds if change <= round), default=-inf)
         end = min((change for change in self._change_rounds if change > round), default=inf)
         self._views.append((first, end, view := RoundView(tuple(members))))
@@ -300,7 +301,19 @@ class MemberTable:
         record = self._records.get(peer)
         if record is None or record.since is None:
             return record is not None and record.state == "lobby"
-        return record.since <= round and (record.until is None or round < record.until)
+        return record.since <= round < self._end_round(record)
+
+    def retire(self, peer: PeerId, round: int) -> None:
+        """Leave a member out of the views from a round on, although it stays in the network, until it joins anew."""
+        record = self._records.get(peer)
+        if record is not None and record.since is not None and self._retirements.get(peer, (-1,))[0] != record.since:
+            self._retirements[peer] = record.since, round
+            _count(self._change_rounds, round, 1)
+            self._views.clear()
+
+    def _end_round(self, record: MemberRecord) -> float:
+        since, retired = self._retirements.get(record.peer, (-1, 0))
+        return min(inf if record.until is None else record.until, retired if since == record.since else inf)
 
     def select(self, predicate: Callable[[MemberRecord], bool]) -> list[MemberRecord]:
         """Return the member records that satisfy a predicate, ordered by seat."""

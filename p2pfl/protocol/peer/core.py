@@ -23,6 +23,7 @@ from p2pfl.protocol.participant import (
     Event,
     Fetched,
     FetchFailed,
+    FinishTraining,
     LinkLost,
     LinkOpened,
     LinksPinned,
@@ -176,6 +177,9 @@ class PeerCore:
     def is_observer(self, peer: PeerId) -> bool:
         return (member := self._components.table.get(peer)) is not None and member.state == "observer"
 
+    def has_finished(self, peer: PeerId) -> bool:
+        return self._components.progress.all_done([peer])
+
     def needs_link(self, peer: PeerId) -> bool:
         """Return whether this peer tries to stay connected to a member. In a large network, that applies to few."""
         return self._components.overlay.needs_link(peer)
@@ -310,6 +314,8 @@ class PeerCore:
             case Stop(refusal):
                 self._components.lobby.schema_negotiation.own_refusal = refusal
                 return lifecycle.leave("stopped")
+            case FinishTraining():
+                return lifecycle.finish(now)
             case Tick():
                 return components.starter.update_lobby(now)  # the first tick starts the lobby
             case _:

@@ -379,7 +379,7 @@ class Lifecycle:
 
     def max_change_round(self) -> int:
         """Return the highest round for which another peer can plausibly have announced a membership change."""
-        return self._members.max_change_round(self.round, is_outside_run=self.state in ("lobby", "joining"))
+        return self._members.max_change_round(self.round, is_outside_run=self.state in ("lobby", "joining", "finished"))
 
     def max_first_round(self, reported_run: RunDescriptor | None = None) -> int | None:
         """Return the highest round that this peer accepts as its first round, or None if it is not waiting for one.

@@ -53,6 +53,11 @@ class RoundFactory:
                 peer, MAX_ROUND if is_pairwise else rounds.round, is_first_round=rounds.round == running.start
             )
 
+        def finished_peers() -> frozenset[PeerId]:
+            return frozenset(
+                peer for peer, _ in self._progress.reported_rounds if self._progress.is_done_before(peer, rounds.round)
+            )
+
         frozen = replace(prepared.frozen, digest=running.frozen)  # by the first round, the peer has the run's values
         context = RoundContext(
             self._table.me.peer,
@@ -74,6 +79,7 @@ class RoundFactory:
             self._layer.overlay.needs_link,
             lambda: self._table.other_active_peers,
             self.history,
+            finished_peers if prepared.rules.is_open_ended else frozenset,
         )
         rounds = PairwiseRounds(context) if is_pairwise else create_synchronous_round(context, self._sums)
         return rounds, context

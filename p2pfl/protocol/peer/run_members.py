@@ -6,7 +6,7 @@ from statistics import median_low
 from p2pfl.protocol.membership.dissemination import Disseminator
 from p2pfl.protocol.membership.handshake import PeerMessenger
 from p2pfl.protocol.membership.table import MemberTable
-from p2pfl.protocol.messages import MAX_MESH_MEMBERS, MAX_ROUND, RunDescriptor
+from p2pfl.protocol.messages import MAX_MESH_MEMBERS, MAX_ROUND, MemberRecord, RunDescriptor
 from p2pfl.protocol.rounds.frontier import RoundFrontier
 from p2pfl.protocol.rounds.progress import (
     VIEW_CHANGE_DELAY_ROUNDS,
@@ -56,7 +56,15 @@ class RunMembers:
     def connected_members(self) -> list[PeerId]:
         """Return the connected members that joined the run before this peer or at its start."""
         start = self._lobby.running.start if self._lobby.running else 0
-        return [m.peer for m in established_members(self._messenger.connected_members(), self._table.me, start)]
+        return self._without_early_finishers(
+            established_members(self._messenger.connected_members(), self._table.me, start)
+        )
+
+    def _without_early_finishers(self, members: Iterable[MemberRecord]) -> list[PeerId]:
+        """Return the members' IDs, without those that have finished in a round that another member has passed."""
+        peers, progress = [member.peer for member in members], self._progress
+        latest = max((progress.last_round(peer) for peer in peers if not progress.all_done([peer])), default=0)
+        return [peer for peer in peers if not progress.is_done_before(peer, latest - 1)]
 
     def is_awaited_by_all(self) -> bool:
         """Return whether other peers are connected, but no member is left from before this peer's first round."""
@@ -100,7 +108,8 @@ class RunMembers:
         return [self._progress.last_round(peer) for peer in peers]
 
     def _rounds_of_connected(self) -> list[int]:
-        return self._rounds_reported_by(m.peer for m in self._messenger.connected_members() if m.state != "observer")
+        members = (member for member in self._messenger.connected_members() if member.state != "observer")
+        return self._rounds_reported_by(self._without_early_finishers(members))
 
     def earliest_change_round(self, local_round: int, *, joining: bool) -> int:
         """Return the first round in which a membership change announced now can take effect.
@@ -125,8 +134,8 @@ class RunMembers:
 
         Args:
             local_round: This peer's current round.
-            is_outside_run: Whether this peer has yet to join the run. It then trusts the highest round that a connected
-                peer reports.
+            is_outside_run: Whether this peer has yet to join the run, or has finished. It then trusts the highest round
+                that a connected peer reports.
         """
         base = (
             max(self._rounds_of_connected(), default=0) if is_outside_run else median_low(self.reported_rounds() or [0])

@@ -35,6 +35,8 @@ class RoundContext:
     is_linked: Callable[[PeerId], bool] = lambda peer: True  # returns whether a member should report its progress here
     active_peers: Callable[[], Sequence[PeerId]] = tuple  # returns all other peers, including those outside the run
     history: ModelHistory = field(default_factory=ModelHistory)  # retained across rejoins
+    # Returns the members that have finished an open-ended run before this round, and so neither send nor need a model.
+    finished_peers: Callable[[], frozenset[PeerId]] = frozenset
 
     @property
     def rules(self) -> ProtocolRules:

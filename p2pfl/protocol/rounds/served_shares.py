@@ -60,6 +60,7 @@ class ServedShares:
     def __init__(self) -> None:
         self._shares: dict[int, _StoredShare] = {}  # keyed by round, in increasing order
         self._snapshots: dict[str, int] = {}  # maps each token to its round
+        self._snapshot_recipients: dict[str, set[PeerId]] = {}  # by token, the peers that may still need it
 
     def serve_share(
         self,
@@ -111,6 +112,9 @@ class ServedShares:
         for share_round, share in self._shares.items():
             if share_round < round:
                 share.pending.discard(peer)
+        for token, recipients in self._snapshot_recipients.items():
+            if self._snapshots[token] < round:
+                recipients.discard(peer)
 
     def mark_declined(self, peer: PeerId, token: str) -> None:
         """Record that a peer will not download the model share with this token."""
@@ -119,12 +123,13 @@ class ServedShares:
                 share.pending.discard(peer)
 
     def release_unneeded(self) -> list[Effect]:
-        """Release the stored model shares that no peer needs any longer."""
+        """Release the stored model shares and snapshots that no peer needs any longer."""
+        delivered = self._drop_snapshots([token for token, peers in self._snapshot_recipients.items() if not peers])
         if all(share.pending for share in self._shares.values()):
-            return []
+            return [*delivered]
         unneeded = {round: share for round, share in self._shares.items() if not share.pending}
         self._shares = {round: share for round, share in self._shares.items() if share.pending}
-        return _drop_effects(unneeded.values())
+        return [*delivered, *_drop_effects(unneeded.values())]
 
     def peers_blocking_round(self, round: int) -> set[PeerId]:
         """Return the peers that still need a model share which starting `round` would evict."""
@@ -145,12 +150,16 @@ class ServedShares:
             share.offer_to(peer) for share in self._shares.values() if share.offer is not None and peer in share.pending
         ]
 
-    def serve_snapshot(self, round: int, token: str, vector: Vector, complete: bool = False) -> list[Effect]:
+    def serve_snapshot(
+        self, round: int, token: str, vector: Vector, complete: bool = False, recipient: PeerId = ""
+    ) -> list[Effect]:
         """Make a round's initial model available to joining peers, unless it is already being served.
 
         Args:
             complete: Whether to include the frozen parameters. See `Serve`.
+            recipient: The peer that needs the snapshot until it has passed the round.
         """
+        self._snapshot_recipients.setdefault(token, set()).add(recipient)
         if token in self._snapshots:
             return []
         self._snapshots[token] = round
@@ -158,10 +167,12 @@ class ServedShares:
 
     def release_snapshots(self, before: int) -> list[Drop]:
         """Release the model snapshots of all rounds before the round `before`."""
-        stale = [token for token, round in self._snapshots.items() if round < before]
-        for token in stale:
-            del self._snapshots[token]
-        return [Drop(token) for token in stale]
+        return self._drop_snapshots([token for token, round in self._snapshots.items() if round < before])
+
+    def _drop_snapshots(self, tokens: Collection[str]) -> list[Drop]:
+        for token in tokens:
+            del self._snapshots[token], self._snapshot_recipients[token]
+        return [Drop(token) for token in tokens]
 
     def release_all(self) -> list[Effect]:
         return [*_drop_effects(self._shares.values()), *map(Drop, self._snapshots)]

@@ -70,7 +70,7 @@ class SnapshotProvider:
                 if self.model_round is not None:
                     offer = replace(offer, steps=max(0, round - self.model_round))
                 self._pending_offers[offer.token, peer] = offer
-                served = self._served.serve_snapshot(round, offer.token, self.model, complete)
+                served = self._served.serve_snapshot(round, offer.token, self.model, complete, peer)
                 effects += [*served, AllowSnapshot(offer.token, peer, round)]
         return effects
 

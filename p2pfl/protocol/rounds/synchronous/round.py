@@ -155,7 +155,7 @@ class SynchronousRound:
         """Start local training, unless this peer must first wait for lagging peers to catch up."""
         if not self._wait_policy.may_train(current, now):
             return []
-        budget = self._times.training_budget_s()
+        budget = None if self._context.rules.is_open_ended else self._times.training_budget_s()
         current.phase, current.start_time, current.has_reduced_steps = "training", now, budget is not None
         assert self.model is not None  # set when the round started
         training = TrainRound(
@@ -414,6 +414,7 @@ class SynchronousRound:
             return effects + self._start_training(current, now)
         if current.phase != "gathering" or not self._wait_policy.should_stop_waiting(current, now):
             return effects
+        current.disconnected_peers |= self._context.finished_peers()  # their models are not missing
         effects += self._incoming.abandon_missing(current)
         missing = [peer for peer in current.sources if peer not in current.received]
         if self._context.rules.balanced and any(map(self._context.reachable, missing)):

@@ -143,7 +143,8 @@ class RoundSetup:
         """
         records = self._records
         unresponsive_peers = records.acknowledgements.unresponsive_peers if records.acknowledgements is not None else ()
-        current.withheld = tuple(p for p in current.targets if self._context.withholds(p) or p in unresponsive_peers)
+        skipped = self._context.finished_peers().union(unresponsive_peers)
+        current.withheld = tuple(p for p in current.targets if self._context.withholds(p) or p in skipped)
         if current.withheld:
             targets = tuple(peer for peer in current.targets if peer not in current.withheld)
             current.neighbors = replace(current.neighbors, targets=targets)
