@@ -3,11 +3,13 @@
 import csv
 import os
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import EDGES_FILE, METRICS_FILE, PARTITION_FILE, ROUNDS_FILE
-from p2pfl.telemetry.csv_text import read_rows, unescape_formulas
+from p2pfl.telemetry.csv_text import format_csv_row, read_rows, unescape_formulas
 
 METRICS_COLUMNS = (  # followed by the learner's custom metrics
     "round",
@@ -76,6 +78,13 @@ def extra_columns(metrics: Path) -> tuple[str, ...] | None:
     """
     header = read_header(metrics)
     return header[len(METRICS_COLUMNS) :] if header else None
+
+
+def append_columns(table: Path, names: Sequence[str]) -> None:
+    """Add columns to a live run's CSV file, with empty cells in the existing rows. Raises `OSError` on failure."""
+    header, *rows = read_rows(table.read_bytes())
+    padded = [[*header, *names], *(row + [""] * len(names) for row in rows)]
+    atomic_files.write(table, "".join(f"{format_csv_row(row)}\r\n" for row in padded).encode())
 
 
 def count_last_edges(edges: Path) -> Counter[tuple[int, str, str]]:

@@ -31,7 +31,13 @@ from p2pfl.storage.run_layout import EDGES_FILE, EVENTS_FILE, LIVE_FILES, METRIC
 from p2pfl.telemetry.append_only_files import AppendOnlyFiles
 from p2pfl.telemetry.csv_text import FLOAT_FORMAT, format_csv_cell, format_csv_row
 from p2pfl.telemetry.log_sampling import LogSampler
-from p2pfl.telemetry.run_folder.tables import EDGES_COLUMNS, METRICS_COLUMNS, count_last_edges, extra_columns
+from p2pfl.telemetry.run_folder.tables import (
+    EDGES_COLUMNS,
+    METRICS_COLUMNS,
+    append_columns,
+    count_last_edges,
+    extra_columns,
+)
 from p2pfl.telemetry.run_folder.truncation import truncate_peer
 from p2pfl.telemetry.version import installed_version
 
@@ -254,6 +260,11 @@ class RunFolderSink:
     def _write_metrics_row(self, event: RoundFinished) -> None:
         if self._extra_columns is None:
             self._extra_columns = tuple(sorted(event.metrics))
+        elif new_columns := sorted(event.metrics.keys() - self._extra_columns):
+            with suppress(OSError):  # the values are still in the event log
+                self._writer[METRICS_FILE].close()  # reopened automatically on the next write
+                append_columns(self.folder / METRICS_FILE, new_columns)
+                self._extra_columns += tuple(new_columns)
         if event.peer not in self._steps:
             self._steps[event.peer] = self._truncate_repeated_rounds(event) if self._is_resumed else 0
         self._steps[event.peer] += event.steps
