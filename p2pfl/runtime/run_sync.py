@@ -12,6 +12,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
+from p2pfl.runtime.forked_sockets import new_event_loop
+
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
 _Main: TypeAlias = Callable[[asyncio.Event, Callable[[], None]], Coroutine[Any, Any, None]]
@@ -67,7 +69,8 @@ class LoopThread:
 
         def run() -> None:
             try:
-                asyncio.run(serve())
+                with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                    runner.run(serve())
             except BaseException as error:
                 self.failure = error
             finally:
