@@ -59,6 +59,7 @@ nav:
           - guides/web_page.md
       - Use your own model and data:
           - guides/project.md
+          - guides/own_loop.md
           - guides/custom_model.md
           - guides/initial_weights.md
           - guides/data_files.md

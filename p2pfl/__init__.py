@@ -5,6 +5,11 @@ weights with their neighbors in a topology of your choice. No central server is 
 
     import p2pfl
 
+    with p2pfl.gossip(model, optimizer, every=50):
+        train()  # your own loop
+
+Or let p2pfl train the model:
+
     data = p2pfl.load_data("mnist10k", part=(1, 2))
     peer = p2pfl.Peer("alice", p2pfl.build_model("mlp", data.input_shape, data.outputs), data.train, data.test)
     print(peer.run_sync(rounds=5).accuracy)
@@ -13,7 +18,8 @@ The same code can also simulate many peers on one machine:
 
     print(p2pfl.simulate(topology="torus", peers=64, alpha=0.1).summary["accuracy"])
 
-The public modules are `analysis`, `audit`, `demo`, `plots`, `presets` and `schedules`. All other paths are internal.
+The public modules are `analysis`, `audit`, `demo`, `plots`, `presets` and `schedules`, and the callbacks' modules
+`huggingface` and `lightning`. All other paths are internal.
 """
 
 import importlib
@@ -46,6 +52,7 @@ if TYPE_CHECKING:
     from p2pfl.live.local import LocalNetwork
     from p2pfl.live.peer import Peer, Result
     from p2pfl.live.statistics.secure_statistics import Statistics, secure_statistics
+    from p2pfl.loop.peer import LoopPeer, gossip
     from p2pfl.recipe.recipe import Recipe
     from p2pfl.recipe.topology_files import load_topology
     from p2pfl.simulation.recommendation.recommend import recommend
@@ -68,6 +75,7 @@ _HOMES = {
     "Local": "p2pfl.averaging.algorithms.algorithm",
     "LocalNetwork": "p2pfl.live.local",
     "LocalResult": "p2pfl.averaging.algorithms.algorithm",
+    "LoopPeer": "p2pfl.loop.peer",
     "P2pflError": "p2pfl.errors",
     "Peer": "p2pfl.live.peer",
     "Recipe": "p2pfl.recipe.recipe",
@@ -87,6 +95,7 @@ _HOMES = {
     "connect": "p2pfl.grid.client",
     "create_network": "p2pfl.storage.keys.network_keys",
     "federate": "p2pfl.grid.remote.loader",
+    "gossip": "p2pfl.loop.peer",
     "join_network": "p2pfl.storage.keys.network_keys",
     "load_data": "p2pfl.data.sources.load",
     "load_model": "p2pfl.learning.inference.predictor",
@@ -102,6 +111,7 @@ _HOMES = {
     "workers": "p2pfl.grid.remote.workers",
 }
 _MODULES = ("analysis", "audit", "demo", "plots", "presets", "schedules")
+_CALLBACK_MODULES = ("huggingface", "lightning")  # each imports its library
 
 __all__ = [
     "Algorithm",
@@ -115,6 +125,7 @@ __all__ = [
     "Local",
     "LocalNetwork",
     "LocalResult",
+    "LoopPeer",
     "P2pflError",
     "Peer",
     "Recipe",
@@ -134,6 +145,7 @@ __all__ = [
     "connect",
     "create_network",
     "federate",
+    "gossip",
     "join_network",
     "load_data",
     "load_model",
@@ -156,7 +168,7 @@ random.setstate(_random_state)
 del importlib, random, _random_state
 
 install_import_hook()
-__getattr__ = lazy_getattr(__name__, _HOMES | {name: f"{__name__}.{name}" for name in _MODULES})
+__getattr__ = lazy_getattr(__name__, _HOMES | {name: f"{__name__}.{name}" for name in _MODULES + _CALLBACK_MODULES})
 
 
 def __dir__() -> list[str]:

@@ -62,7 +62,10 @@ LAYERS = {
     "page": 6,
     "service": 6,
     "cli": 7,
+    "loop": 7,  # like the commands, it serves a page and writes a run folder
     # public modules
+    "huggingface": 8,
+    "lightning": 8,
     "plots": 8,
     "presets": 8,
     "schedules": 8,

@@ -51,6 +51,8 @@ def used_paths(source: str) -> Iterator[str]:
 def is_public(path: str) -> bool:
     """Whether a path leads through a public name, or through what a public module exports."""
     first, *rest = path.split(".")[1:]
+    if first in p2pfl._CALLBACK_MODULES:  # their libraries may not be installed
+        return rest in ([], ["GossipCallback"])
     if first in p2pfl._MODULES:
         return not rest or rest[0] in getattr(p2pfl, first).__all__
     return first in p2pfl.__all__

@@ -21,7 +21,7 @@ from tests.support import tiers
 
 _CLONE_NEWNET = 0x40000000
 _EXTRA_WORKERS = 2  # added for the system tier, whose tests spend most of their time waiting
-_REAL_TIME_FOLDERS = {"network", "relay"}
+_REAL_TIME_FOLDERS = {"loop", "network", "relay"}
 _REAL_TIME_HELPERS = {
     "tests.support.live",
     "tests.support.nodes",

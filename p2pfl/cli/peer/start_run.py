@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from rich.console import Console
 from rich.text import Text
@@ -17,7 +17,7 @@ from p2pfl.printable import pluralize
 from p2pfl.runtime.processes import raise_open_file_limit
 from p2pfl.storage.run_layout import CHECKPOINTS_DIR
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.summary import PeerSummary, mean_and_worst
+from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
     from p2pfl.live.peer import Peer
@@ -105,8 +105,12 @@ class ForegroundRun:
 
     def _write_summary(self, result: "Result") -> None:
         """Write the run summary before the peer's network connections are closed."""
-        self._result, self.summary = result, self._build_summary(result)
-        cast(dict[str, Any], self.summary).update(result.extras)
+        from p2pfl.live.summary import build_summary
+        from p2pfl.recipe.from_settings import build_network_recipe
+
+        self._result, recipe = result, build_network_recipe(self._files.settings)
+        self.summary = build_summary(self._peer, result, recipe, self._files.folder, encrypted=self._encrypted)
+        self.summary["metrics_address"] = self._telemetry.metrics_address
         self.summary["stopped_by"] = self._stopped_by or self.summary["stopped_by"]
         for extension in self._extensions:
             extension.on_summary(self.summary, result)
@@ -124,51 +128,6 @@ class ForegroundRun:
                 folder.write_summary(self.summary)
         except OSError as error:
             self._printer.print_message(f"cannot write the run summary to {self._files.folder}: {error.strerror}")
-
-    def _build_summary(self, result: "Result") -> PeerSummary:
-        from p2pfl.recipe.from_settings import build_network_recipe
-        from p2pfl.telemetry.version import installed_version
-
-        recipe, tally = build_network_recipe(self._files.settings), result.tally
-        return {
-            "version": installed_version(),
-            "peer": self._peer.name,
-            "network": self._peer.network,
-            "encrypted": self._encrypted,
-            "attacks": self._peer.attacks,
-            "peers": len(result.members),
-            "members": result.members,
-            "rounds": result.round,
-            "rounds_trained": tally.rounds,
-            "rounds_mixed": tally.mixed,
-            "isolated": result.isolated,
-            "undelivered": result.undelivered,
-            "topology": recipe.topology,
-            "algorithm": recipe.algorithm,
-            "objective": recipe.objective,
-            "seed": recipe.seed,
-            "resumed": result.resumed,
-            "wall_s": round(tally.wall_s, 3),
-            "accuracy": mean_and_worst([result.accuracy]) if result.accuracy is not None else None,
-            "loss": result.loss,
-            "metrics": dict(result.metrics),
-            "best": None if result.best is None else result.best.summary,
-            "converged": result.converged,
-            "alone": None,
-            "verdict": None,
-            "pooled": None,
-            "consensus_distance": None,
-            "bytes_sent": tally.sent,
-            "bytes_received": tally.received,
-            "control_bytes_sent": tally.control_sent,
-            "failures": tally.failures,
-            "metrics_address": self._telemetry.metrics_address,
-            "folder": str(self._files.folder),
-            "model": str(result.file) if result.file is not None else None,
-            "personalization": result.personalization,
-            "error": result.error or None,
-            "stopped_by": None,
-        }
 
     @property
     def can_resume(self) -> bool:

@@ -36,7 +36,8 @@ _TOPICS = {
     "peers": _Topic(
         "Peers and networks",
         "These classes and functions run live peers. See [Run peers on a LAN](../../guides/lan.md).",
-        "Peer Result Verdict LocalNetwork create_network join_network secure_statistics Statistics Ledger",
+        "gossip LoopPeer Peer Result Verdict LocalNetwork create_network join_network "
+        "secure_statistics Statistics Ledger",
     ),
     "data_and_models": _Topic(
         "Data and models",

@@ -1,0 +1,1 @@
+"""Turns a user's own training loop into a peer."""

@@ -1,0 +1,122 @@
+"""Shows the run of a user's loop: messages on stderr, and optionally a run folder and a web page."""
+
+import logging
+import sys
+from contextlib import ExitStack, suppress
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pfl.errors import FolderInUse, ModelError, UsageError
+from p2pfl.events import Listening, PeerGone, RunEvent, Sink, Started, StateChanged, Told, Warned
+from p2pfl.live.peer import Peer
+from p2pfl.live.result import Result
+from p2pfl.live.summary import build_summary
+from p2pfl.printable import format_names, printable
+from p2pfl.recipe.from_settings import build_network_recipe
+from p2pfl.storage.run_lock import lock_run_folder
+from p2pfl.telemetry.event_messages import event_message
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.writer import RunFolderSink
+
+if TYPE_CHECKING:
+    from p2pfl.cli.peer.start_page import PeerPage
+
+_MAX_NAMES = 12
+
+
+class LoopOutput:
+    """An event sink for all output of a loop's peer. `open` adds the run folder and the page."""
+
+    def __init__(self, name: str, every: int, *, is_quiet: bool) -> None:
+        self._name, self._every, self._is_quiet = name, every, is_quiet
+        self._network = self._last_warning = ""
+        self._is_training = False
+        self._sinks: list[Sink] = []
+        self._files: RunFolderSink | None = None
+        self._page: PeerPage | None = None
+
+    def open(self, stack: ExitStack, network: str, out: Path | str | None, page: int | str | None) -> None:
+        """Create the run folder and serve the page, until `stack` is closed."""
+        self._network = network
+        if out is not None:
+            self._files = RunFolderSink(_lock_unused_folder(stack, Path(out)), self.warn)
+            try:
+                self._files.open()
+            except OSError as error:
+                raise UsageError(f"cannot write to {out}: {error.strerror}. Choose another folder as out.") from error
+            stack.callback(self._files.close)
+            self._sinks.append(self._files)
+            self.tell(f"writing the run to {self._files.folder}")
+        if page is not None:
+            from p2pfl.cli.options.page import is_shared, print_address
+            from p2pfl.cli.output.printing import console
+            from p2pfl.cli.peer.start_page import serve_peer_page
+
+            self._page = stack.enter_context(serve_peer_page(console(False), self._name, network, str(page), False))
+            self._sinks += self._page.sinks
+            print_address(console(False), self._page.address, is_shared(str(page), None))
+
+    def __call__(self, event: RunEvent) -> None:
+        for sink in self._sinks:
+            sink(event)
+        match event:
+            case Listening(addresses=addresses):
+                self.tell(f"waiting for other peers in network {self._network!r}, at {', '.join(addresses)}")
+            case Started():
+                self._report_start(event)
+            case StateChanged(state="observer"):  # the loop would wait forever
+                raise ModelError(self._last_warning.partition(". The peer stays")[0])
+            case PeerGone(reason="left", name=name) if self._is_training:
+                self.tell(f"{name} has left")
+            case StateChanged(state=state):
+                self._is_training = state not in ("finished", "left")
+            case Told(text=text):
+                self.tell(text)
+            case Warned() | PeerGone(reason="dead"):
+                self.warn(event_message(event))
+
+    def _report_start(self, event: Started) -> None:
+        self._name = dict(zip(event.ids, event.members, strict=False)).get(event.peer, self._name)
+        self.tell(f"round {event.round + 1} starts with {format_names(event.members, _MAX_NAMES)}")
+        if (every := event.settings.get("steps")) != self._every:
+            self.tell(
+                f"this loop has every={self._every}, and another has every={every}. For a good common model, all "
+                "loops should end after about the same number of rounds."
+            )
+
+    def tell(self, text: str) -> None:
+        """Print a status message."""
+        if not self._is_quiet:
+            with suppress(OSError):  # a closed pipe must not end the run
+                print(printable(f"p2pfl {self._name}: {text}"), file=sys.stderr, flush=True)
+
+    def warn(self, text: str) -> None:
+        """Log a warning. By default, Python prints it to stderr."""
+        self._last_warning = text
+        logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {text}"))
+
+    def show_result(self, peer: Peer, result: Result, stopped_by: str, *, encrypted: bool) -> None:
+        """Write summary.json, and mark the run as ended on the page."""
+        folder = self._files.folder if self._files is not None else None
+        summary = build_summary(peer, result, build_network_recipe(result.settings), folder, encrypted=encrypted)
+        summary["stopped_by"] = stopped_by or summary["stopped_by"]
+        if self._page is not None:
+            self._page.show_result(summary, [])
+        if self._files is not None and self._files.has_content:
+            try:
+                RunFolder(self._files.folder).write_summary(summary)
+            except OSError as error:
+                self.warn(f"cannot write the run summary to {folder}: {error.strerror}")
+
+
+def _lock_unused_folder(stack: ExitStack, out: Path) -> Path:
+    """Lock and return the first of `out`, `out`-2 and so on that holds no run, so that a script can be run again."""
+    for number in count(1):
+        folder = out if number == 1 else Path(f"{out if out.name else out.resolve()}-{number}")
+        with suppress(FolderInUse), ExitStack() as attempt:
+            attempt.enter_context(lock_run_folder(folder))
+            if not RunFolder(folder).has_events:
+                stack.push(attempt.pop_all())
+                break
+    return folder

@@ -1,0 +1,284 @@
+"""Defines `gossip`, which runs a peer beside a user's own training loop."""
+
+import asyncio
+import atexit
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Self
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from p2pfl.budget.ledger import name_of
+from p2pfl.errors import ModelError, NetworkError, UsageError
+from p2pfl.events import Sink
+from p2pfl.learning.learner import Evaluation
+from p2pfl.live.peer import Peer
+from p2pfl.live.result import Result
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.output import LoopOutput
+from p2pfl.loop.settings import check_options, default_settings
+from p2pfl.loop.weights import as_module
+from p2pfl.printable import pluralize
+from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
+from p2pfl.runtime.run_sync import LoopThread
+
+DEFAULT_EVERY = 50
+_QUORUM_WAIT_S = 60.0  # absent members have had the rest of the loop to return
+_SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
+_UNUSED_WARNING = "the peer was never started. Put the loop into a block: `with p2pfl.gossip(…):`."
+_ADVICE = "This happens if a loop joins late, or has more rounds than the others. `every` sets their number."
+_LEAVE_S = 10.0  # time allowed for notifying the other peers
+
+
+def gossip(
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: Optimizer | None = None,
+    *,
+    every: int | None = None,
+    name: str | None = None,
+    out: Path | str | None = None,
+    page: int | str | None = None,
+    result_wait_s: float = 3600.0,
+    **options: Any,
+) -> "LoopPeer":
+    """Return a context manager in which your own training loop learns together with other peers.
+
+        with p2pfl.gossip(model, optimizer, every=50):
+            train()
+
+    The block waits for the other peers, and gives all of them the same weights. It averages the model in place with
+    the neighbors' models, and ends with the agreed common model in `model`. Without an agreement, `model` keeps its
+    own weights, and a warning is logged. An exception leaves the network at once, and does not change the model.
+
+    Args:
+        model: The module that the loop trains, or a list of modules, such as a generator and a discriminator.
+        optimizer: The optimizer whose steps are counted. Without one, the loop calls `LoopPeer.average`.
+        every: The number of optimizer steps between two averages. Defaults to 50.
+        name: The name that other peers see. Defaults to the host name.
+        out: The run folder, for `p2pfl analyze`. If it already holds a run, "-2", "-3" and so on is appended.
+        page: The port, or "HOST:PORT", at which to serve the web page. With 0, any free port is used.
+        result_wait_s: How long to wait at the end of the block for peers that are still training.
+        options: Arguments of `Peer` for the network and for averaging, such as `min_peers`, `topology`, `compressor`,
+            `secure` or `dataset`. With `progress=False`, only warnings are shown.
+
+    Raises:
+        UsageError: If an argument does not apply to a loop, or the model cannot be averaged. On entering the block, if
+            this machine has no key for the network, or if the network's settings do not suit a loop.
+        NetworkError: On entering the block, if no run starts within `wait_s` seconds.
+    """
+    if optimizer is None and every is not None:
+        raise UsageError("every counts the steps of an optimizer. Pass the optimizer, or call average() in the loop.")
+    every = (1 if optimizer is None else DEFAULT_EVERY) if every is None else every
+    return LoopPeer(model, optimizer, every, name=name, out=out, page=page, result_wait_s=result_wait_s, **options)
+
+
+class LoopPeer:
+    """The peer that runs beside a training loop inside the `with` block of `p2pfl.gossip`.
+
+    Attributes:
+        result: The result of the run once the block has ended, or None if the peer failed. `common_model["agreed"]`
+            tells whether the model is the common one. It has no scores, because p2pfl sees no data. `metrics` has
+            the values that were logged after the last average.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | Sequence[nn.Module],
+        optimizer: Optimizer | None,
+        every: int,
+        *,
+        name: str | None = None,
+        out: Path | str | None = None,
+        page: int | str | None = None,
+        result_wait_s: float = 3600.0,
+        **options: Any,
+    ) -> None:
+        """Configure the peer without starting it. Call `p2pfl.gossip`, which describes the arguments."""
+        if not isinstance(every, int) or every < 1 or not result_wait_s >= 0:
+            raise UsageError("every must be a whole number of at least 1, and result_wait_s must not be negative.")
+        options = {key: value for key, value in options.items() if value is not None}
+        options |= {"dataset": name_of(str(options["dataset"]))} if "dataset" in options else {}
+        check_options(options)
+        self._model = as_module(model)
+        self._optimizer = None if optimizer is None else _unwrap_optimizer(optimizer, self._model)
+        self._every, self._out, self._page, self._result_wait_s = every, out, page, result_wait_s
+        self._is_encrypted = not options.get("insecure")
+        self._learner = LoopLearner(self._model, default_settings(self._model, every))
+        name = name or socket.gethostname().partition(".")[0] or "peer"
+        self._output = LoopOutput(name, every, is_quiet=options.get("progress") is False)
+        sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
+        options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
+        self._peer = Peer(name, self._learner, sinks=sinks, **options)
+        self._stack, self._lock = ExitStack(), threading.Lock()
+        self._hooks = ExitStack()  # not closed by `leave`, which may be called while the optimizer runs its hooks
+        self._thread: LoopThread | None = None
+        self._error: BaseException | None = None
+        self._is_open, self._steps, self._stopped_by = False, 0, ""
+        self.result: Result | None = None
+        self._unused = weakref.finalize(self, self._output.warn, _UNUSED_WARNING)
+
+    def __enter__(self) -> Self:
+        if self._thread is not None:
+            raise UsageError("this peer has already run. Call p2pfl.gossip again for another block.")
+        self._is_open = True
+        self._unused.detach()
+        with self._leaving_on_error():
+            self._output.open(self._stack, self._peer.network, self._out, self._page)
+            self._thread = LoopThread("p2pfl-loop", self._run_peer)
+            atexit.register(self.leave)
+            self._learner.wait_for_round()
+            if self._learner.has_ended:
+                raise self._error or NetworkError(RUN_ENDED_ERROR)
+            if self._optimizer is not None:
+                hook = torch.compiler.disable(lambda *_: self.count_steps(1))  # type: ignore[no-untyped-call]
+                self._hooks.callback(self._optimizer.register_step_post_hook(hook).remove)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._hooks.close()
+        if kind is not None:
+            self.leave(kind.__name__)
+        elif self._is_open:
+            with self._leaving_on_error():
+                self._wait_for_result()
+            self._adopt_result()
+
+    def average(self) -> None:
+        """Average the model with the neighbors' models now, and wait until that is done.
+
+        Call this between two steps, in the thread that trains. The call counts as one step if none were counted.
+        """
+        if self._thread is None:
+            raise UsageError("the peer has not started. Call average() inside the block `with p2pfl.gossip(…):`.")
+        steps, self._steps = max(1, self._steps), 0
+        if self._is_open:
+            with self._leaving_on_error():
+                self._learner.end_round(steps)
+            if self._learner.has_ended:
+                self.leave()
+                if self.result is not None and self.result.common_model.get("agreed"):  # it lacks this loop's steps
+                    self.result, self._error = None, NetworkError("the other peers have ended the run")
+                self._output.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
+
+    def count_steps(self, steps: int) -> None:
+        """Count optimizer steps, and average once there are `every` of them. A given optimizer calls this itself."""
+        self._steps += steps
+        if self._steps >= self._every:
+            self.average()
+
+    def log(self, **values: Any) -> None:
+        """Record numbers or one-element tensors for the page and the run folder. They stay on this machine.
+
+        Each round reports the means of the values that were logged since the previous average. `loss` is the training
+        loss. `test_loss` and `test_accuracy`, a fraction from 0 to 1, are scores on held-out data. Other names become
+        columns of metrics.csv.
+
+        Raises:
+            UsageError: If a value is not one number, or if its name is that of a built-in column.
+        """
+        self._learner.logged.add(values)
+
+    def leave(self, cause: str = "") -> None:
+        """Leave the network at once, from any thread. The loop can continue alone, and the model is not changed.
+
+        Args:
+            cause: What stopped the run, for summary.json.
+        """
+        with self._lock:
+            if not self._is_open:
+                return
+            self._is_open, self._stopped_by = False, cause
+            atexit.unregister(self.leave)
+            with self._stack:
+                if self._thread is not None:
+                    self._thread.close(_LEAVE_S)
+                if self.result is not None:  # a round's scores are not those of the final model
+                    self.result = replace(self.result, tuned=Evaluation(metrics=self._learner.logged.pop_means()))
+                    self._output.show_result(self._peer, self.result, cause, encrypted=self._is_encrypted)
+
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self.leave(type(error).__name__)
+            raise
+
+    def _wait_for_result(self) -> None:
+        deadline = time.monotonic() + self._result_wait_s
+        self._learner.share_remaining_training(self._steps, deadline)
+        if time.monotonic() < deadline:
+            self._learner.close()
+            self._learner.wait_for_round(min(deadline, time.monotonic() + _SILENT_WAIT_S))
+        if not self._learner.has_ended and time.monotonic() < deadline:
+            self._output.tell(f"the loop has ended. Waiting up to {self._result_wait_s:g} s for the common model.")
+            self._learner.wait_for_round(deadline)
+        self.leave("" if self._learner.has_ended else f"the wait exceeded result_wait_s = {self._result_wait_s:g}")
+
+    def _adopt_result(self) -> None:
+        """Put the agreed model into the user's module, and say what the module holds."""
+        result, output = self.result, self._output
+        outcome = {} if result is None else result.common_model
+        if result is None or result.vector is None or not outcome.get("agreed"):
+            if result is None or outcome.get("required"):
+                output.warn(f"the model keeps its own weights, and is not the common model: {self._cause}")
+            return
+        self._learner.write(result.vector)
+        output.tell(outcome["text"])
+        if result.round <= 1:
+            output.warn(
+                "the model was averaged in only one round. Lower `every`, and check that the loop steps the given "
+                "optimizer or calls average()."
+            )
+        if (unused := result.round - outcome["round"]) > 0:
+            rounds = pluralize(unused, "round")
+            output.warn(f"the common model lacks this loop's last {rounds}. {_ADVICE}")
+        elif len(outcome["contributors"]) == 1 < outcome["members"]:
+            name = outcome["contributors"][0]
+            output.warn(f"{name} trained the last rounds alone, so the common model may favor its data. {_ADVICE}")
+
+    @property
+    def _cause(self) -> str:
+        """Why the peer has no common model."""
+        cause = self.result.common_model.get("cause") if self.result is not None else None
+        return str(self._stopped_by or self._error or cause or "the peer was stopped")
+
+    # In the peer's thread
+
+    async def _run_peer(self, stopped: asyncio.Event, ready: Callable[[], None]) -> None:
+        def stop(_: object) -> None:
+            self._peer.stop(self._stopped_by)
+            self._learner.close()  # second, or the other peers would take this for a regular end of the loop
+
+        waiting = asyncio.create_task(stopped.wait())
+        waiting.add_done_callback(stop)
+        ready()
+        try:
+            self.result = replace(await self._peer.run(), model=self._model)
+        except Exception as error:  # raised or reported in the loop's thread
+            self._error = self._error or error
+        finally:
+            self._learner.end()
+
+
+def _unwrap_optimizer(optimizer: object, model: nn.Module) -> Optimizer:
+    """Return the optimizer that takes the steps, inside wrappers such as those of Accelerate, Lightning and Opacus."""
+    if not isinstance(optimizer, Optimizer):
+        raise UsageError(
+            f"expected one torch.optim.Optimizer, but got {type(optimizer).__name__}. If the loop has several "
+            "optimizers, pass none, and call average() on the peer after a number of iterations."
+        )
+    inner = getattr(optimizer, "optimizer", None) or getattr(optimizer, "original_optimizer", None)
+    if isinstance(inner, Optimizer):
+        return _unwrap_optimizer(inner, model)
+    if {id(p) for group in optimizer.param_groups for p in group["params"]}.isdisjoint(map(id, model.parameters())):
+        raise ModelError("the optimizer updates no parameter of this model. Pass the model that the loop trains.")
+    return optimizer

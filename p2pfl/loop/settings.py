@@ -1,0 +1,73 @@
+"""Chooses the default settings of a user's own loop, and refuses those that p2pfl cannot apply to one."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+from p2pfl.budget.ledger import Ledger
+from p2pfl.errors import RecipeError, UsageError
+from p2pfl.protocol.messages import Settings
+from p2pfl.protocol.starting.recipe_agreement import has_noise
+from p2pfl.recipe.auto import without_auto
+from p2pfl.recipe.from_settings import RequestedSettings, build_network_recipe
+from p2pfl.recipe.read_options import READ_SETTINGS
+from p2pfl.recipe.settings import DATA, SETTINGS, TRAINING
+from p2pfl.vectors.layout import persistent_float_buffers
+
+_NEIGHBOR_WAIT_S = 600.0  # a neighbor may be validating, and one that is left behind would finish its loop alone
+_NO_EPSILON = (
+    "p2pfl.gossip sees neither the samples nor the steps of your loop, so it cannot guarantee an epsilon. Use "
+    "p2pfl.Peer for differential privacy."
+)
+_LOOP_ARGUMENTS = (
+    {name for name, entry in SETTINGS.items() if entry.about.group in (TRAINING, DATA)} - {"seed", "common_model"}
+) | {*READ_SETTINGS, "train", "test", "schedule", "metrics", "validation", "device", "mixed_precision", "alone"}
+_FILE_ARGUMENTS = {"resume", "keep", "init", "share_init", "facts"}
+
+
+def check_options(options: Mapping[str, Any]) -> None:
+    """Raise `UsageError` if a keyword of `Peer` does not apply to a loop."""
+    if has_noise(options):
+        raise RecipeError(_NO_EPSILON)
+    if options.get("dataset") and Ledger().limit(options["dataset"]) is not None:
+        raise UsageError(f"{options['dataset']} has a privacy budget. {_NO_EPSILON}")
+    if unused := sorted(options.keys() & _LOOP_ARGUMENTS):
+        raise UsageError(f"{unused[0]} has no effect in p2pfl.gossip, because your loop decides it. Remove it.")
+    if unused := sorted(options.keys() & _FILE_ARGUMENTS):
+        raise UsageError(
+            f"{unused[0]} has no effect in p2pfl.gossip, because your script loads and saves its own weights. Remove "
+            "it. A script that is started again rejoins the run."
+        )
+    method = {name: options.get(name) for name in ("algorithm", "prox", "robust", "weighting")}
+    complete_settings({}, dict(RequestedSettings.from_arguments(**method).settings))
+
+
+def default_settings(model: nn.Module, every: int) -> Settings:
+    """Return the settings that a loop's run has unless a peer asks for others."""
+    buffers = "mix" if persistent_float_buffers(model) else "refuse"
+    return {"model": "own", "rounds": 0, "steps": every, "buffers": buffers, "min_deadline_s": _NEIGHBOR_WAIT_S}
+
+
+def complete_settings(defaults: Settings, settings: Settings) -> Settings:
+    """Return the network's settings with a loop's defaults, or raise `RecipeError` if a loop cannot follow them."""
+    if has_noise(settings):
+        raise RecipeError(f"the network trains with differential privacy. {_NO_EPSILON}")
+    if without_auto(settings) != settings or any(map(settings.get, ("rounds", "stop_after", "tune"))):
+        raise RecipeError(
+            "the other peers let p2pfl train their models, and decide when that ends. Use p2pfl.gossip on all peers, "
+            "or pass run_name= to keep this run apart."
+        )
+    completed = {**defaults, **settings}
+    recipe = build_network_recipe(completed)
+    algorithm, rule = recipe.method.algorithm, recipe.method.rule
+    reasons = {
+        f"algorithm {recipe.algorithm} must correct each optimizer step": algorithm.step_correction is not None,
+        "prox must correct each optimizer step": recipe.prox,
+        f"algorithm {recipe.algorithm} changes the model while it trains": algorithm.exchange == "pairs",
+        f"robust {recipe.robust} must compute losses on the training data": rule is not None and rule.asks_losses,
+        "weighting by examples must count the training samples": recipe.weighting == "examples",
+    }
+    if reason := next((reason for reason, applies in reasons.items() if applies), ""):
+        raise RecipeError(f"{reason}, which p2pfl cannot do in your own loop. Remove the setting, or use p2pfl.Peer.")
+    return completed

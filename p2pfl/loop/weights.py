@@ -1,0 +1,102 @@
+"""Copies weights out of and into the model of a user's loop, and leaves its tensors and devices as they are."""
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+import torch
+from torch import nn
+
+from p2pfl.errors import ModelError
+from p2pfl.learning.devices import is_thread_safe
+from p2pfl.learning.modules import lazy_tensor_names
+from p2pfl.learning.step.flat_module import UnsharedTensorSnapshot
+from p2pfl.types import Buffers
+from p2pfl.vectors.layout import ModelLayout, Vector, load_vector_into_module, module_layout, module_tensors
+
+DISTRIBUTED_REASON = (
+    "Its processes must keep identical weights, but a peer averages the weights of one process. Train in one process "
+    "for each peer, for example with one peer for each GPU."
+)
+_DISTRIBUTED_CLASSES = {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
+_MASK_VALUE = -1e4  # attention masks hold this value or a lower one, which an average could overflow
+
+
+def as_module(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
+    """Return the one module whose weights are averaged, without the wrappers that would rename its tensors.
+
+    Raises:
+        ModelError: If `model` is not a module or a list of modules, is distributed, or has no weights yet.
+    """
+    if isinstance(model, list | tuple):
+        return nn.ModuleList(map(as_module, model))
+    if not isinstance(model, nn.Module):
+        raise ModelError(f"the model must be a torch.nn.Module or a list of them, but got {type(model).__name__}.")
+    kinds = {kind.__name__ for layer in model.modules() for kind in type(layer).__mro__} & _DISTRIBUTED_CLASSES
+    kinds |= {type(parameter).__name__ for parameter in model.parameters()} & {"DTensor"}
+    if kinds:
+        raise ModelError(f"the model uses {min(kinds)}, which p2pfl.gossip does not support. {DISTRIBUTED_REASON}")
+    if lazy := lazy_tensor_names(model):
+        raise ModelError(f"the lazy tensor {lazy[0]!r} has no shape yet. Run one batch through the model first.")
+    inner = model.module if isinstance(model, nn.DataParallel) else getattr(model, "_orig_mod", None)  # torch.compile
+    return model if inner is None else as_module(inner)
+
+
+class LoopWeights:
+    """The weights of a loop's model, as a flat vector. Only the loop's thread may call the methods.
+
+    Attributes:
+        layout: The layout of the vector. It starts as `trained`, and may be set to `complete` before training.
+        trained: The layout without the frozen parameters.
+        complete: The layout with them.
+    """
+
+    def __init__(self, model: nn.Module, buffers: Buffers) -> None:
+        self._model = model
+        local = [name for name, buffer in model.named_buffers() if _is_mask(buffer) or _belongs_to_loss(model, name)]
+        layout = module_layout(model, buffers, include_frozen=False)
+        self.complete = _without(layout.whole or layout, local)
+        # The peer's threads read these tensors to send them to a joining peer, which some devices do not allow.
+        frozen = {name: value if is_thread_safe(value.device) else value.cpu() for name, value in layout.frozen.items()}
+        self.trained = replace(_without(layout, local), rest=frozen, whole=layout.whole and self.complete)
+        self.layout = self.trained
+        self._snapshot: UnsharedTensorSnapshot | None = None
+
+    def read(self, out: Vector) -> None:
+        """Copy the model's weights into a vector."""
+        views = self.layout.views(out)
+        for name, tensor in module_tensors(self._model, self.layout).items():
+            views[name].copy_(tensor.detach())
+
+    def write(self, vector: Vector) -> None:
+        """Copy a vector into the model's own tensors, which the optimizer and compiled code refer to."""
+        load_vector_into_module(self._model, self.layout, vector)
+        if self._snapshot is None:  # the network's frozen parameters arrive with its first model
+            for name, values in self.layout.frozen.items():
+                self._model.get_parameter(name).detach().copy_(values)
+
+    def differs_from(self, vector: Vector) -> bool:
+        """Return whether the model has other weights than a vector."""
+        views = self.layout.views(vector)
+        tensors = module_tensors(self._model, self.layout).items()
+        return not all(torch.equal(tensor.detach().cpu(), views[name].to(tensor.dtype)) for name, tensor in tensors)
+
+    def check_unshared(self) -> None:
+        """Raise `ModelError` if a tensor that is not averaged has changed since the first call."""
+        self._snapshot = self._snapshot or UnsharedTensorSnapshot(self._model, self.layout)
+        self._snapshot.check()
+
+
+def _belongs_to_loss(model: nn.Module, buffer: str) -> bool:
+    """Return whether a buffer configures a loss, as class weights do, which each site derives from its own data."""
+    return isinstance(model.get_submodule(buffer.rpartition(".")[0]), nn.modules.loss._Loss)
+
+
+def _is_mask(buffer: torch.Tensor) -> bool:
+    is_dense_matrix = buffer.layout == torch.strided and buffer.ndim > 1 and buffer.numel() > 0
+    return is_dense_matrix and buffer.is_floating_point() and bool(buffer.min() <= _MASK_VALUE and buffer.max() == 0)
+
+
+def _without(layout: ModelLayout, buffers: Collection[str]) -> ModelLayout:
+    """Return a layout without the named buffers, and without references to the module's tensors."""
+    tensors = tuple(entry for entry in layout.tensors if entry[0] not in buffers)
+    return ModelLayout(tensors, layout.dtype, buffers=layout.buffers - len(layout.tensors) + len(tensors))

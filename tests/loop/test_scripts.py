@@ -1,0 +1,71 @@
+"""Runs the scripts of `examples/own_loop`, and other loops, as processes with real sockets."""
+
+import pytest
+
+from tests.support.loop_scripts import SCRIPTS, Sites, without_p2pfl
+
+FORKING_SCRIPT = """
+import socket, threading, urllib.request
+import psutil, torch, p2pfl
+from p2pfl.runtime.random_state import global_rng_states
+from p2pfl.storage.open_pages import list_open_pages
+
+class Sockets(torch.utils.data.Dataset):
+    def __len__(self):
+        return 1
+    def __getitem__(self, index):
+        return [each.fd for each in psutil.Process().net_connections()]
+
+def loop(number, model, optimizer):
+    with p2pfl.gossip(model, optimizer, every=1, name=f"site-{number}", page=0 if number else None) as peer:
+        for _ in range(3):
+            optimizer.step()
+        if number:
+            assert urllib.request.urlopen(list_open_pages()[0].address).status == 200
+            assert len(psutil.Process().net_connections()) > 4
+            loader = torch.utils.data.DataLoader(Sockets(), None, num_workers=1, generator=torch.Generator())
+            assert list(loader) == [[own_socket.fileno()]], list(loader)
+    assert peer.result.common_model["agreed"]
+
+own_socket = socket.create_server(("127.0.0.1", 0))
+sites = [(model, torch.optim.SGD(model.parameters(), 0.1)) for model in (torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))]
+states = global_rng_states()
+threading.Thread(target=loop, args=(0, *sites[0]), daemon=True).start()
+loop(1, *sites[1])
+assert global_rng_states() == states
+own_socket.close()
+"""
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_script_differs_by_at_most_three_lines(name):
+    source, changed = without_p2pfl(name)
+    compile(source, name, "exec")
+    assert 2 <= changed <= 3
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(5)
+def test_forked_workers_keep_no_socket_of_the_peer_and_no_generator_is_used(tmp_path):
+    (tmp_path / "script.py").write_text(FORKING_SCRIPT)
+    with Sites("", tmp_path) as sites:
+        assert sites.run("script.py", log="script").wait(120) == 0, sites.output("script")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(60)
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_three_processes_end_with_identical_weights_that_beat_training_alone(name, tmp_path):
+    with Sites(name, tmp_path) as sites:
+        scores = sites.scores_together()
+        assert sites.have_same_weights()
+        assert name == "gan" or min(scores) > sites.score_alone() + 0.2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(60)
+@pytest.mark.parametrize("name", ["plain", "with_lora"])
+def test_killed_process_rejoins_and_all_end_with_the_common_model(name, tmp_path):
+    with Sites(name, tmp_path) as sites:
+        sites.scores_after_restart()
+        assert sites.have_same_weights()
