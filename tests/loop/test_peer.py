@@ -2,6 +2,7 @@
 
 import copy
 import threading
+import time
 
 import pytest
 import torch
@@ -232,6 +233,7 @@ def test_exception_leaves_at_once_and_the_survivor_neither_pauses_nor_claims_a_c
 
     def remember(peer, step):
         last[peer] = sites[1].weights
+        time.sleep(0.1)  # the loop must outlast the time after which a lost quorum would end the run
 
     failing, survivor = start(loops.train, sites[0], 8, after_step=fail), start(loops.train, sites[1], 20, 2, remember)
     with pytest.raises(KeyboardInterrupt) as raised:

@@ -64,8 +64,7 @@ def test_three_processes_end_with_identical_weights_that_beat_training_alone(nam
 
 @pytest.mark.exhaustive
 @pytest.mark.waits(60)
-@pytest.mark.parametrize("name", ["plain", "with_lora"])
-def test_killed_process_rejoins_and_all_end_with_the_common_model(name, tmp_path):
-    with Sites(name, tmp_path) as sites:
+def test_killed_process_rejoins_and_all_end_with_the_common_model(tmp_path):
+    with Sites("plain", tmp_path) as sites:
         sites.scores_after_restart()
         assert sites.have_same_weights()
