@@ -51,5 +51,5 @@ def _stack(thread: int) -> list[FrameType]:
 def _leave_after(call: FrameType, thread: int, peer: LoopPeer) -> None:
     """Leave the network once a call has ended, because the trainer tells its callbacks of no exception."""
     while call in _stack(thread):
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_S)  # poll, because no event signals the end of a call
     peer.leave("an exception")  # no effect after a regular end

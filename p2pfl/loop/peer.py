@@ -102,8 +102,9 @@ class LoopPeer:
         **options: Any,
     ) -> None:
         """Configure the peer without starting it. Call `p2pfl.gossip`, which describes the arguments."""
-        if not isinstance(every, int) or every < 1 or not result_wait_s >= 0:
+        if every != int(every) or every < 1 or not result_wait_s >= 0:
             raise UsageError("every must be a whole number of at least 1, and result_wait_s must not be negative.")
+        every = int(every)  # a NumPy integer cannot be sent as a setting
         options = {key: value for key, value in options.items() if value is not None}
         options |= {"dataset": name_of(str(options["dataset"]))} if "dataset" in options else {}
         check_options(options)
@@ -114,6 +115,11 @@ class LoopPeer:
         self._learner = LoopLearner(self._model, default_settings(self._model, every))
         name = name or socket.gethostname().partition(".")[0] or "peer"
         self._output = LoopOutput(name, every, is_quiet=options.get("progress") is False)
+        if self._optimizer is not None and (outside := _count_outside_tensors(self._optimizer, self._model)):
+            self._output.warn(
+                f"the optimizer trains {pluralize(outside, 'tensor')} outside the model, which will differ between "
+                "peers. To average everything, pass a list of all modules as the model."
+            )
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
         options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
         self._peer = Peer(name, self._learner, sinks=sinks, **options)
@@ -138,7 +144,8 @@ class LoopPeer:
             if self._learner.has_ended:
                 raise self._error or NetworkError(RUN_ENDED_ERROR)
             if self._optimizer is not None:
-                hook = torch.compiler.disable(lambda *_: self.count_steps(1))  # type: ignore[no-untyped-call]
+                untraced: Any = torch.compiler.disable  # a compiled optimizer must not trace the averaging
+                hook = untraced(lambda *_: self.count_steps(1))
                 self._hooks.callback(self._optimizer.register_step_post_hook(hook).remove)
         return self
 
@@ -208,7 +215,7 @@ class LoopPeer:
     def _leaving_on_error(self) -> Iterator[None]:
         try:
             yield
-        except BaseException as error:
+        except BaseException as error:  # includes Ctrl-C
             self.leave(type(error).__name__)
             raise
 
@@ -267,6 +274,11 @@ class LoopPeer:
             self._error = self._error or error
         finally:
             self._learner.end()
+
+
+def _count_outside_tensors(optimizer: Optimizer, model: nn.Module) -> int:
+    trained = {id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
+    return len(trained.difference(map(id, model.parameters())))
 
 
 def _unwrap_optimizer(optimizer: object, model: nn.Module) -> Optimizer:

@@ -4,6 +4,7 @@ import copy
 import threading
 import time
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -396,3 +397,22 @@ def test_budget_that_is_set_during_the_run_stops_the_peer_but_not_the_loop(caplo
     peer = loops.train(sites[0], 8, after_step=set_budget, dataset="patients")
     assert (len(steps), peer.result.round, results(other)[0].result.mixed) == (8, 1, 1)
     assert mentions(caplog.text, "patients", "budget", "continues alone")
+
+
+def test_trained_tensors_outside_the_model_are_reported(caplog):
+    sites = [Site(0), Site(1)]
+    sites[0].optimizer.add_param_group({"params": nn.Linear(2, 2).parameters()})
+    train_together(sites, 4, every=np.int64(2))
+    [warning] = [message for message in caplog.messages if "outside the model" in message]
+    assert mentions(warning, "site-0", "2 tensors")
+
+
+def test_analysis_plots_the_logged_loss_of_a_run_without_test_scores(tmp_path):
+    from p2pfl.analysis import measures
+    from p2pfl.analysis.report import figures
+
+    train_together([Site(0), Site(1)], 6, after_step=lambda peer, step: peer.log(loss=8 - step), out=tmp_path / "run")
+    run = p2pfl.load_run(tmp_path / "run")
+    plots = {plot.name: plot.figure for plot in figures.plot_run(run, measures.curves(run))}
+    assert plots["loss"].axes[0].get_ylabel() == "training loss"
+    assert list(plots["loss"].axes[0].lines[0].get_ydata()) == [8, 6.5, 4.5]

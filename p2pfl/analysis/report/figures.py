@@ -47,6 +47,9 @@ def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
         figures.append(
             CaptionedFigure("loss", caption, curves.plot_curves({topology_label(run): curve}, "test_loss", costs))
         )
+    elif curve["train_loss"].notna().any():
+        figure = curves.plot_curves({topology_label(run): curve}, "train_loss", costs)
+        figures.append(CaptionedFigure("loss", "The mean training loss. The run has no test scores.", figure))
     figures += suboptimality.plot_suboptimality({topology_label(run): curve})
     try:
         figure = curves.consensus(curve, ["rounds"], consensus.predicted_distance_for_run(run, curve))
