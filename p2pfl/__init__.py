@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from p2pfl.averaging.compression.compressor import Compressor
     from p2pfl.averaging.robust.rule import Rule
     from p2pfl.budget.ledger import Ledger
+    from p2pfl.data.clients.forms import Client
     from p2pfl.data.sources.load import Data, load_data
     from p2pfl.errors import P2pflError
     from p2pfl.fits.peers import secure_fit
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
 # Public names are imported on first use, so that the command line starts without importing torch.
 _HOMES = {
     "Algorithm": "p2pfl.averaging.algorithms.algorithm",
+    "Client": "p2pfl.data.clients.forms",
     "Compressor": "p2pfl.averaging.compression.compressor",
     "Data": "p2pfl.data.sources.load",
     "FederatedDataLoader": "p2pfl.grid.remote.loader",
@@ -115,6 +117,7 @@ _CALLBACK_MODULES = ("huggingface", "lightning")  # each imports its library
 
 __all__ = [
     "Algorithm",
+    "Client",
     "Compressor",
     "Data",
     "FederatedDataLoader",

@@ -2,33 +2,26 @@
 
 python examples/experiments/own_part.py [ROUNDS]
 
-On a peer's own class distribution, a personalized model is more accurate than the global model.
+On a peer's own test data, a personalized model is more accurate than the global model.
 """
 
 import sys
 
 import numpy as np
-import torch
 
 import p2pfl
-from p2pfl.analysis import partition_class_counts
+
+
+def skewed_clients(labels: np.ndarray, test_labels: np.ndarray, peers: int, seed: int) -> list[tuple[np.ndarray, ...]]:
+    """Divide each class by Dirichlet proportions, which are the same for the training and the test samples."""
+    rng = np.random.default_rng(seed)
+    proportions = rng.dirichlet(np.full(peers, 0.2), size=labels.max() + 1)
+    owners = [np.array([rng.choice(peers, p=proportions[label]) for label in part]) for part in (labels, test_labels)]
+    return [tuple(np.flatnonzero(owner == peer) for owner in owners) for peer in range(peers)]
+
 
 rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 40
-base_settings = {"data": "digits", "peers": 10, "alpha": 0.1, "rounds": rounds, "evaluate_every": rounds}
-
-
-def local_accuracies(run: p2pfl.SimulatedRun) -> list[float]:
-    """Return each peer's test accuracy, with the classes weighted by their frequency in its training data."""
-    test, (labels, counts) = run.problem.test, partition_class_counts(run.problem)
-    per_peer = []
-    for peer, class_counts in enumerate(counts):
-        with torch.inference_mode():
-            correct = (run.model(peer)(test.inputs).argmax(1) == test.targets).double()
-        per_class = [float(correct[test.targets == label].mean()) for label in range(len(labels))]
-        per_peer.append(float(np.average(per_class, weights=class_counts)))
-    return per_peer
-
-
+base_settings = {"data": "digits", "peers": 10, "clients": skewed_clients, "rounds": rounds, "evaluate_every": rounds}
 methods = {
     "each peer alone": {"algorithm": "alone"},
     "global model": {},
@@ -37,5 +30,6 @@ methods = {
     "local head and fine-tuning": {"share": "1.*", "tune": 100},
 }
 for name, settings in methods.items():
-    accuracies = local_accuracies(p2pfl.simulate(**base_settings, **settings))
-    print(f"{name}: mean accuracy {np.mean(accuracies):.3f}, worst {min(accuracies):.3f}")
+    scores = p2pfl.simulate(**base_settings, **settings).summary["own_test"]
+    accuracy = scores.get("tuned", scores["accuracy"])
+    print(f"{name}: mean accuracy {accuracy['mean']:.3f}, worst {accuracy['worst']:.3f}")

@@ -69,13 +69,14 @@ def max_contraction(matrices: Sequence[Floats]) -> float:
 def predicted_distance_for_run(run: Measured, curve: "pd.DataFrame") -> Floats | None:
     """Predict the consensus distance after each round of a run, using `predicted_distance`.
 
-    Returns None if the run has no known topology that covers all of its peers.
+    Returns None if the run has no known topology that covers all of its peers, or if its neighbor distances include
+    buffers, which the consensus distance does not.
 
     Args:
         curve: The per-round metrics from `measures.curves`.
     """
     schedule = schedule_of(run)
-    if schedule is None or schedule.nodes != curve["peers"].max():
+    if schedule is None or run.recipe.buffers == "mix" or schedule.nodes != curve["peers"].max():
         return None
     overlap_rounds = run.recipe.rounds if run.recipe.overlap else None
     return predicted_distance(schedule, curve["neighbor_distance"].tolist(), overlap_rounds)

@@ -20,6 +20,7 @@ from p2pfl.analysis.best_values import (
 )
 from p2pfl.analysis.group import SEED_PURPOSES, GroupKey, nan_mean
 from p2pfl.analysis.group import RunGroup as RunGroup
+from p2pfl.analysis.input_labels import label_inputs, sweep_labels
 from p2pfl.analysis.loading.find import find_runs as find_runs
 from p2pfl.analysis.loading.interface import Measured, peers_of, topology_label
 from p2pfl.analysis.numeric_settings import parse_numeric_setting
@@ -46,7 +47,7 @@ _IGNORED_SETTINGS = {
     "fold",
     *SEEDS,
 }
-_NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", "loss_rate", "churn")
+_NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", "loss_rate", "churn", "participation")
 _IRRELEVANT_TO_BASELINES = {"topology", "mixing", *_NETWORK_MODEL_SETTINGS, *AVERAGING_SETTINGS, *ATTACK_SETTINGS}
 _MIN_RANKED_TOPOLOGIES = 3  # topologies needed for a meaningful rank correlation
 _COMPARISON_PRIORITY = ("topology", "algorithm", "mixing")  # the first of these that varies is compared
@@ -275,6 +276,7 @@ def study(
     else:
         reference_runs = ()  # all runs are baselines, so compare them with each other
     settings = [_comparable_settings(run) for run in (*runs, *failed)]
+    label_inputs((*runs, *failed), [_seeds_of(run) for run in (*runs, *failed)], settings)
     _ignore_algorithm_topologies(settings)
     varying = [key for key in settings[0] if len({repr(entry[key]) for entry in settings}) > 1]
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
@@ -365,11 +367,15 @@ def _custom_algorithm_names(runs: Sequence[Measured]) -> dict[str, str]:
 
 def _add_run(runs_by_seeds: dict[Hashable, Measured], run: Measured) -> None:
     """Add a run to a group under its seeds, or raise `DataError` if the group already has those seeds."""
-    seeds = (run.recipe.seed, *map(run.recipe.seed_for, SEED_PURPOSES), run.recipe.fold)
+    seeds = _seeds_of(run)
     if seeds in runs_by_seeds:
         names = " and ".join(_run_name(duplicate) for duplicate in (runs_by_seeds[seeds], run))
         raise DataError(f"{names} have the same settings and the same seed. Analyze only one of them.")
     runs_by_seeds[seeds] = run
+
+
+def _seeds_of(run: Measured) -> Hashable:
+    return run.recipe.seed, *map(run.recipe.seed_for, SEED_PURPOSES), run.recipe.fold
 
 
 def _comparable_settings(run: Measured) -> dict[str, Any]:
@@ -382,14 +388,15 @@ def _comparable_settings(run: Measured) -> dict[str, Any]:
     settings["data"] = re.sub(r"(?<=[:,])(seed|groups)=\d+,?", "", recipe.data).rstrip(",:")
     if not recipe.averages_models:
         settings["algorithm"] = "gossip"  # a baseline is identified by its label in the topology column
-    return settings
+    return settings | {key: label for key, label in sweep_labels(run).items() if key in settings}
 
 
 def _ignore_algorithm_topologies(settings: Sequence[dict[str, Any]]) -> None:
     """Ignore the topology of algorithms that define their own, provided that all other runs use one topology."""
     names = [run_settings["algorithm"] for run_settings in settings]  # custom algorithms must not be imported here
     defines_topology = [
-        plugins.split_function_spec(name) is None and bool(make_algorithm(name).topology) for name in names
+        plugins.split_function_spec(name.partition(" #")[0]) is None and bool(make_algorithm(name).topology)
+        for name in names
     ]
     other_topologies = {
         run_settings["topology"]

@@ -30,6 +30,7 @@ HEADINGS: Mapping[str, tuple[str, float, int]] = {
     "failed": ("failed", 1, 0),
     "accuracy": ("accuracy, %", 100, 1),
     "worst": ("worst peer, %", 100, 1),
+    "own_accuracy": ("on own test data (%)", 100, 1),
     "p5": ("5th percentile, %", 100, 1),
     "over_peers_std": ("std over peers, points", 100, 2),
     "jain": ("Jain index", 1, 4),
@@ -68,6 +69,7 @@ REACHED = (
     "failed",
     "accuracy",
     "worst",
+    "own_accuracy",
     "mean_model_accuracy",
     "consensus_distance",
     "noise_floor",
@@ -90,6 +92,7 @@ BRIEF = (
     "failed",
     "accuracy",
     "worst",
+    "own_accuracy",
     "consensus_distance",
     "noise_floor",
     "reached",
@@ -114,6 +117,8 @@ def final_metrics(run: Measured, curve: "pd.DataFrame", target: float | None = N
         stats = measures.spread(accuracy)
         metrics |= {"accuracy": stats.mean, "worst": stats.worst, "p5": stats.p5, "over_peers_std": stats.std}
         metrics["jain"] = stats.jain
+    if own := run.summary.get("own_test", {}).get("accuracy"):
+        metrics["own_accuracy"] = own["mean"]
     metrics["mean_model_accuracy"] = _last_value(curve["mean_model_accuracy"])
     metrics["test_loss"] = _last_value(curve["test_loss"])
     metrics["suboptimality"] = _last_value(curve["suboptimality"])

@@ -54,7 +54,11 @@ _MODULES: Mapping[str, str] = {
 }
 # The commands of a group that have their own module.
 _GROUP_MEMBERS: Mapping[str, Mapping[str, str]] = {
-    "topology": {"compare": "experiments.topology_compare", "leakage": "experiments.leakage"},
+    "topology": {
+        "compare": "experiments.topology_compare",
+        "save": "experiments.topology_save",
+        "leakage": "experiments.leakage",
+    },
     "bench": {"chaos": "bench.chaos"},
 }
 _ALIAS_FUNCTIONS = {"run": "show", "chaos": "command"}  # the other aliases have the name of their function

@@ -17,6 +17,7 @@ import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
+    Dataset,
     IterableDataset,
     RandomSampler,
     SequentialSampler,
@@ -98,7 +99,7 @@ def to_learner_datasets(train: Any, test: Any) -> LearnerDatasets:
         train, test = train.train, train.test if test is None and len(train.test) else test
     if isinstance(test, Data):
         test = test.test
-    pairs = [part for part in (train, test) if _is_array_pair(part)]
+    pairs = [part for part in (train, test) if is_array_pair(part)]
     labels: tuple[str, ...] = ()
     if all(_is_valid_tensor_pair(pair) for pair in pairs):
         converted = [Examples(*pair) for pair in pairs]
@@ -110,7 +111,7 @@ def to_learner_datasets(train: Any, test: Any) -> LearnerDatasets:
         if _is_string_array(_to_target_array("the targets", pairs[0][1])):
             labels = data.labels
     parts = [
-        converted.pop(0) if _is_array_pair(part) else None if part is None else to_examples(role, part)
+        converted.pop(0) if is_array_pair(part) else None if part is None else to_examples(role, part)
         for role, part in (("train", train), ("test", test))
     ]
     return LearnerDatasets(parts[0], parts[1], labels)
@@ -134,6 +135,9 @@ def to_examples(role: str, source: Any) -> Examples:
             f"{role}: cannot read samples from an object of type {type(source).__name__}. Provide a Dataset that "
             "defines __len__, an IterableDataset, or an (inputs, targets) pair."
         )
+    values = source.values() if isinstance(source, dict) else source if isinstance(source, list) else ()
+    if any(isinstance(item, Dataset | DataLoader) for item in islice(values, 1)):
+        raise DataError(f"{role} is a collection of datasets. To simulate one peer per dataset, pass it as clients=.")
     examples = LazyExamples.wrap(source, settings)
     if role == "test" and examples.is_stream and not examples.period:
         length = sum(1 for _ in islice(source, _MAX_TEST_STREAM_ITEMS + 1))
@@ -163,7 +167,7 @@ def with_stream_length(examples: Examples, samples_per_round: int) -> Examples:
 
 
 def _scan(role: str, source: Any, needs_classes: bool) -> Scan:
-    if _is_array_pair(source):
+    if is_array_pair(source):
         inputs = _to_array(f"the inputs of {role}", source[0])
         targets = _to_target_array(f"the targets of {role}", source[1])
         is_numeric = not _is_string_array(inputs) and not _is_string_array(targets) and len(inputs) == len(targets)
@@ -320,7 +324,7 @@ def _are_nested_arrays(source: Any) -> bool:
     return isinstance(source, torch.Tensor)
 
 
-def _is_array_pair(source: Any) -> bool:
+def is_array_pair(source: Any) -> bool:
     """Return whether `source` is an `(inputs, targets)` pair of arrays rather than a sequence of two samples."""
     if not isinstance(source, tuple | list) or len(source) != 2:
         return False

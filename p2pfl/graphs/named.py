@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pfl.errors import RecipeError, TopologyError
 from p2pfl.graphs import builders, expander, random_graphs, schedules
+from p2pfl.graphs.designed import stl_fw
 from p2pfl.graphs.schedule import Schedule, cache_schedules
 from p2pfl.graphs.topology import Topology, check_node_limit
 from p2pfl.old_names import renamed_getattr
+from p2pfl.printable import shell_quote
 from p2pfl.specs import convert_options, create_from_spec, parse, parse_name, plugins, spec_has_name
 
 _TopologyOrSchedule = TypeVar("_TopologyOrSchedule", Topology, Schedule)
@@ -50,6 +52,10 @@ _BUILDERS: Mapping[str, Callable[..., Topology | Schedule]] = {
     "graph": builders.graph,
 }
 NAMES = tuple(_BUILDERS)
+_DESIGNS: Mapping[str, Callable[..., Topology]] = {"stl-fw": stl_fw}  # their first parameter is `label_counts`
+DESIGN_NAMES = tuple(_DESIGNS)
+CLIENT_INPUTS = ("names", "sizes", "label_counts")  # what a topology function can ask for in a simulation
+ROUND_INPUTS = ("round", "models", "vectors", "losses")  # these make it adaptive
 
 
 def build(spec: str | Topology | Schedule, nodes: int, round: int = 0, seed: int = 0) -> Topology:
@@ -79,8 +85,10 @@ def schedule(spec: str | Topology | Schedule, nodes: int, seed: int = 0) -> Sche
 
 def _build_schedule(spec: str, nodes: int, seed: int, revision: int = 0) -> Schedule:
     check_node_limit(nodes)
+    check_needs_no_clients(spec)
     if is_custom(spec):
-        return check_node_count(_build_custom_schedule(spec, nodes, seed), nodes)
+        result = _build_custom_schedule(spec, nodes, nodes=nodes, seed=seed)
+        return result if result.origin is not None else replace(result, origin=(schedule, (spec, nodes, seed)))
     parsed = parse(spec)
     options = _builder_options(parsed.name)
     values = convert_options("topology", parsed, options, TopologyError)
@@ -94,20 +102,54 @@ def _build_schedule(spec: str, nodes: int, seed: int, revision: int = 0) -> Sche
 _cached_schedule_builder = cache_schedules(_build_schedule)
 
 
-def _build_custom_schedule(spec: str, nodes: int, seed: int) -> Schedule:
-    """Call a user-defined topology function, and convert its result to a `Schedule`."""
+def requested_inputs(spec: str) -> list[str]:
+    """Return what a topology needs to know about the clients or the round, from `CLIENT_INPUTS` and `ROUND_INPUTS`."""
+    if parse_name(spec) in _DESIGNS:
+        return ["label_counts"]
+    parameters = plugins.function_parameters(spec) if is_custom(spec) else {}
+    return [name for name in (*CLIENT_INPUTS, *ROUND_INPUTS) if parameters.get(name)]
+
+
+def is_adaptive(spec: str) -> bool:
+    """Return whether a topology is a function that chooses each round's graph from the state of the simulation."""
+    return any(name in ROUND_INPUTS for name in requested_inputs(spec))
+
+
+def check_needs_no_clients(spec: str) -> None:
+    """Raise `TopologyError` if a topology cannot be built from the number of peers alone."""
+    if is_adaptive(spec):
+        raise TopologyError(f"topology {spec} adapts to the models of all peers, so it works only in a simulation.")
+    if inputs := requested_inputs(spec):
+        raise TopologyError(
+            f"topology {spec} needs the {' and '.join(inputs).replace('_', ' ')} of all clients, which live peers "
+            f"never send. Save the graph with p2pfl topology save {shell_quote(spec)} graph.toml --clients FILES, and "
+            "use that file as the topology. To simulate or compare it, add --data or --clients."
+        )
+
+
+def schedule_for_clients(spec: str, nodes: int, seed: int, inputs: Mapping[str, Any]) -> Schedule:
+    """Build a topology that has `requested_inputs`, given their values. Raises `TopologyError` as `schedule` does."""
+    if not is_custom(spec):
+        design = _DESIGNS[parse_name(spec)]
+        return Schedule.from_topology(design(**inputs, **{"seed": seed, **parse_topology_options(spec)}))
+    parameters = plugins.function_parameters(spec)
+    usual = {"nodes": nodes, "peers": nodes, "n": nodes, "seed": seed}
+    return _build_custom_schedule(spec, nodes, **inputs, **{name: usual[name] for name in parameters if name in usual})
+
+
+def _build_custom_schedule(spec: str, count: int, /, **arguments: Any) -> Schedule:
+    """Call a user-defined topology function, and convert its result to a `Schedule` with `count` nodes."""
     try:
-        built: Any = create_from_spec("topology", spec, {}, nodes=nodes, seed=seed)
+        built: Any = create_from_spec("topology", spec, {}, **arguments)
     except RecipeError as error:
         raise TopologyError(str(error)) from error
     if not isinstance(built, Topology | Schedule):
         try:
-            built = _to_topology(built, spec, nodes)
+            built = _to_topology(built, spec, count)
         except TopologyError as error:
             message = str(error)
             raise TopologyError(message if spec in message else f"topology {spec}: {message}") from error
-    result: Schedule = Schedule.from_topology(built) if isinstance(built, Topology) else built
-    return result if result.origin is not None else replace(result, origin=(schedule, (spec, nodes, seed)))
+    return check_node_count(Schedule.from_topology(built) if isinstance(built, Topology) else built, count)
 
 
 def _to_topology(built: Any, spec: str, nodes: int) -> Topology:
@@ -131,12 +173,12 @@ def is_cycle(spec: str) -> bool:
 
 def is_custom(spec: str) -> bool:
     """Return whether a topology spec refers to a user-defined function."""
-    return parse_name(spec) not in _BUILDERS and plugins.split_function_spec(spec) is not None
+    return parse_name(spec) not in (*NAMES, *_DESIGNS) and plugins.split_function_spec(spec) is not None
 
 
 def is_buildable(spec: str) -> bool:
     """Return whether a spec names a built-in or custom topology that `schedule` can build without reading a file."""
-    return parse_name(spec) in _BUILDERS or is_custom(spec)
+    return parse_name(spec) in (*NAMES, *_DESIGNS) or is_custom(spec)
 
 
 def parse_topology_options(spec: str) -> dict[str, object]:
@@ -177,8 +219,7 @@ def to_inline_spec(topology: Topology | Schedule) -> str:
 
 def is_generator_spec(spec: str) -> bool:
     """Return whether a spec names a built-in or custom topology generator, rather than a file, object or edge list."""
-    name = parse_name(spec)
-    return (name in _BUILDERS and name != "graph") or is_custom(spec)
+    return is_buildable(spec) and parse_name(spec) != "graph"
 
 
 def describe(name: str) -> str:
@@ -191,7 +232,7 @@ def describe(name: str) -> str:
         option.name if option.default is None else f"{option.name}={_format_value(option.default)}"
         for option in options
     )
-    summary = (inspect.getdoc(_BUILDERS[name]) or name).splitlines()[0]
+    summary = (inspect.getdoc({**_BUILDERS, **_DESIGNS}[name]) or name).splitlines()[0]
     return f"{summary} Options: {option_text}." if option_text else summary
 
 
@@ -234,9 +275,10 @@ def _format_value(value: object) -> str:
 
 
 def _builder_options(name: str) -> dict[str, inspect.Parameter]:
-    if name not in _BUILDERS:
-        raise unknown_topology_error(name, NAMES)
-    return dict(list(inspect.signature(_BUILDERS[name]).parameters.items())[1:])  # skip the `nodes` parameter
+    builders = {**_BUILDERS, **_DESIGNS}
+    if name not in builders:
+        raise unknown_topology_error(name, tuple(builders))
+    return dict(list(inspect.signature(builders[name]).parameters.items())[1:])  # skip `nodes` or `label_counts`
 
 
 if not TYPE_CHECKING:

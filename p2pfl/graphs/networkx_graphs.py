@@ -34,8 +34,8 @@ def make_networkx_graph(
     return graph
 
 
-def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tuple[int, GraphEdges]:
-    """Return the node count and the edges and weights of a networkx graph. See `Topology.from_networkx`."""
+def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tuple[list[Any], GraphEdges]:
+    """Return the sorted nodes and the edges and weights of a networkx graph. See `Topology.from_networkx`."""
     labels = list(graph.nodes)
     try:
         ordered = sorted(labels, key=seat_order if all(isinstance(label, str) for label in labels) else None)
@@ -61,17 +61,17 @@ def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tup
     directed = graph.is_directed()
     unweighted = GraphEdges(edges, directed, None, False)
     if weight == "":
-        return len(labels), unweighted
+        return ordered, unweighted
     raw_weights = [value for _, _, value in graph.edges(data=weight or "weight")]
     if weight is None and all(value is None or value == 1 for value in raw_weights):  # the graph is unweighted
-        return len(labels), unweighted
+        return ordered, unweighted
     numbers = [value if isinstance(value, int | float | np.number) else np.nan for value in raw_weights]
     values = np.array(numbers, dtype=np.float64)
     if not directed:
         edges, values = np.concatenate([edges, edges[:, ::-1]]), np.concatenate([values, values])
     invalid = find_invalid_weight(len(labels), edges[:, 1], values)
     if invalid is None:
-        return len(labels), edges_from_weights(len(labels), edges[:, 1], edges[:, 0], values)
+        return ordered, edges_from_weights(len(labels), edges[:, 1], edges[:, 0], values)
     edge_index, reason = invalid
     problem = (
         f"{_describe_edge(edges[edge_index].tolist(), ordered, raw_weights[edge_index % len(raw_weights)])}, but "
@@ -88,7 +88,7 @@ def read_networkx_graph(graph: "nx.Graph", name: str, weight: str | None) -> tup
         ),
         stacklevel=3,
     )
-    return len(labels), unweighted
+    return ordered, unweighted
 
 
 def _describe_edge(pair: Sequence[int], labels: Sequence[Any], value: object) -> str:

@@ -1,8 +1,10 @@
 """Defines the topology of one round: which nodes send their models to which, with optional mixing weights."""
 
+import copy
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
+from numbers import Integral
 from operator import index
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
@@ -46,6 +48,7 @@ class Topology:
         drifting: Whether the weights are allowed to change the network average. If True, rows must sum to 1 but columns
             need not, and the two directions of an edge may have different weights. A directed topology without explicit
             weights then uses 1 / (1 + in-degree) even if the degrees differ.
+        labels: The name of each node in the graph or file that the topology came from, or empty. Equality ignores them.
     """
 
     name: str
@@ -55,6 +58,7 @@ class Topology:
     drifting: bool
     _places: Ints | None  # sorted (receiver, sender) indices of the explicit weights, [weights, 2]
     _values: Floats | None  # explicit weights, [weights]
+    labels: tuple[str, ...] = ()
 
     def __init__(
         self,
@@ -313,8 +317,16 @@ class Topology:
                 explicitly requested attribute does not contain valid mixing weights.
         """
         name = name or graph.name or "unnamed"
-        nodes, links = read_networkx_graph(graph, name, weight)
-        return cls(name, nodes, *links)
+        labels, links = read_networkx_graph(graph, name, weight)
+        is_named = all(isinstance(label, str | Integral) for label in labels)
+        return cls(name, len(labels), *links).with_labels(map(str, labels) if is_named else ())
+
+    def with_labels(self, labels: Iterable[str], name: str = "") -> Self:
+        """Return a copy whose nodes have the given names, and which has another `name` if one is given."""
+        named = copy.copy(self)
+        vars(named).update(labels=tuple(labels), name=name or self.name)
+        vars(named).pop("_hash", None)
+        return named
 
     @cached_property
     def _hash(self) -> int:

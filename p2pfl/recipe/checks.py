@@ -1,8 +1,12 @@
 """Rejects recipe settings that contradict each other or would have no effect."""
 
+from collections.abc import Callable
+
+from p2pfl.averaging.algorithms.named import make_algorithm
 from p2pfl.averaging.attacks.named import make_attack
-from p2pfl.averaging.compression.named import NO_COMPRESSION
+from p2pfl.averaging.compression.named import NO_COMPRESSION, make_compressor
 from p2pfl.averaging.method import Method
+from p2pfl.averaging.robust.named import make_rule
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import RecipeError
 from p2pfl.graphs import named
@@ -11,6 +15,7 @@ from p2pfl.optimization.losses import named_loss, parse_class_weights
 from p2pfl.optimization.named import make_lr_schedule, make_optimizer, optimizer_incompatibility
 from p2pfl.recipe.settings import MAX_SEED, SETTINGS, NetworkSettings
 from p2pfl.specs import parse_name, plugins
+from p2pfl.vectors.layout import ModelLayout
 
 NON_AVERAGING_ALGORITHMS = ("alone", "pooled")  # baselines that do not average models
 NEIGHBOR_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.about.needs_neighbors)
@@ -241,6 +246,21 @@ def _check_pairwise_averaging(settings: NetworkSettings) -> None:
             raise setting_error(setting, message, value)
 
 
+def check_component(key: str, spec: str) -> None:
+    """Raise `RecipeError` if a setting selects a component that is unknown or has invalid options."""
+    factories: dict[str, Callable[[str], object]] = {
+        "algorithm": lambda spec: spec in NON_AVERAGING_ALGORITHMS or make_algorithm(spec),
+        "compressor": lambda spec: make_compressor(spec, ModelLayout((("weight", (8, 8)),))),
+        "robust": lambda spec: make_rule(spec, rounds=1),
+        "attack": make_attack,
+        "optimizer": make_optimizer,
+        "lr_schedule": make_lr_schedule,
+        "loss": named_loss,
+    }
+    if key in factories and spec != SETTINGS[key].default:
+        factories[key](spec)
+
+
 def check_attack(settings: NetworkSettings, method: Method, spec: str) -> None:
     """Raise `RecipeError` if the Byzantine attack is unknown or cannot be simulated with these settings."""
     make_attack(spec)  # raises if the attack is unknown
@@ -267,6 +287,7 @@ def check_topology(topology: str) -> None:
         TopologyError: The name or an option is unknown, or a value has the wrong type.
         UsageError: The string is not of the form NAME or NAME:key=value,….
     """
+    named.check_needs_no_clients(topology)
     for key, value in () if named.is_custom(topology) else named.parse_topology_options(topology).items():
         if isinstance(value, int | float):
             minimum, maximum = (0, MAX_SEED) if key == "seed" else (-_MAX_TOPOLOGY_OPTION, _MAX_TOPOLOGY_OPTION)

@@ -18,6 +18,7 @@ from p2pfl.recipe.checks import (
     NEIGHBOR_SETTINGS,
     check_attack,
     check_compatibility,
+    check_component,
     check_mixing,
     check_topology,
     setting_error,
@@ -37,7 +38,7 @@ from p2pfl.types import AUTO, Setting
 DP_SGD_DEFAULTS: Mapping[str, Any] = {"model": "scattering", "lr": 1.0, "batch_size": 128}
 ATTACK_SETTINGS = settings_in_group(ATTACK)
 _LIST_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.about.listed)
-_STRING_SETTINGS = ("sheet", "missing_code", "image_size", "preparation")
+_STRING_SETTINGS = ("sheet", "missing_code", "image_size", "preparation", "step_s", "latency", "bandwidth")
 MAX_SETTING_LENGTH = 1 << 14  # maximum characters per setting, as limited by the `Hello` message
 _R = TypeVar("_R", bound=NetworkRecipe)
 
@@ -154,9 +155,13 @@ def build_recorded_recipe(settings: Mapping[str, Any]) -> Recipe:
     Raises:
         RecipeError: A setting is unknown, has the wrong type or is out of range.
     """
-    return (
-        _convert_types(settings, Recipe) if _names_custom_function(settings) else _convert_and_check(settings, Recipe)
-    )
+    return convert_types(settings, Recipe) if _names_custom_function(settings) else _convert_and_check(settings, Recipe)
+
+
+def check_value(key: str, value: Any) -> None:
+    """Raise `RecipeError` if a setting's value is invalid whatever the other settings are."""
+    convert_types({key: value}, Recipe)
+    check_component(key, value)
 
 
 def check_attackers(settings: Mapping[str, Any]) -> None:
@@ -186,7 +191,8 @@ def baseline_overrides(name: str) -> dict[str, Setting]:
     """Return the setting overrides that turn a recipe into the baseline "alone", "fedavg" or "pooled"."""
     defaults = Recipe()
     neighbor_settings = NEIGHBOR_SETTINGS if name != "fedavg" else ("mixing",)
-    settings = {key: getattr(defaults, key) for key in (*AVERAGING_SETTINGS, *ATTACK_SETTINGS, *neighbor_settings)}
+    reset = (*AVERAGING_SETTINGS, *ATTACK_SETTINGS, *neighbor_settings, "participation")
+    settings = {key: getattr(defaults, key) for key in reset}
     return {**settings, "algorithm": name, **({"topology": "complete"} if name == "fedavg" else {})}
 
 
@@ -228,7 +234,7 @@ def _names_custom_function(settings: Mapping[str, Any]) -> bool:
     return any(plugins.split_function_spec(str(settings.get(key, ""))) is not None for key in PLUGIN_SETTINGS)
 
 
-def _convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
+def convert_types(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
     """Convert settings to a recipe, checking types and ranges but not whether the settings are compatible.
 
     Raises:
@@ -264,12 +270,13 @@ def _to_setting(name: str, value: Any) -> Any:
     """Convert a list, mapping, path or number to a string for the settings that accept these forms."""
     if name in _LIST_SETTINGS and isinstance(value, list | tuple | Mapping):
         return join_names(option_entries(value))
-    return str(value) if name in _STRING_SETTINGS and isinstance(value, int | float | Path) else value
+    is_number = name in _STRING_SETTINGS and isinstance(value, int | float) and not isinstance(value, bool)
+    return str(value) if is_number or isinstance(value, Path) else value
 
 
 def _convert_and_check(settings: Mapping[str, Any], recipe_type: type[_R]) -> _R:
     """Convert settings to a recipe, and raise `RecipeError` if any are invalid or incompatible."""
-    recipe = _convert_types(settings, recipe_type)
+    recipe = convert_types(settings, recipe_type)
     check_compatibility(recipe, recipe.method)
     required_topology = recipe.method.algorithm.topology
     if required_topology and settings.get("topology", required_topology) != required_topology:
@@ -336,7 +343,7 @@ def received_settings_error(settings: Mapping[str, Any], *, has_unavailable_code
         for key, value in settings.items():
             if isinstance(value, str) and len(value) > MAX_SETTING_LENGTH:
                 return f"the setting {key[:64]} is too long ({len(value)} characters)"
-        recipe = _convert_types(settings, NetworkRecipe) if has_unavailable_code else build_network_recipe(settings)
+        recipe = convert_types(settings, NetworkRecipe) if has_unavailable_code else build_network_recipe(settings)
         check_topology(recipe.topology)
         check_mixing(recipe.mixing)
     except UsageError as error:

@@ -10,15 +10,17 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.specs import join_names, split_names, split_path
 from p2pfl.specs.dataset_names import BUILTIN_DATASET_NAMES
 
-_PATH_SETTINGS = (
-    "data",
+FOLDER_SETTINGS = ("data", "clients")  # settings whose value may be the bare name of a folder
+PATH_SETTINGS = (
+    *FOLDER_SETTINGS,
+    "metrics",
     "preparation",
     "model",
     "topology",
     "latency",
     "bandwidth",
     *PLUGIN_SETTINGS,
-)  # settings whose value may be a file path (or a folder path, for `data`)
+)  # settings whose value may be a file path
 VOCABULARY_OPTION = re.compile("(?<=[:,]vocabulary=)[^,]+")
 """Matches the vocabulary file in the spec of a text dataset, such as `notes/:vocabulary=words.txt`."""
 
@@ -35,22 +37,20 @@ def resolve_relative_paths(folder: Path, settings: Mapping[str, Any], *, prefer_
             directory.
     """
     resolved = dict(settings)
-    for key in _PATH_SETTINGS:
+    for key in PATH_SETTINGS:
         value = resolved.get(key)
         if isinstance(value, list):
             resolved[key] = [_resolve_setting(folder, key, item, prefer_folder) for item in value]
         elif value is not None:
             resolved[key] = _resolve_setting(folder, key, value, prefer_folder)
-    if isinstance(metrics := resolved.get("metrics"), str):
-        resolved["metrics"] = join_names(
-            [_resolve_setting(folder, "metrics", item, prefer_folder) for item in split_names(metrics)]
-        )
     return resolved
 
 
 def _resolve_setting(folder: Path, key: str, value: Any, prefer_folder: bool) -> Any:
-    if not isinstance(value, str) or not value or (key != "data" and "." not in value):
+    if not isinstance(value, str) or not value or (key not in FOLDER_SETTINGS and "." not in value):
         return value
+    if key in ("metrics", "clients") and len(entries := split_names(value)) > 1:
+        return join_names(_resolve_setting(folder, key, entry, prefer_folder) for entry in entries)
     name, options = split_path(value)
     if key == "data" and name in BUILTIN_DATASET_NAMES:
         return name + _FILE_OPTION.sub(

@@ -5,9 +5,10 @@ lists the baselines to compare the runs with. Error messages include the line nu
 """
 
 import itertools
+import math
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from p2pfl.errors import RecipeError
 from p2pfl.printable import shell_quote
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS
 from p2pfl.recipe.checks import setting_error
-from p2pfl.recipe.from_settings import build_run_recipe, check_attackers
+from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, check_value
 from p2pfl.recipe.recipe import BASELINE_ALGORITHMS, NetworkRecipe, Recipe
 from p2pfl.recipe.relative_paths import resolve_relative_paths
 from p2pfl.recipe.settings import PRIVACY, SETTINGS, settings_in_group
@@ -56,7 +57,7 @@ class Sweep:
     references: Sequence[str] = ()
 
     def __len__(self) -> int:
-        return len(list(self.recipes()))
+        return math.prod(map(len, self.grid.values()))
 
     def with_overrides(self, base: Mapping[str, Any], grid: Mapping[str, Any]) -> "Sweep":
         """Return a copy of the sweep with the given base settings and grid values overriding the existing ones.
@@ -100,13 +101,10 @@ class Sweep:
         check_attackers({**self.base, **self.grid})
 
     def recipes(self) -> Iterator[Recipe]:
-        """Yield the recipe for every combination in the grid, with the last setting varying fastest.
-
-        Raises:
-            RecipeError: A combination is invalid.
-        """
+        """Yield the recipe for every combination of compatible settings, with the last setting varying fastest."""
         for values in itertools.product(*self.grid.values()):
-            yield build_run_recipe({**self.base, **dict(zip(self.grid, values, strict=True))})
+            with suppress(RecipeError):
+                yield build_run_recipe({**self.base, **dict(zip(self.grid, values, strict=True))})
 
 
 def read_recipe(path: Path) -> Recipe:
@@ -155,10 +153,11 @@ def read_sweep(path: Path) -> Sweep:
     for key, values in grid.items():
         if not values:
             raise RecipeError(f"{key_location(path, text, key)}{key} is an empty list. Specify at least one value.")
-        for value in values:
-            _build_recipe(path, text, {**base, key: value})
     plan = Sweep(base, grid, tuple(references))
     with _locate_errors(path, text):
+        for key, value in settings.items():
+            for item in grid.get(key, [value]):
+                check_value(key, item)
         plan.check()
     return plan
 
@@ -200,11 +199,12 @@ def _normalize_axis(key: str, values: Any) -> list[Any]:
     """Validate the values of one sweep axis, and return them as plain Python values without duplicates."""
     items = [values] if isinstance(values, str) or not isinstance(values, Iterable) else list(values)
     converted = [value.item() if hasattr(value, "item") else value for value in items]
+    converted = [str(value) if isinstance(value, Path) else value for value in converted]
     if not converted:
         raise RecipeError(f"the parameter grid has no values for {key}. Specify at least one value.")
     converted = register_custom_functions({key: converted})[key]
     for value in converted:
-        build_run_recipe({key: value})  # reject invalid values before any run starts
+        check_value(key, value)  # reject invalid values before any run starts
     return list(dict.fromkeys(converted))
 
 

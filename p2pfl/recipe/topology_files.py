@@ -17,16 +17,17 @@ that a spec names, so a spec must come from the local user and never from anothe
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeAlias, Union
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Union
 from xml.etree.ElementTree import ParseError
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.errors import TopologyError
+from p2pfl.errors import TopologyError, UsageError
 from p2pfl.graphs import named, schedules
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
@@ -145,6 +146,15 @@ def load_schedule(spec: TopologyLike, nodes: int | None = None, seed: int = 0) -
     return Schedule.from_topology(load_topology(source, nodes))
 
 
+def with_peer_count(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings with `peers` set to the size of their topology file, unless it is set already."""
+    topology = settings.get("topology", "ring")
+    if "peers" not in settings and not callable(topology) and not named.is_generator_spec(str(topology)):
+        with suppress(UsageError):  # reported later, when the topology is built
+            return {**settings, "peers": load_topology(str(topology)).nodes}
+    return dict(settings)
+
+
 def list_files() -> tuple[str, ...]:
     """Return the sorted names of the topology files that are bundled with p2pfl."""
     return tuple(_bundled_files())
@@ -195,7 +205,7 @@ def _load_file(spec: str, nodes: int | None, connected: bool = True) -> Topology
         )
     parsed = parse(spec)
     if parsed.name not in bundled:
-        raise named.unknown_topology_error(parsed.name, (*named.NAMES, *bundled))
+        raise named.unknown_topology_error(parsed.name, (*named.NAMES, *named.DESIGN_NAMES, *bundled))
     if parsed.options:
         raise TopologyError(
             f"topology {parsed.name!r} is a bundled file and takes no options. Use the name without options."
@@ -284,9 +294,11 @@ def _read_toml_topology(path: Path) -> Topology:
                 raise TopologyError(f"{key}[{index}] refers to unknown node {node!r} ({detail})")
     links = tuple((node_indices[i], node_indices[j]) for i, j in pairs)
     if file.edge_weights is not None:
-        return _build_from_edge_weights(file, len(node_indices), links, directed)
-    weights = _weight_triples(file.weights, list(node_indices.values()), links, directed)
-    return Topology(file.name, len(node_indices), links, directed, weights, file.drifting)
+        topology = _build_from_edge_weights(file, len(node_indices), links, directed)
+    else:
+        weights = _weight_triples(file.weights, list(node_indices.values()), links, directed)
+        topology = Topology(file.name, len(node_indices), links, directed, weights, file.drifting)
+    return topology.with_labels(sorted(file.nodes, key=seat_order) if isinstance(file.nodes, list) else ())
 
 
 def _build_from_edge_weights(

@@ -99,7 +99,8 @@ def read_table(path: Path) -> Topology:
     columns = _parse_header(lines) if lines else None
     matrix = _parse_matrix(lines) if columns is None else None
     if matrix is not None:
-        return Topology.from_matrix(matrix, path.stem)
+        names = _split_node_names([line.cells for line in lines])[0] or ()
+        return Topology.from_matrix(matrix, path.stem).with_labels(sorted(names, key=seat_order))
     return Topology.from_networkx(_build_graph(lines, columns), name=path.stem)
 
 

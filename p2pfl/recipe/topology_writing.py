@@ -1,7 +1,7 @@
 """Serializes topologies to strings and TOML files that can be loaded again."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -31,13 +31,14 @@ def portable_topology(topology: TopologyLike | Callable[..., TopologyLike]) -> s
     return named.to_inline_spec(source)
 
 
-def topology_to_toml(topology: Topology) -> str:
-    """Serialize a topology in the TOML format that `load_topology` reads."""
+def topology_to_toml(topology: Topology, names: Sequence[str] = ()) -> str:
+    """Serialize a topology in the TOML format that `load_topology` reads, with named nodes if `names` is given."""
     links = topology.edges
     lines = [
         f"name = {_format_value(topology.name)}",
-        f"nodes = {topology.nodes}",
-        f"{'arcs' if topology.directed else 'edges'} = {_format_value(links)}",
+        f"nodes = {_format_value(names or topology.nodes)}",
+        f"{'arcs' if topology.directed else 'edges'} = "
+        + _format_value([(names[i], names[j]) for i, j in links] if names else links),
     ]
     if topology.link_weights is not None:
         weight_by_link = dict(zip(map(tuple, topology.links.tolist()), topology.link_weights.tolist(), strict=True))
@@ -53,7 +54,7 @@ def topology_to_toml(topology: Topology) -> str:
     return "\n".join(lines) + "\n"
 
 
-def save_topology(folder: Path, topology: Topology) -> Path:
+def save_topology(folder: Path, topology: Topology, names: Sequence[str] = ()) -> Path:
     """Save a topology in `folder` as a TOML file named after the topology, and return the file's path.
 
     An existing file with identical contents is reused.
@@ -61,7 +62,7 @@ def save_topology(folder: Path, topology: Topology) -> Path:
     Raises:
         OSError: The folder is not writable.
     """
-    text = topology_to_toml(topology).encode()
+    text = topology_to_toml(topology, names).encode()
     stem = re.sub(r"[^\w.-]+", "-", topology.name)[:40].strip("-.") or "topology"
     number = 1
     while True:

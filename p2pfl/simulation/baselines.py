@@ -43,10 +43,7 @@ def build_baseline_problem(problem: Problem, name: str) -> Problem:
 
 def attach_baselines(run: SimulatedRun, baselines: Mapping[str, SimulatedRun]) -> SimulatedRun:
     """Attach baseline runs to a simulated run, and add their scores to its summary on disk."""
-    results: dict[str, Any] = {}
-    for name, baseline in baselines.items():
-        scores = baseline.summary["accuracy"] or baseline.summary["loss"]
-        results[name] = {"mean": scores["mean"]} if scores and name == "pooled" else scores
+    results = baseline_scores(run.summary, {name: baseline.summary for name, baseline in baselines.items()})
     if baselines and run.folder is not None:
         existing_paths = run.summary.get("references") or {}
         results["references"] = {**existing_paths, **{name: f"{BASELINES_DIR}/{name}" for name in baselines}}
@@ -55,6 +52,18 @@ def attach_baselines(run: SimulatedRun, baselines: Mapping[str, SimulatedRun]) -
     if baselines:
         run.record.write_summary(run.summary)
     return run
+
+
+def baseline_scores(summary: Mapping[str, Any], baselines: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the entries that add the scores in the baselines' summaries to the summary of a run."""
+    results: dict[str, Any] = {}
+    for name, baseline in baselines.items():
+        scores = baseline["accuracy"] or baseline["loss"]
+        results[name] = {"mean": scores["mean"]} if scores and name == "pooled" else scores
+    if "own_test" in summary:
+        own = {name: baseline["own_test"] for name, baseline in baselines.items() if "own_test" in baseline}
+        results["own_test"] = summary["own_test"] | {name: own[name]["accuracy"] or own[name]["loss"] for name in own}
+    return results
 
 
 def drop_incomplete_baselines(summary: Mapping[str, Any], folder: Path, rounds: int) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Implements `simulate`, which runs a recipe and its baselines on this machine and supports resuming."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,7 +14,6 @@ from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
 from p2pfl.errors import UsageError
-from p2pfl.graphs.named import is_generator_spec
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.learning.decision import describe_decision
@@ -22,21 +21,24 @@ from p2pfl.learning.learner import DatasetLike, Loss, ScheduleFactory
 from p2pfl.learning.models.named import Builder
 from p2pfl.learning.modules import check_single_optimizer
 from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_metrics
+from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import read_recipe
-from p2pfl.recipe.topology_files import TopologyLike, as_topology, load_topology
+from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
 from p2pfl.recipe.user_code.loading import register_custom_functions, unload_modified_files
+from p2pfl.recipe.user_code.objects import register_object
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.simulation.baselines import BASELINE_NAMES, attach_baselines, build_baseline_problem
+from p2pfl.simulation.identity.run import identify
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, write_each
 from p2pfl.simulation.setup.engine_interface import Engine
-from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.resolve import OWN, resolve
+from p2pfl.simulation.setup.problem import NEW_RUN, OWN, Legacy, Problem
+from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
-from p2pfl.simulation.state.checkpoints import is_legacy_run
+from p2pfl.simulation.state.checkpoints import legacy_of
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
@@ -56,6 +58,7 @@ def simulate(
     model: nn.Module | Builder | str | None = None,
     train: DatasetLike | None = None,
     test: DatasetLike | None = None,
+    clients: Any = None,
     loss: Loss | str | None = None,
     topology: TopologyLike | Callable[..., TopologyLike] | None = None,
     engine: Engine | str | None = None,
@@ -82,10 +85,13 @@ def simulate(
         model: A module whose weights all peers start from, a function that builds a module, or a model name.
         train: Custom training data to use instead of the recipe's dataset, in any form that `Peer` accepts.
         test: Custom test data, in any form that `Peer` accepts.
+        clients: Your own clients, each of which becomes a named peer. This is a list or dict of `Client` objects,
+            Datasets, (inputs, targets) pairs, files or lists of indices, a key of the data such as "writer_id", a
+            partitioning function, or a partitioner of Flower Datasets. See the manual page "Simulate your own clients".
         loss: A function (outputs, targets) -> scalar mean, or a loss name. By default, the loss is chosen from the
             targets.
-        topology: A name, a file, a networkx graph, a matrix, a p2pfl object, or a function that takes the number of
-            peers and returns a topology.
+        topology: A name, a file, a networkx graph, a matrix, a p2pfl object, or a function that returns a topology.
+            The function can ask for the number of peers, the clients' label counts, or each round's models.
         engine: The name of a simulation engine, or a custom engine.
         address: The address of the cluster for the Ray engine. By default, a local cluster is started.
         metrics: Custom metric functions, each of which adds a column to the run's tables. See `custom_metrics`.
@@ -113,7 +119,12 @@ def simulate(
     if unknown:
         raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
     folder = Path(out) if out is not None else None
-    if callable(topology):  # a function of the number of peers
+    if not isinstance(settings.get("split", ""), str):
+        raise UsageError("split takes the name of a built-in split. Pass your own partition as clients=.")
+    if callable(clients) or isinstance(clients, str | Path):
+        name = str(clients) if isinstance(clients, str | Path) else register_object(clients)
+        settings, clients = {**settings, "clients": name}, None
+    if callable(topology):
         settings, topology = {**settings, "topology": topology}, None
     topology = None if topology is None else as_topology(topology)
     arguments = {"model": model, "topology": topology, "engine": engine, "metrics": metrics, "loss": loss}
@@ -127,13 +138,16 @@ def simulate(
         check_default_model({**(recipe if isinstance(recipe, Mapping) else {}), **settings}, file)
     if resume and is_auto(full_recipe.model):
         full_recipe = _with_saved_choices(full_recipe, _read_saved_recipe(folder))
-    is_legacy = resume and folder is not None and is_legacy_run(folder)
-    problem = _resolve_with_objects(full_recipe, model, train, test, loss, topology, legacy=is_legacy)
+    given = {"train": train, "test": test, "clients": clients, "schedule": schedule, **arguments}
+    objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
+    identity = identify(full_recipe, objects)
+    legacy = legacy_of(folder) if resume and folder is not None else NEW_RUN
+    problem = _resolve_with_objects(full_recipe, objects, legacy)
     metric_functions = (
         *load_custom_metrics(full_recipe.metrics),
         *load_custom_metrics(None if isinstance(metrics, str) else metrics),
     )
-    problem = replace(problem, metrics=metric_functions, scheduler=schedule)
+    problem = replace(problem, metrics=metric_functions, scheduler=schedule, identity=identity)
     if schedule is not None and (
         full_recipe.optimizer_config.optimizer.own is None or full_recipe.lr_schedule != "constant"
     ):
@@ -192,10 +206,7 @@ def merge_recipe(
     if not merged.get("attack"):
         check_attackers(settings)
     unload_modified_files()
-    if "peers" not in merged and not is_generator_spec(str(merged.get("topology", "ring"))):
-        with suppress(UsageError):  # reported later, when the topology is built
-            merged["peers"] = load_topology(str(merged["topology"])).nodes
-    return build_run_recipe(register_custom_functions(merged))
+    return build_run_recipe(register_custom_functions(with_peer_count(merged)))
 
 
 def _with_saved_choices(recipe: Recipe, saved: Recipe) -> Recipe:
@@ -213,38 +224,25 @@ def _read_saved_recipe(folder: Path | None) -> Recipe:
     return read_recipe(folder / RECIPE_FILE)
 
 
-def _resolve_with_objects(
-    recipe: Recipe,
-    model: nn.Module | Builder | str | None,
-    train: DatasetLike | None,
-    test: DatasetLike | None,
-    loss: Loss | str | None,
-    topology: TopologyLike | None,
-    *,
-    legacy: bool,
-) -> Problem:
+def _resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], legacy: Legacy) -> Problem:
     """Resolve a recipe with the arguments that are Python objects. The recipe already contains those given by name."""
-    custom_model = None if isinstance(model, str) else model
-    if custom_model is None and train is None and OWN in (recipe.model, recipe.data):
+    if not objects.keys() & {"model", "train"} and OWN in (recipe.model, "" if recipe.clients else recipe.data):
         raise UsageError(
             "this recipe was created with a Python object as its model or data, which a recipe cannot store. Pass "
             "the object again as model= or train=."
         )
-    return resolve(
-        recipe,
-        model=custom_model,
-        train=train,
-        test=test,
-        loss=None if isinstance(loss, str) else loss,
-        topology=None if isinstance(topology, str) else topology,
-        legacy=legacy,
-    )
+    names = ("model", "train", "test", "clients", "loss", "topology")
+    return resolve(recipe, **{name: objects.get(name) for name in names}, legacy=legacy)
 
 
 def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None]) -> None:
     """Report the settings that `auto` chose, and how the data was read and split."""
     if is_auto(requested.model):
         say(describe_choices(recipe_to_settings(problem.recipe)))
+    if problem.recipe.clients and problem.peers > 1:
+        sizes = [f"{name} ({count:,})" for name, count in zip(problem.names, problem.counts.tolist(), strict=True)]
+        own = f"; {len(problem.own_tests)} with their own test data" * bool(problem.own_tests)
+        say(f"{problem.peers} clients (training samples): {format_names(sizes)}{own}")
     for title, text in summarize_table(problem.data):
         say(f"{title}: {text}" if title else text)
     if rule := describe_decision(problem.data.labels, problem.decision_weights):
@@ -252,7 +250,9 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     if problem.data.preparation.get("kind") != "table":  # a table's summary already includes the notes
         for note in problem.data.notes:
             say(f"note: {note}")
-    if writers_note := mixed_writers(problem.data, problem.peers, requested.alpha or None):
+    if not problem.recipe.clients and (
+        writers_note := mixed_writers(problem.data, problem.peers, requested.alpha or None)
+    ):
         say(f"note: {writers_note}")
 
 

@@ -32,6 +32,7 @@ from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written
 from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
 from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
@@ -151,6 +152,8 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
     if previous_summary.get("references"):
         summary["references"] = previous_summary["references"]
     tuned, personalized = _adapt_to_local_data(problem, ending, layout, summary)
+    if problem.own_tests and record.last is not None:
+        summary["own_test"] = _own_test_scores(record, record.honest_peers(record.last), ending, tuned, personalized)
     final: Mapping[str, Any] = summary
     if options.folder is not None and begin.round and not record.rounds:
         final = _summary_without_new_rounds(
@@ -201,6 +204,8 @@ def _choose_engine(
     if options.engine is not None:
         engine, name, reason = options.engine, type(options.engine).__name__, "given"
         unsupported_reason = engine.objection(problem)
+        if not is_built_in_engine(engine) and (problem.recipe.participation < 1 or is_adaptive(problem.recipe)):
+            unsupported_reason = "only the built-in engines support participation and adaptive topologies"
         if unsupported_reason:
             raise UsageError(f"the {name} engine cannot run this simulation: {unsupported_reason}")
     else:
@@ -225,11 +230,32 @@ def _adapt_to_local_data(
     return tuned, personalized
 
 
+def _own_test_scores(
+    record: SimulationRecorder,
+    peers: Sequence[int],
+    ending: FinalState,
+    tuned: TunedModels | None,
+    personalized: Mapping[int, torch.Tensor],
+) -> dict[str, Any]:
+    """Return the scores of the final, the fine-tuned and the personalized models on the clients' own test data."""
+    scores = record.own_tests.summarize(ending.vectors, peers)
+    adapted = {} if tuned is None else {"tuned": tuned.trained}
+    if personalized:
+        adapted["personalized"] = torch.stack([personalized.get(i, row) for i, row in enumerate(ending.vectors)])
+    for kind, vectors in adapted.items():
+        result = record.own_tests.summarize(vectors, peers)
+        scores[kind] = {**(result["accuracy"] or result["loss"] or {}), "by_peer": result["by_peer"]}
+    return scores
+
+
 def _with_training_record(problem: Problem, options: SimulationOptions) -> tuple[Problem, list[str]]:
     """Record the training rows of a run that saves models, and return the problem with that record and any warning."""
     warnings: list[str] = []
     record, data = TrainingRecord(warnings.append), problem.data
-    if options.folder is not None and not is_builtin_data(data):
+    if options.folder is not None and problem.files:
+        for file in problem.files:
+            record_split(record, file.train, file.test)
+    elif options.folder is not None and not is_builtin_data(data):
         validation = None
         if problem.validation is not None:
             validation = data.train.subset(torch.from_numpy(union_of_partitions(problem.parts))), problem.validation

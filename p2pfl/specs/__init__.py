@@ -210,7 +210,8 @@ def _call_custom_factory(component_kind: str, name: str, options: str, fixed_arg
         if parameter.default is parameter.empty and parameter.kind in _KEYWORD_KINDS
     ]
     unmatched_values = [value for key, value in fixed_arguments.items() if key not in parameters]
-    values |= dict(zip(required, unmatched_values, strict=False))  # bind by position if the user chose other names
+    unnamed = [key for key in required if key not in parsed.options]
+    values |= dict(zip(unnamed, unmatched_values, strict=False))  # bind by position if the user chose other names
     values |= convert_options(
         component_kind,
         parsed,

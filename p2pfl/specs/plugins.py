@@ -128,6 +128,18 @@ def get_function(component_kind: str, name: str) -> Callable[..., Any]:
     return _functions[name]
 
 
+def function_parameters(text: str) -> dict[str, bool]:
+    """Return the parameters of a registered function that its spec does not set, and whether each is required."""
+    name, options = split_function_spec(text) or ("", "")
+    given = {option.partition("=")[0].strip() for option in options.split(",")}
+    parameters = inspect.signature(_functions[name]).parameters if name in _functions else {}
+    return {
+        key: each.default is each.empty
+        for key, each in parameters.items()
+        if key not in given and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+    }
+
+
 def error_location(error: BaseException) -> str:
     """Return a `FILE, line N: ` prefix for the innermost line of user code in an exception's traceback.
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import p2pfl
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.setup.resolve import data_in
+from p2pfl.simulation.setup.dataset import data_in
 
 _SPLITS = {  # few or many peers, with IID or skewed partitions
     "16-skewed": {"peers": 16, "alpha": 0.1},

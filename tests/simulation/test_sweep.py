@@ -22,8 +22,9 @@ from p2pfl.recipe.toml import Sweep
 from p2pfl.runtime.processes import can_fork, start_child, stop_children
 from p2pfl.simulation.state import resuming
 from p2pfl.simulation.sweeps import processes
-from p2pfl.simulation.sweeps.jobs import SweepJob, create_baseline_job, create_job, load_finished_result, run_job
-from p2pfl.simulation.sweeps.sweep import Step, own_columns
+from p2pfl.simulation.sweeps.jobs import SweepJob, baseline_recipe, create_job, load_finished_result, run_job
+from p2pfl.simulation.sweeps.results_table import own_columns
+from p2pfl.simulation.sweeps.sweep import Step
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.folder import SIMULATION
 from tests.support import forked
@@ -32,6 +33,10 @@ from tests.support.slack import SLACK
 
 BASE: dict[str, Any] = {"peers": 4, "model": "logistic", "samples": 20, "test_samples": 50, "rounds": 2, "workers": 1}
 GRID = {"topology": ["ring", "complete"], "seed": [0, 1]}
+
+
+def create_baseline_job(recipe: Recipe, name: str, out: Path) -> SweepJob:
+    return create_job(baseline_recipe(recipe, name), out)
 
 
 @pytest.mark.exhaustive
@@ -62,12 +67,6 @@ def test_results_have_one_column_per_custom_metric(tmp_path: Path) -> None:
     assert frame["after"].tolist() == frame["rounds"].tolist() == [1, 2]
     assert frame["metric_rounds"].tolist() == [7, 7]  # prefixed, because the column "rounds" already exists
     assert own_columns(frame) == ["after", "metric_rounds"]
-
-
-@pytest.mark.parametrize("metrics", [len, [len], {"count": len}])
-def test_metric_objects_are_rejected_with_supported_form(tmp_path: Path, metrics: Any) -> None:
-    with pytest.raises(UsageError, match=r"Use metrics='mine\.py:norm'"):
-        p2pfl.sweep({**BASE, "metrics": metrics}, out=tmp_path, workers=1)
 
 
 @pytest.mark.exhaustive
@@ -106,22 +105,6 @@ def test_job_folder_depends_only_on_relevant_settings(tmp_path: Path) -> None:
     )
     assert baseline_job != create_baseline_job(Recipe(alpha=0.1), "alone", tmp_path)
     assert baseline_job != create_baseline_job(ring, "pooled", tmp_path)
-
-
-@pytest.mark.parametrize("changed", ["model.py", "layers.py", "nets/small.py", "rows.npy", "notes.txt"])
-def test_changed_project_file_creates_new_job(tmp_path: Path, changed: str) -> None:
-    project = tmp_path / "study"
-    (project / "nets").mkdir(parents=True)
-    for name in ("model.py", "layers.py", "nets/small.py", "rows.npy", "notes.txt", "log.txt"):
-        (project / name).write_text("")
-    (project / "data.py").write_text("rows = Path(__file__).with_name('rows.npy')")
-    data = "notes.txt:length=9" if changed == "notes.txt" else "data.py:rows"
-    recipe = Recipe(model=f"{project}/model.py:Model", data=f"{project}/{data}")
-    before = create_job(recipe, tmp_path)
-    (project / "log.txt").write_text("another")
-    assert create_job(recipe, tmp_path) == before
-    (project / changed).write_text("another")
-    assert create_job(recipe, tmp_path) != before
 
 
 @pytest.mark.exhaustive

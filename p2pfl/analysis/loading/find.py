@@ -18,6 +18,7 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, SUMMARY_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.sweep_record import read_record
 
 
 @dataclass(frozen=True)
@@ -72,6 +73,9 @@ def search_run_folders(paths: Sequence[str | Path], warn: Callable[[str], None] 
                 f"{path} {problem}. Pass the output folder of a run or a sweep, such as runs/demo-20260101-120000."
             )
         run_folders = [file.parent for file in sorted(path.rglob(EVENTS_FILE)) if not _is_baseline_folder(file.parent)]
+        if outdated := {folder for folder in run_folders if (record := read_record(folder)) and record.is_outdated}:
+            warn(f"skipping {pluralize(len(outdated), 'run')} of {path} whose inputs have changed since")
+            run_folders = [folder for folder in run_folders if folder not in outdated]
         finished = {folder: load_run(folder) for folder in run_folders if RunFolder(folder).has_summary}
         for folder in sorted(set(run_folders) - set(finished)):
             warn(f"skipping {folder} because the run is not finished")
@@ -131,7 +135,7 @@ def _unrecorded_failures(results: Path, finished: Mapping[Path, Run], warn: Call
         for folder, row in rows.items():
             if not row.get("error") or folder in finished or not recorded:
                 continue
-            swept = list(takewhile(Recipe.__struct_fields__.__contains__, row))
+            swept = [key for key in takewhile("accuracy_mean".__ne__, row) if key in Recipe.__struct_fields__]
             _, closest = max(recorded, key=lambda entry: sum(entry[0][key] == row[key] for key in swept))
             alike = {key: run for other, run in recorded for key in swept if other[key] == row[key]}
             settings = {key: getattr(alike[key].recipe, key) if key in alike else row[key] for key in swept}
@@ -139,6 +143,8 @@ def _unrecorded_failures(results: Path, finished: Mapping[Path, Run], warn: Call
             same_topology = alike.get("topology") if "topology" in swept else closest
             topology = same_topology.summary.get("topology", "") if same_topology else ""
             outcome = {"error": row["error"], "peers": recipe.peers, "topology": topology}
+            if record := read_record(folder):
+                outcome |= {"identity": record.identity, "labels": record.labels}
             failures.append(_UnrecordedRun(folder, recipe, outcome))
     except (OSError, csv.Error, msgspec.ValidationError) as error:
         warn(f"cannot read {results} ({error}), so runs that failed before their first round are not counted")

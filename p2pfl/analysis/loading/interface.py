@@ -55,7 +55,7 @@ def members(run: Measured) -> tuple[str, ...]:
 
 
 def schedule_of(run: Measured) -> "Schedule | None":
-    """Return the topology schedule of a run, or None if it has none or the schedule cannot be rebuilt."""
+    """Return the topology schedule of a run, or None if it has none or its rounds cannot be rebuilt."""
     from p2pfl.events import Listening, PeerJoined
     from p2pfl.graphs import named
     from p2pfl.graphs.schedule import Schedule
@@ -64,7 +64,7 @@ def schedule_of(run: Measured) -> "Schedule | None":
     from p2pfl.specs import parse_name
 
     recipe, peers = run.recipe, peers_of(run)
-    if not recipe.averages_models:
+    if not recipe.averages_models or recipe.participation < 1 or run.summary.get("is_adaptive"):
         return None
     problem = getattr(run, "problem", None)
     if problem is not None:  # an in-memory simulation, whose topology may have no name
@@ -80,7 +80,7 @@ def schedule_of(run: Measured) -> "Schedule | None":
             return schedule.for_seats(seats) if len(seats) == peers else schedule
         if saved_path.is_file():
             return Schedule.from_topology(load_topology(saved_path, peers))  # the file includes the `mixing` weights
-        if named.is_custom(recipe.topology):
+        if named.is_buildable(recipe.topology):
             return None  # analyzing a run must not import code named in its files
         return apply_mixing_method(Schedule.from_topology(load_topology(recipe.topology, peers)), recipe.mixing)
     except TopologyError:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 
 from p2pfl.errors import DataError
 from p2pfl.events import RunEvent
@@ -81,7 +82,7 @@ class Run:
     @property
     def peers(self) -> tuple[str, ...]:
         """The names of the peers that saved a model."""
-        return tuple(sorted(path.stem for path in RunFolder(self.folder).model_files()))
+        return tuple(sorted(unquote(path.stem) for path in RunFolder(self.folder).model_files()))
 
     def model(self, peer: str) -> "nn.Module":
         """Load the final model of a peer, or raise `ModelError` if it cannot be loaded."""

@@ -44,6 +44,15 @@ class SharedTensors:
             mask[span] = True
         return mask
 
+    @cached_property
+    def parameters(self) -> "SharedTensors":
+        """The shared parameters without the buffers, over which the consensus distance is measured."""
+        if not self.layout.buffers:
+            return self
+        tensors = self.layout.tensors[: -self.layout.buffers]
+        spans = _selected_spans(self.model, [tensor in tensors for tensor in self.model.tensors])
+        return SharedTensors(self.model, ModelLayout(tensors, self.layout.dtype), tuple(spans))
+
     def extract(self, models: Tensor) -> Tensor:
         """Extract the shared elements from flat models of shape [..., size], as a view if contiguous or else a copy."""
         if self.is_full_model:

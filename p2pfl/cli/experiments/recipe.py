@@ -210,9 +210,13 @@ def _summarize_recipe(recipe: "Recipe", file: Path) -> dict[str, Any]:
 
 def _check_topology(recipe: "Recipe", file: Path) -> None:
     """Raise an error if the recipe's topology cannot be built for its number of peers."""
-    from p2pfl.simulation.setup.resolve import schedule_of
+    from p2pfl.graphs.named import requested_inputs
+    from p2pfl.graphs.weighting import apply_mixing_method
+    from p2pfl.recipe.topology_files import load_schedule
 
+    if recipe.clients or requested_inputs(recipe.topology):
+        return  # the graph depends on the data
     try:
-        schedule_of(recipe)
+        apply_mixing_method(load_schedule(recipe.topology, recipe.peers, recipe.seed_for("topology")), recipe.mixing)
     except P2pflError as error:
         raise type(error)(f"{file}: topology {recipe.topology} with {recipe.peers} peers: {error}") from error

@@ -44,8 +44,8 @@ def recommendation_option(setting: str, hidden: bool = False) -> OptionInfo:
 
 def run_recommendation(
     settings: Mapping[str, Setting], topologies: Sequence[str], budget: NetworkBudget, limit_s: float, json: bool
-) -> None:
-    """Run short training trials and print the recommended settings.
+) -> dict[str, Any]:
+    """Run short training trials, print the recommended settings unless `json` is set, and return them for `--json`.
 
     Ctrl-C stops the trials early and prints the best settings found so far.
     """
@@ -68,7 +68,7 @@ def run_recommendation(
             status.update(f"{text}  (at most {remaining_s:.0f} s left; press Ctrl-C for the best result so far)")
 
         with (
-            suggest_table_options(str(settings["data"]), read_options(settings)),
+            suggest_table_options(str(settings.get("data", "")), read_options(settings)),
             handle_interrupts(
                 stop, error_console.print, "stopping the trials (press Ctrl-C again to quit immediately)"
             ),
@@ -83,10 +83,9 @@ def run_recommendation(
                 say=show_progress,
                 stopped=lambda: bool(stop_requests),
             )
-    if json:
-        printing.print_json(recommendation.summary)
-    else:
+    if not json:
         _print_recommendation(recommendation, printing.console(False))
+    return recommendation.summary
 
 
 def _print_recommendation(recommendation: "Recommendation", console: Console) -> None:

@@ -37,7 +37,7 @@ from p2pfl.recipe.auto import is_auto, suggest_auto
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import OUTPUT, SIMULATOR
 from p2pfl.storage.run_layout import RECIPE_FILE
-from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_rows
+from p2pfl.telemetry.run_folder.summary import TOGETHER, SimulationSummary, comparison_table
 
 if TYPE_CHECKING:
     from p2pfl.recipe.recipe import Recipe
@@ -49,6 +49,7 @@ p2pfl simulate --topology torus --peers 64 --alpha 0.1 --rounds 100
 p2pfl simulate recipe.toml --seed 1 --references alone,pooled
 p2pfl simulate --data digits --model auto --latency 0.05 --loss-rate 0.01
 p2pfl simulate --data digits --alpha 0.1 --algorithm quasi-global-momentum
+p2pfl simulate --clients sites/ --target outcome --topology links.csv
 p2pfl simulate --metrics mine.py:norm --track tensorboard:runs/curves
 p2pfl simulate --resume --out runs/torus-20260101-120000 --rounds 200
 p2pfl simulate --engine scalars --topology torus --peers 1000000
@@ -200,23 +201,29 @@ def parse_references(references: str) -> tuple[str, ...]:
 
 def describe_run(recipe: "Recipe") -> str:
     """Return a one-line description of a run: its peers, topology, model, data and training settings."""
+    from p2pfl.simulation.setup.data_split import client_key
+
     local_work = pluralize(recipe.steps, "step") if recipe.steps else pluralize(recipe.epochs, "epoch")
     topology = recipe.topology if len(recipe.topology) <= 60 else recipe.topology[:57] + "…"
     alpha_text = f", alpha {recipe.alpha:g}" if recipe.alpha else ""
     attack_text = ""
-    if recipe.attack:
+    peers, data = pluralize(recipe.peers, "peer"), recipe.data
+    if recipe.clients:  # their number is not known yet
+        peers, data = f"clients {recipe.clients[:60]}", data if client_key(recipe) else "their data"
+        attack_text = f", attack {recipe.attack}" * bool(recipe.attack)
+    elif recipe.attack:
         from p2pfl.averaging.attacks.selection import select_byzantine_peers
 
         attacker_count = int(select_byzantine_peers(recipe.peers, recipe.attackers, recipe.seed).sum())
         attack_text = f", attack {recipe.attack} by {attacker_count} peer{'s' * (attacker_count > 1)}"
     if is_auto(recipe.model):
-        return f"{pluralize(recipe.peers, 'peer')}: {recipe.data}{alpha_text}, seed {recipe.seed}{attack_text}"
+        return f"{peers}: {data}{alpha_text}, seed {recipe.seed}{attack_text}"
     from p2pfl.learning.models.named import default_model_for
 
     is_quadratic = recipe.data.partition(":")[0] == "quadratic"  # the quadratic dataset ignores the model setting
     model = "" if is_quadratic else f"{default_model_for(recipe.data, recipe.model, recipe.target or None)} on "
     return (
-        f"{pluralize(recipe.peers, 'peer')}, {topology}: {model}{recipe.data}{alpha_text}, "
+        f"{peers}, {topology}: {model}{data}{alpha_text}, "
         f"{recipe.rounds_summary} of {local_work}, {recipe.optimizer_summary}, batch {recipe.batch_size}, "
         f"seed {recipe.seed}"
         f"{f', {recipe.averaging_summary}' if recipe.averaging_summary else ''}{attack_text}"
@@ -309,10 +316,9 @@ def _print_results(console: Console, summary: SimulationSummary, hint: str = "")
         console, f"{outcome} {pluralize(summary['rounds'], 'round')} in {summary['wall_s']:.1f} s{simulated_text}."
     )
     table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="bold")
-    metric, rows = comparison_rows(summary)
-    table.add_column(metric)
-    table.add_column("mean", justify="right")
-    table.add_column("worst peer", justify="right")
+    headings, rows = comparison_table(summary)
+    for position, heading in enumerate(headings):
+        table.add_column(heading, justify="right" if position else "left")
     for row in rows:
         table.add_row(*row, style="bold" if row[0] == TOGETHER else "")
     if summary["accuracy"] or summary["loss"]:

@@ -44,6 +44,7 @@ p2pfl sweep --data digits --peers 25 --alpha .1 --grid "algorithm=gossip d2 grad
 p2pfl sweep --data digits --grid "topology=ring complete" --folds 5
 p2pfl sweep --peers 20 --topology random-regular:k=8 --attackers 4 --grid "attack=sign-flip alie gaussian" \\
     --grid "robust=mean median:attackers=3 krum:attackers=3" --worst robust
+p2pfl sweep sweep.toml --shard "$SLURM_ARRAY_TASK_ID/8"
 p2pfl sweep sweep.toml --on ray --address auto"""
 
 SWEEP_PANEL = "Sweep"
@@ -89,6 +90,15 @@ def command(
             min=0, metavar="N", help="Number of parallel runs. 0 starts one per CPU core.", rich_help_panel=SWEEP_PANEL
         ),
     ] = 0,
+    shard: Annotated[
+        str | None,
+        typer.Option(
+            metavar="I/N",
+            help="Execute only part I of N, such as 2/4, so that N jobs of a cluster share the sweep and its folder.",
+            show_default=False,
+            rich_help_panel=SWEEP_PANEL,
+        ),
+    ] = None,
     on: Annotated[
         Literal["cores", "ray"],
         typer.Option(
@@ -173,6 +183,7 @@ def command(
             references=None if references is None else parse_references(references),
             progress=progress.show_run,
             say=progress.print_line,
+            shard=shard,
         )
     varied = list(frame.columns[: list(frame.columns).index("accuracy_mean")])
     worst_cases = [] if worst is None else _worst_cases(frame, varied, worst.replace("-", "_"))
@@ -194,11 +205,11 @@ def _describe_tables(console: Console, plan: "Sweep") -> None:
     """
     from p2pfl.data.sources.load import image_source
     from p2pfl.data.tables.parsing.decoding import is_table
-    from p2pfl.simulation.setup.resolve import data_in
+    from p2pfl.simulation.setup.dataset import data_in
 
     described: set[tuple[str, ...]] = set()
     for recipe in plan.recipes():
-        table_key = (recipe.data, *(str(getattr(recipe, name)) for name in READ_SETTINGS))
+        table_key = (recipe.data, recipe.clients, *(str(getattr(recipe, name)) for name in READ_SETTINGS))
         if (
             is_table(recipe.data, recipe.target)
             and table_key not in described
@@ -317,12 +328,13 @@ def _print_results(
     console: Console, frame: "pd.DataFrame", varied: list[str], folder: Path, worst: list[dict[str, Any]]
 ) -> None:
     """Print the results of a sweep, grouped by the swept settings and averaged over seeds and folds."""
-    from p2pfl.simulation.sweeps.sweep import own_columns
+    from p2pfl.simulation.sweeps.results_table import own_columns
 
     groups = [key for key in varied if not _is_repetition_setting(key)]
     candidates = ("accuracy_mean", "accuracy_worst", "loss_mean", "suboptimality")
     metrics = [name for name in candidates if frame[name].notna().any()]
-    metrics = [*metrics[:2], "consensus_distance", *own_columns(frame)[:_MAX_CUSTOM_METRICS]]
+    on_own_data = [name for name in ("own_accuracy_mean",) if name in frame and frame[name].notna().any()]
+    metrics = [*metrics[:2], *on_own_data, "consensus_distance", *own_columns(frame)[:_MAX_CUSTOM_METRICS]]
     columns = [*map(TableColumn, groups), *(number_column(name.replace("_", " ")) for name in ("runs", *metrics))]
     failed, stopped = frame["error"].notna(), frame["stopped"].eq(True)
     finished = frame[~failed & ~stopped]

@@ -27,6 +27,8 @@ p2pfl topology show torus --peers 25 --plot torus.pdf
 
 p2pfl topology compare ring torus exponential base:k=4 --peers 25
 
+p2pfl topology save stl-fw:k=4 graph.toml --clients sites/ --target outcome
+
 p2pfl topology leakage ring --peers 16"""
 
 _DEFAULT_PARAMETERS = 101_770  # parameter count of the default model, a 784-128-10 MLP
@@ -38,6 +40,8 @@ _LEGEND = {
     "excess training loss": "Training loss of the averaged model minus the lowest possible training loss.",
     "degree": "Number of models that a peer receives per round.",
     "spectral gap": "How fast averaging makes the models agree, from 0 (never) to 1 (in one round).",
+    "neighborhood skew": "Distance between the label mix that a peer averages over and that of all peers, from 0 "
+    "(equal) to 1. Lower is better.",
     "effective neighbors": "Number of peers over which gradient noise is effectively averaged. Higher is better. γ is "
     "the fraction of the noise that remains after a training step.",
     "noise floor": "Predicted mean squared distance of the models from their average, if every peer adds noise of "
@@ -46,7 +50,7 @@ _LEGEND = {
 }
 
 app = CommandApp(
-    help="List, compare and plot network topologies without training a model.",
+    help="List, compare, plot and save network topologies without training a model.",
     epilog=EXAMPLES,
     no_args_is_help=True,
 )
@@ -86,7 +90,7 @@ def list_(json: options.Json = False) -> None:
     from p2pfl.graphs import named
     from p2pfl.recipe.topology_files import list_files, load_note, load_topology
 
-    generated = [{"name": name, "what": named.describe(name)} for name in named.NAMES]
+    generated = [{"name": name, "what": named.describe(name)} for name in (*named.NAMES, *named.DESIGN_NAMES)]
     files = []
     for name in list_files():
         topology = load_topology(name, None)
@@ -260,11 +264,13 @@ def load_topology_schedule(name: str, peers: int | None, seed: int) -> "Schedule
 
 def _is_generated(name: str) -> bool:
     """Return whether a topology is generated for any number of peers, rather than loaded from a fixed-size file."""
-    from p2pfl.graphs.named import NAMES
+    from p2pfl.graphs.named import DESIGN_NAMES, NAMES
     from p2pfl.specs import plugins
 
     built_in, _, arguments = name.partition(":")
-    return plugins.split_function_spec(name) is not None or (built_in.strip() in NAMES and "files=" not in arguments)
+    return plugins.split_function_spec(name) is not None or (
+        built_in.strip() in (*NAMES, *DESIGN_NAMES) and "files=" not in arguments
+    )
 
 
 def model_size_bytes(parameters: int | None, dtype: str, model_mb: float | None) -> int:

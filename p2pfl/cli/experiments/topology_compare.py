@@ -1,6 +1,7 @@
 """`p2pfl topology compare`: ranks topologies by their predicted noise floor, or recommends settings for a dataset."""
 
-from typing import Annotated
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
 
 import typer
 
@@ -27,17 +28,23 @@ from p2pfl.cli.experiments.topology import (
     prediction_to_json,
     print_legend,
 )
+from p2pfl.cli.experiments.topology_save import schedules_for_clients
 from p2pfl.cli.options import common as options
 from p2pfl.cli.options.recipe_flags import Settings, with_settings
+from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import UsageError
+from p2pfl.recipe.read_options import read_options
+from p2pfl.types import Setting
 
 EXAMPLES = """Examples:
 
 p2pfl topology compare ring torus exponential base:k=4 epidemic-oracle --peers 25
 
 p2pfl topology compare --data digits --peers 16 --alpha 0.1
+
+p2pfl topology compare stl-fw:k=4 random-regular:k=4 --data digits --peers 20 --split shards --limit 0
 
 p2pfl topology compare ring torus --data digits --peers 16 --bandwidth 1 --latency .05 --seconds 60"""
 
@@ -93,9 +100,10 @@ def command(
         float, typer.Option(min=0, help="Latency of a message, in seconds.", rich_help_panel=RECOMMENDATION_PANEL)
     ] = 0.0,
     limit: Annotated[
-        float, typer.Option(help="Time limit for the trials, in seconds.", rich_help_panel=RECOMMENDATION_PANEL)
+        float,
+        typer.Option(help="Time limit for the trials, in seconds. 0 skips them.", rich_help_panel=RECOMMENDATION_PANEL),
     ] = 60.0,
-    read_settings: Settings,
+    settings: Settings,
     split: Annotated[str | None, recommendation_option("split", hidden=True)] = None,
     steps: Annotated[int | None, recommendation_option("steps", hidden=True)] = None,
     epochs: Annotated[int | None, recommendation_option("epochs", hidden=True)] = None,
@@ -105,11 +113,11 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Rank topologies by their predicted training quality, or recommend training settings for a dataset."""
-    settings = {
+    flags = {
         "alpha": alpha,
         "model": model,
         "rounds": rounds,
-        **read_settings,
+        **settings,
         "split": split,
         "steps": steps,
         "epochs": epochs,
@@ -117,17 +125,24 @@ def command(
         "optimizer": optimizer,
         "compressor": compressor,
     }
-    provided = {name: value for name, value in settings.items() if value is not None}
-    if data is not None:
+    provided = {name: value for name, value in flags.items() if value is not None}
+    if data is not None or "clients" in provided:
         if parameters or model_mb or plot or width is not None or dtype != "float32":
             raise UsageError(
                 "--parameters, --dtype, --model-mb, --width and --plot cannot be combined with --data. Remove these "
                 "options, or remove --data."
             )
-        provided |= {"data": data, "seed": seed, **({"peers": peers} if peers else {})}
+        provided |= {
+            **({"data": data} if data is not None else {}),
+            "seed": seed,
+            **({"peers": peers} if peers else {}),
+        }
         provided |= {"mixing": mixing} if mixing != "auto" else {}
-        budget = NetworkBudget(seconds, bandwidth, latency)
-        run_recommendation(provided, names or (), budget, limit, json)
+        report = {"topologies": _compare_on_data(names, provided, json)} if names else {}
+        if limit or not names:
+            report |= run_recommendation(provided, names or (), NetworkBudget(seconds, bandwidth, latency), limit, json)
+        if json:
+            printing.print_json(report)
         return
     if provided or seconds or bandwidth or latency:
         unused_option = next(iter(provided), "seconds" if seconds else "bandwidth" if bandwidth else "latency")
@@ -192,3 +207,33 @@ def command(
         console.print(note, style="dim")
     if plot is not None:
         typer.echo(f"Saved the plot to {plot}")
+
+
+def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json: bool) -> list[dict[str, Any]]:
+    """Return how well each topology mixes and represents the clients' labels, and print it unless `json` is set."""
+    with (
+        suggest_table_options(str(settings.get("data", "")), read_options(settings)),
+        printing.console(True).status(f"computing {', '.join(names)} …"),
+    ):
+        from p2pfl.graphs.prediction import Prediction
+
+        predictions = [(Prediction(schedule), skew) for schedule, skew in schedules_for_clients(settings, names)[1]]
+        rows: list[dict[str, Any]] = [
+            {
+                "name": name,
+                "degree": {"min": prediction.links.degree_min, "max": prediction.links.degree_max},
+                "spectral_gap": prediction.spectral_gap,
+                "neighborhood_skew": skew,
+            }
+            for name, (prediction, skew) in zip(names, predictions, strict=True)
+        ]
+    if not json:
+        console, titles = printing.console(False), ("degree", "spectral gap", "neighborhood skew")
+        cells = [
+            (name, format_range(degree), format_number(gap, 3), format_number(skew, 3))
+            for name, degree, gap, skew in map(dict.values, rows)
+        ]
+        print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
+        print_legend(console, titles)
+        console.print()
+    return rows

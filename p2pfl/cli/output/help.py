@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
 from typing import Any, TypeVar
 
 import typer
@@ -20,6 +21,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from p2pfl.errors import UsageError
 from p2pfl.printable import escape_control_characters, pluralize
+from p2pfl.storage.run_layout import RECIPE_FILE
 from p2pfl.telemetry.streams import unescaped_stream
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -46,7 +48,7 @@ class TieredHelpCommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Record whether `--help-all` was passed, then parse the arguments."""
         ctx.meta[HELP_ALL_FLAG] = HELP_ALL_FLAG in args
-        return super().parse_args(ctx, args)
+        return super().parse_args(ctx, _repeat_flag("--clients", args))
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command after rejecting integer options beyond 64 bits, which NumPy and PyTorch cannot store."""
@@ -229,3 +231,12 @@ def _default_text(param: Any) -> str:
     if isinstance(value, bool):
         return "on" if value else ""
     return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _repeat_flag(flag: str, args: list[str]) -> list[str]:
+    """Put `flag` before each further path that follows its value, as when the shell expands `--clients *.csv`."""
+    repeated: list[str] = []
+    for argument in args:
+        continues = repeated[-2:-1] == [flag] and not argument.startswith("-") and not argument.endswith(".toml")
+        repeated += [flag, argument] if continues and not Path(argument, RECIPE_FILE).exists() else [argument]
+    return repeated

@@ -496,12 +496,17 @@ def _load_npz(path: Path, whole: bool) -> Data:
                 f"{path.name}: x has shape {x.shape} but y has shape {y.shape}. Provide one target in y for each "
                 "sample in x."
             )
-        # NumPy pads strings to the longest string in the array, so remove the padding.
-        train, test = hold_back((x[i].tobytes() + y[i].tobytes().rstrip(b"\0") for i in range(len(x))), whole=whole)
+        train, test = npz_split(x, y, whole)
         return assemble(path.stem, (x[train], y[train]), (x[test], y[test]))
     raise DataError(
         f"{path.name} contains the arrays {', '.join(arrays)}. Name them either x and y, or {', '.join(names)}."
     )
+
+
+def npz_split(x: Any, y: Any, whole: bool = False) -> tuple[Indices, Indices]:
+    """Return the training indices and the test indices for the arrays x and y of an .npz file."""
+    # NumPy pads strings to the longest string in the array, so remove the padding.
+    return hold_back((x[i].tobytes() + y[i].tobytes().rstrip(b"\0") for i in range(len(x))), whole=whole)
 
 
 def _load_from_function(spec: str) -> Data:

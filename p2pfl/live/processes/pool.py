@@ -197,16 +197,21 @@ def _batch_jobs(jobs: Sequence[BaselineJob], max_parallel: int) -> list[list[int
 def consensus_distance_from_files(paths: Sequence[Path]) -> float | None:
     """Return the consensus distance of saved models: their mean squared distance from the average model.
 
-    This is Ξ² = (1/n) Σ‖x_i − x̄‖². The result is None if a file is missing.
+    This is Ξ² = (1/n) Σ‖x_i − x̄‖² over the parameters. The result is None if a file is missing.
     """
     import numpy as np
+    from safetensors import safe_open
     from safetensors.numpy import load_file
+
+    from p2pfl.storage.models.model_files import parameter_names
 
     if not paths or not all(path.exists() for path in paths):
         return None
     models: list[Mapping[str, Any]] = [load_file(path) for path in paths]
+    with safe_open(paths[0], "numpy") as file:
+        names = parameter_names(models[0], file.metadata() or {})
     total = 0.0
-    for name in models[0]:
+    for name in names:
         stack = np.stack([model[name].astype(np.float64) for model in models])
         total += float(np.square(stack - stack.mean(axis=0)).sum())
     return total / len(paths)

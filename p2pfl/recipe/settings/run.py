@@ -153,6 +153,29 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             since="0.2.0",
         ),
     ] = 0.0
+    clients: Annotated[
+        str,
+        SettingInfo(
+            "Your own clients, one per simulated peer: a file or folder for each client, a folder that contains "
+            "these, a key of the data such as writer_id, or a function such as mine.py:partition.",
+            DATA,
+            (*SIMULATION_COMMANDS, "topology compare"),
+            shown=("simulate", "sweep", "topology compare"),
+            listed=True,
+            metavar="FILES|KEY",
+            since="0.2.1",
+        ),
+    ] = ""
+    participation: Annotated[
+        float,
+        Meta(gt=0, le=1),
+        SettingInfo(
+            "Fraction of the simulated peers that take part in each round, drawn from the seed. The others keep "
+            "their models, and count as missing neighbors.",
+            NETWORK,
+            since="0.2.1",
+        ),
+    ] = 1.0
     split: Annotated[
         str,
         SettingInfo(

@@ -70,13 +70,13 @@ def register_custom_functions(settings: Mapping[str, Any]) -> dict[str, Any]:
     for key in PLUGIN_SETTINGS:
         value = settings.get(key)
         if isinstance(value, list | tuple):
-            registered[key] = [_register_value(key, item) for item in value]
+            registered[key] = [register_function(key, item) for item in value]
         elif value is not None:
-            registered[key] = _register_value(key, value)
+            registered[key] = register_function(key, value)
     return registered
 
 
-def _register_value(key: str, value: object) -> object:
+def register_function(key: str, value: object) -> object:
     """Register the custom function that a setting's value is or names, and return the value as a string."""
     if key == "topology" and not callable(value) and not isinstance(value, str):
         return value  # graphs and matrices are serialized elsewhere
@@ -151,6 +151,7 @@ def import_user_function(text: str) -> Callable[..., Any]:
     file = _require_file(name)
     with _locate_errors(file.parent), _track_imports():
         module = _import_file(file)
+    _modified_ns.setdefault(module.__name__, _latest_mtime_ns(file.resolve().parent))
     function = getattr(module, function_name, None)
     if not callable(function):
         raise UsageError(f"{file} does not define a function {function_name!r}{_list_definitions(module)}")
@@ -166,9 +167,10 @@ def import_user_function(text: str) -> Callable[..., Any]:
 def unload_modified_files() -> None:
     """Unload user files whose folder has modified code, so that edits between runs in a notebook take effect."""
     for name, path in list(_loaded_files.items()):
-        if _latest_mtime_ns(path.parent) != _modified_ns[name]:
+        if _latest_mtime_ns(path.parent) != _modified_ns.get(name):
             sys.modules.pop(name, None)
-            del _loaded_files[name], _modified_ns[name]
+            _modified_ns.pop(name, None)
+            del _loaded_files[name]
             _unload_folder_modules(path.parent)
 
 
@@ -210,7 +212,7 @@ def _import_file(file: Path) -> ModuleType:
     assert spec is not None
     assert spec.loader is not None  # guaranteed because the file name ends in .py
     module = importlib.util.module_from_spec(spec)
-    _loaded_files[name], _modified_ns[name] = path, _latest_mtime_ns(path.parent)
+    _loaded_files[name] = path
     sys.modules[name] = module  # dataclasses and pickle look up the module here
     try:
         spec.loader.exec_module(module)
@@ -257,7 +259,10 @@ def _track_imports() -> Iterator[None]:
 
 
 def _latest_mtime_ns(folder: Path) -> int:
-    return max((file.stat().st_mtime_ns for file in folder.glob("*.py")), default=0)
+    """Return the latest modification time of the code in a folder, and of the imported code in its subfolders."""
+    imported = [Path(module.__file__ or "") for module in loaded_user_modules()]
+    files = [*folder.glob("*.py"), *(file for file in imported if file.is_relative_to(folder) and file.exists())]
+    return max((file.stat().st_mtime_ns for file in files), default=0)
 
 
 @contextmanager

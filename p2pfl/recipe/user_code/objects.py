@@ -26,7 +26,7 @@ def register_object(value: object) -> str:
         value: A factory function for a component such as an algorithm, or the component itself.
     """
     function: Callable[..., Any] = value if callable(value) else _Ready(value)
-    name = _import_path(function) or _unique_name(f"{IN_MEMORY_MODULE}:{_readable_name(value)}", function)
+    name = _import_path(function) or _unique_name(f"{IN_MEMORY_MODULE}:{readable_name(value)}", function)
     plugins.register(name, function, passed_as_object=True)
     return name
 
@@ -94,10 +94,10 @@ def _import_path(function: Callable[..., Any]) -> str:
     return f"{file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}:{name}"
 
 
-def _readable_name(value: object) -> str:
+def readable_name(value: object) -> str:
     """Return a readable name for an object, reduced to letters, digits and underscores."""
     if isinstance(value, functools.partial):
-        return _readable_name(value.func)
+        return readable_name(value.func)
     name = getattr(value, "__name__", None) or getattr(value, "name", None) or type(value).__name__
     return re.sub(r"\W+", "_", str(name).partition(":")[0]).strip("_") or "object"
 

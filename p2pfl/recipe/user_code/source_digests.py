@@ -50,14 +50,18 @@ def hash_function_source(function: Callable[..., Any]) -> str:
     if not file or not name.isidentifier() or plugins.is_library_file(file):
         return ""
     try:
-        statements = [*_dependency_statements(file, name)]
+        statements = [canonical_form(statement) for _, statement in dependency_statements(file, name)]
     except RecursionError:  # for example, a sum with hundreds of terms
         return ""
     return hashlib.blake2b("\n".join(sorted(statements)).encode(), digest_size=16).hexdigest() if statements else ""
 
 
-def _dependency_statements(file: str, name: str) -> Iterator[str]:
-    """Yield each top-level statement that the definition of `name` in `file` depends on, in canonical form."""
+def dependency_statements(file: str, name: str, folders: Sequence[Path] = ()) -> Iterator[tuple[str, ast.stmt]]:
+    """Yield each top-level statement that the definition of `name` in `file` depends on, with its file.
+
+    Args:
+        folders: Where to look for imported modules, besides the folder of the importing file.
+    """
     pending, seen = [(file, name)], {(file, name)}
     modules: dict[str, Sequence[tuple[set[str], ast.stmt]]] = {}
     yielded: set[tuple[str, int]] = set()
@@ -69,11 +73,11 @@ def _dependency_statements(file: str, name: str) -> Iterator[str]:
             if (name != _ALL_NAMES and not {name, _ALL_NAMES} & bound) or (file, index) in yielded:
                 continue
             yielded.add((file, index))
-            yield _canonical_form(statement)
+            yield file, statement
             dependencies = [(file, used_name) for used_name in sorted(_bound_and_read_names([statement])[1])]
             for node in ast.walk(statement):
                 if isinstance(node, ast.Import | ast.ImportFrom):
-                    dependencies += _resolve_import(Path(file), node)
+                    dependencies += _resolve_import(Path(file), node, folders)
             pending += [dependency for dependency in dict.fromkeys(dependencies) if dependency not in seen]
             seen.update(dependencies)
 
@@ -157,7 +161,9 @@ def _free_variables(scope: ast.AST) -> set[str]:
     return read - bound | global_names | _bound_and_read_names(outer_expressions)[1]
 
 
-def _resolve_import(file: Path, node: ast.Import | ast.ImportFrom) -> list[tuple[str, str]]:
+def _resolve_import(
+    file: Path, node: ast.Import | ast.ImportFrom, folders: Sequence[Path] = ()
+) -> list[tuple[str, str]]:
     """Resolve an import statement to (file, name) pairs in the user's code, ignoring installed packages."""
     if plugins.is_library_file(str(file)):
         return []
@@ -170,7 +176,7 @@ def _resolve_import(file: Path, node: ast.Import | ast.ImportFrom) -> list[tuple
     resolved = []
     for module, name in targets:
         path = Path(*module.split(".")) if module else Path()
-        for folder in _search_folders(file, getattr(node, "level", 0)):
+        for folder in (*_search_folders(file, getattr(node, "level", 0)), *folders):
             files = [folder / path / "__init__.py", *([(folder / path).with_suffix(".py")] if module else [])]
             resolved += [(str(candidate), name) for candidate in files if candidate.is_file()]
     return resolved
@@ -186,14 +192,14 @@ def _search_folders(file: Path, level: int) -> list[Path]:
     return [*dict.fromkeys((file.parent, top))]
 
 
-def _canonical_form(node: object) -> str:
+def canonical_form(node: object) -> str:
     """Serialize an AST node to a canonical string that is the same in every Python version."""
     if isinstance(node, list | tuple):
-        return "".join(_canonical_form(child) for child in node if not _is_bare_constant(child))
+        return "".join(canonical_form(child) for child in node if not _is_bare_constant(child))
     if not isinstance(node, ast.AST):
         return f"{node!a};"  # the characters that `repr` escapes vary between versions
     fields = [(name, value) for name, value in ast.iter_fields(node) if name not in ("ctx", "kind", "type_comment")]
-    parts = "".join(f"{name}={_canonical_form(value)}" for name, value in fields if value is not None and value != [])
+    parts = "".join(f"{name}={canonical_form(value)}" for name, value in fields if value is not None and value != [])
     return f"{type(node).__name__}({parts})"
 
 

@@ -23,8 +23,7 @@ from p2pfl.learning.step_correction import stack_step_corrections
 from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors
-from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.resolve import OWN
+from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.training.trainers import allocate_learner_states
 from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator

@@ -55,6 +55,7 @@ from p2pfl.simulation.mixing.strategies import make_neighbor_index
 from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, Recorder, StateTensors
 from p2pfl.simulation.setup.network_model import NetworkModel
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import is_adaptive, with_round_topologies
 from p2pfl.simulation.state.resuming import ReplayPosition, algorithm_state, churn_resume_error, read_replay_position
 from p2pfl.vectors.layout import Vector, module_to_vector
 
@@ -78,6 +79,11 @@ class EventEngine:
             return (
                 "it does not support fedavg, which is an exact-average baseline. Use --engine matrix, "
                 "or use --algorithm gossip with --topology complete."
+            )
+        if is_adaptive(recipe):
+            return (
+                f"topology {recipe.topology} needs the models of all peers at once, but peers may be in different "
+                "rounds here. Use --engine matrix, without delays, failures or privacy."
             )
         if recipe.device not in ("cpu", "auto"):
             return (
@@ -117,9 +123,8 @@ class EventEngine:
                     f"all peers resume together after round {begin.round}, so they will pair with different partners "
                     "than in an uninterrupted run"
                 )
-        run = _EventRun(
-            with_poisoned_labels(problem), recorder, InitialState(0) if saved_time is not None else begin, self._sink
-        )
+        problem = with_round_topologies(with_poisoned_labels(problem))[0]
+        run = _EventRun(problem, recorder, InitialState(0) if saved_time is not None else begin, self._sink)
         with run.tuned_runtime():
             if saved_time is None:
                 run.start()

@@ -71,6 +71,7 @@ from p2pfl.simulation.event.simulated_peer import SimulatedPeer
 from p2pfl.simulation.event.virtual_time import VirtualClock
 from p2pfl.simulation.setup.network_model import NetworkModel, steps_within_budget
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
@@ -333,8 +334,9 @@ class SimulatedPeerGroup:
         peer.training_start_time = self._clock.now
         step_s, full_steps = self._network_model.step_s[peer.index], self._full_steps[peer.index]
         steps = steps_within_budget(effect.budget_s, step_s, full_steps)
-        if not effect.plan.trains:
-            steps = full_steps = 0  # this round only mixes
+        problem = self._problem
+        if not (effect.plan.trains and participants(problem.recipe, problem.peers, effect.round)[peer.index]):
+            steps = full_steps = 0  # this round only mixes, or the peer sits it out
         if effect.plan.overlaps:
             self._train_with_overlap(peer, effect, steps, full_steps)
             return

@@ -42,13 +42,13 @@ class RoundReporter:
         Args:
             index: Mapping from peer ID to peer index.
             vectors: Models [peers, size] at the start of the first round.
-            shared: The shared tensors, over which consensus is measured.
+            shared: The shared tensors, over whose parameters consensus is measured.
         """
         self._work = work
         self._trainer = trainer
         self._index = index
         self._sink = sink
-        self._shared = shared
+        self._shared = shared.parameters
         self._finished: dict[int, dict[int, tuple[RoundFinished, float]]] = {}  # by round, then by peer
         self._senders: dict[int, dict[int, list[tuple[PeerId, bool]]]] = {}  # (sender, is full model) of mixed shares
         # For each round and peer: the number of shares sent, whose size is only known later, and the bytes of other

@@ -179,6 +179,10 @@ class AlgorithmRows(ModelRows):
         return self._full_models
 
     @property
+    def trained_models(self) -> torch.Tensor:
+        return self.trained
+
+    @property
     def shares(self) -> torch.Tensor:
         return self._sent_shares
 

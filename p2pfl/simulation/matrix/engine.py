@@ -40,6 +40,7 @@ from p2pfl.simulation.mixing.attackers import with_poisoned_labels
 from p2pfl.simulation.mixing.row_mixing import MixingMatrix, columns_per_block, mean_and_spread, set_rows_to_average
 from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, PeerFloats, Recorder, StateTensors
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import is_adaptive, with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.state.resuming import algorithm_state
 from p2pfl.simulation.training.trainers import (
@@ -112,7 +113,7 @@ class MatrixEngine:
             )
         empty_peer = next((peer for peer, part in enumerate(problem.parts) if not len(part)), None)
         if empty_peer is not None:
-            return f"peer {empty_peer} has no training samples. Give every peer at least one sample."
+            return f"peer {problem.names[empty_peer]} has no training samples. Give every peer at least one sample."
         try:
             choose_device_for_dtype(recipe.device, recipe.dtype)
         except UsageError as error:
@@ -130,7 +131,7 @@ class MatrixEngine:
             return self._run(with_poisoned_labels(problem), recorder, begin)
 
     def _run(self, problem: Problem, recorder: Recorder, begin: InitialState) -> FinalState:
-        recipe = problem.recipe
+        recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem)
         device = choose_device_for_dtype(recipe.device, recipe.dtype)
         dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         steps, cpu = steps_per_peer(problem), torch.device("cpu")
@@ -162,7 +163,8 @@ class MatrixEngine:
                 mixing = cache_per_topology(
                     problem.schedule, lambda topology: MixingMatrix(topology, dtype, problem.weights)
                 )
-                mixing(begin.round)  # fill the cache before the workers are forked
+                if adapt is None:
+                    mixing(begin.round)  # fill the cache before the workers are forked
                 current = _zeros((1,), torch.int64, workers, cpu)
                 rows = PlainRows(
                     arrays,
@@ -175,7 +177,7 @@ class MatrixEngine:
             facts |= {"workers": workers, "device": str(device)}
             backend = LocalBackend(problem, path, rows, shared, learner_state, zeros((layout.size,)), workers, facts)
         with backend.workers:
-            loop = RoundLoop(problem, recorder, backend, layout.framed_bytes)
+            loop = RoundLoop(problem, recorder, backend, layout.framed_bytes, adapt)
             done = loop.run(begin.round)
         return loop.build_result(done)
 
@@ -231,7 +233,7 @@ class LocalBackend:
             facts,
         )
         self._is_pinned = path == "learners"  # a learner stays in the worker that created it
-        shared_mask = None if shared.is_full_model else shared.mask.to(mean.device)
+        shared_mask = None if shared.parameters.is_full_model else shared.parameters.mask.to(mean.device)
         tasks, peers = WorkerTasks(problem, path, rows, learner_state), problem.peers
         if tasks.block_size > 1:
             blocks = group_into_blocks(problem.counts.tolist(), tasks.block_size)
@@ -263,7 +265,10 @@ class LocalBackend:
 
     def mix(self, round: int) -> MixReport:
         def run(phase: str) -> None:
-            self.workers.run_tasks([(phase, (round, low, high)) for low, high in self._row_ranges])
+            if is_adaptive(self._problem.recipe):  # only this process knows the round's graph
+                self._rows.tasks[phase](round, 0, self._problem.peers)
+            else:
+                self.workers.run_tasks([(phase, (round, low, high)) for low, high in self._row_ranges])
 
         self._rows.make_shares(round, run)
         self._rows.mix(round, run)
@@ -295,6 +300,9 @@ class LocalBackend:
 
     def vectors(self, copy: bool = False) -> torch.Tensor:
         return self._rows.models.to("cpu", copy=copy)
+
+    def trained_vectors(self) -> torch.Tensor:
+        return self._rows.trained_models
 
     def state_dict(self) -> StateTensors:
         return {**self._rows.state_dict(), **self._learner_state.checkpoint_state()}

@@ -26,6 +26,7 @@ from p2pfl.simulation.setup.engine_interface import (
     StateTensors,
 )
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import Adapt, participants
 from p2pfl.simulation.training.trainers import non_finite_loss_error
 
 
@@ -89,6 +90,10 @@ class RoundBackend(Protocol):
         """Return all models [peers, size] on the CPU. Unless `copy` is set, the next round may overwrite them."""
         ...
 
+    def trained_vectors(self) -> torch.Tensor:
+        """Return all models [peers, size] between `train` and `mix`. The result may be a view."""
+        ...
+
     def state_dict(self) -> StateTensors:
         """Return a copy of the algorithm and learner state that is carried between rounds."""
         ...
@@ -143,8 +148,11 @@ class _ExchangeResult(NamedTuple):
 class RoundLoop:
     """The loop that runs the rounds of a simulation on a backend."""
 
-    def __init__(self, problem: Problem, recorder: Recorder, backend: RoundBackend, model_bytes: int) -> None:
-        """Set up the round loop. `model_bytes` is the size of a serialized model."""
+    def __init__(
+        self, problem: Problem, recorder: Recorder, backend: RoundBackend, model_bytes: int, adapt: Adapt | None
+    ) -> None:
+        """Set up the round loop. `model_bytes` is the size of a serialized model. See `with_round_topologies`."""
+        self._adapt = adapt
         self._problem, self._recorder, self._backend = problem, recorder, backend
         self._timetable, self._steps = problem.recipe.timetable, steps_per_peer(problem)
         self._model_bytes = np.full(problem.peers, model_bytes, dtype=np.int64)
@@ -202,7 +210,7 @@ class RoundLoop:
             RoundReport(
                 round=round,
                 present=np.ones(peers, dtype=np.bool_),
-                steps=self._steps if plan.trains else np.zeros_like(self._steps),
+                steps=self._steps * (participants(problem.recipe, peers, round) & plan.trains),
                 train_loss=losses,
                 neighbors=traffic.neighbors,
                 neighbor_distance=distances,
@@ -232,10 +240,12 @@ class RoundLoop:
         return is_last
 
     def _train(self, round: int) -> tuple[PeerFloats, PeerFloats]:
-        losses, seconds = self._backend.train(round, then_mix=self._mixes)
-        nonfinite_peers = np.flatnonzero(~np.isfinite(losses))
+        losses, seconds = self._backend.train(round, then_mix=self._mixes and self._adapt is None)
+        nonfinite_peers = np.flatnonzero(~np.isfinite(losses) & participants(self._problem.recipe, len(losses), round))
         if len(nonfinite_peers):
             raise non_finite_loss_error(float(losses[nonfinite_peers[0]]), int(nonfinite_peers[0]), round)
+        if self._adapt is not None:
+            self._adapt(round, self._backend.trained_vectors(), losses)
         return losses, seconds
 
     def _exchange(self, number: int, round: int) -> _ExchangeResult:

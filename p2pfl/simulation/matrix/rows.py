@@ -88,6 +88,11 @@ class ModelRows(ABC):
         """The current round's model shares [rows, share size] as received, valid from `make_shares` until `mix`."""
 
     @property
+    def trained_models(self) -> torch.Tensor:
+        """The models [rows, size] after the current round's local training, valid until `mix`."""
+        return self.models
+
+    @property
     def previous_models(self) -> torch.Tensor:
         """The models [rows, size] before the latest mixing, available only in `PlainRows` for peers with neighbors."""
         raise NotImplementedError

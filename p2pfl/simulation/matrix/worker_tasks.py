@@ -3,6 +3,7 @@
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 
 import numpy as np
 import torch
@@ -11,6 +12,7 @@ from p2pfl.learning.learner import DEFAULT_RNG_LOCK
 from p2pfl.runtime.worker_pool import TaskResult
 from p2pfl.simulation.matrix.rows import ModelRows
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import participants
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.trainers import make_trainer
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
@@ -40,10 +42,17 @@ class WorkerTasks:
         self._stepper = make_trainer(path, problem, dtype, device, learner_state)
         self._evaluator = None if problem.test is None else VectorEvaluator(problem, dtype, device)
         self._learner_state, self._peer_by_row = learner_state, {row: peer for peer, row in self._row_by_peer.items()}
+        self._participants = partial(participants, problem.recipe, problem.peers)
         self.block_size = self._stepper.peers_per_block
 
     def train(self, round: int, peers: Sequence[int]) -> TaskResult:
         """Train a block of peers for one round, and record their training losses and times."""
+        takes_part = self._participants(round)
+        if absent := [self._row_by_peer[peer] for peer in peers if not takes_part[peer]]:
+            with self._rows.training(round, absent):  # their unchanged models count as trained
+                self._rows.metrics["train_s"][absent], self._rows.metrics["train_loss"][absent] = 0, np.nan
+        if not (peers := [peer for peer in peers if takes_part[peer]]):
+            return ()
         rows = [self._row_by_peer[peer] for peer in peers]
         start_time = time.perf_counter()
         with (

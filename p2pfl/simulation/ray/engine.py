@@ -29,6 +29,7 @@ from p2pfl.simulation.ray.shard import Shard, make_shard_spec
 from p2pfl.simulation.ray.subnetwork import ShardMembers, make_shard_topology, shard_members
 from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, PeerFloats, Recorder, StateTensors
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.trainers import allocate_learner_states, group_into_blocks, make_trainer
@@ -106,7 +107,7 @@ def run_on_cluster(
         ray: The Ray module.
         actors: List to which the started actors are appended, so that the caller can stop them.
     """
-    recipe = problem.recipe
+    recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem)
     dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
     with DEFAULT_RNG_LOCK, single_threaded():
         module = problem.build_as(dtype)
@@ -135,7 +136,7 @@ def run_on_cluster(
         )
     ray.get(ready_futures)
     backend = RayBackend(ray, started, problem, layout, learner_state, facts)
-    loop = RoundLoop(problem, recorder, backend, layout.framed_bytes)
+    loop = RoundLoop(problem, recorder, backend, layout.framed_bytes, adapt)
     return loop.build_result(loop.run(begin.round))
 
 
@@ -161,7 +162,8 @@ class RayBackend:
         self._ray, self._actors, self._problem, self._layout = ray, actors, problem, layout
         self._learner_state, self._facts = learner_state, facts
         self._needs_algorithm_state = needs_algorithm_state(problem.recipe)
-        self._shared_mask = select_shared_tensors(layout, problem.recipe.share, problem.recipe.buffers).mask.numpy()
+        shared = select_shared_tensors(layout, problem.recipe.share, problem.recipe.buffers)
+        self._shared_mask = shared.parameters.mask.numpy()
         self._actor_by_peer = self._merge_metric(range(len(actors))).astype(np.int64)  # actor index of each peer
         self._routes: dict[int, list[list[_Route]]] = {}  # by schedule phase, then by receiving actor
         self._rows_crossing = 0  # shares sent between actors in the last round
@@ -216,8 +218,14 @@ class RayBackend:
         return EvaluationMetrics(losses, accuracies, loss, accuracy, torch.from_numpy(self._average))
 
     def vectors(self, copy: bool = False) -> torch.Tensor:
+        return self._gather_models("vectors")
+
+    def trained_vectors(self) -> torch.Tensor:
+        return self._gather_models("trained_vectors")
+
+    def _gather_models(self, method: str) -> torch.Tensor:
         models = torch.empty(self._problem.peers, self._layout.size, dtype=self._layout.torch_dtype)
-        for actor, future in zip(self._actors, self._call_all("vectors"), strict=True):
+        for actor, future in zip(self._actors, self._call_all(method), strict=True):
             models.numpy()[actor.peers] = self._ray.get(future)
         return models
 

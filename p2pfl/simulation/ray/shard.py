@@ -122,7 +122,7 @@ class Shard:
         layout = recipe.model_layout(module)
         shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
         self._peers, self._blocks, self._period = list(spec.peers), spec.blocks, members.period
-        self._shared_mask = slice(None) if shared.is_full_model else shared.mask
+        self._shared_mask = slice(None) if shared.parameters.is_full_model else shared.parameters.mask
         self._row_by_peer = {peer: row for row, peer in enumerate(members.peers)}
         local_rows = [self._row_by_peer[peer] for peer in spec.peers]
         self._local_rows, self._local_ranges = row_index(local_rows), _contiguous_ranges(local_rows)
@@ -233,7 +233,7 @@ class Shard:
         return total
 
     def sum_squared_distances(self, mean: Array, before_mixing: bool) -> float:
-        """Return the sum of squared distances from the shard's models to `mean`, over the shared tensors only."""
+        """Return the sum of squared distances from the shard's models to `mean`, over the shared parameters only."""
         average = torch.tensor(mean)[self._shared_mask]
         return float(
             sum((row[self._shared_mask] - average).double().square().sum() for row in self._models(before_mixing))
@@ -252,6 +252,10 @@ class Shard:
     def vectors(self) -> Array:
         """Return a copy of the shard's model vectors."""
         return self._models().numpy().copy()
+
+    def trained_vectors(self) -> Array:
+        """Return a copy of the shard's model vectors between training and mixing."""
+        return self._rows.trained_models[self._local_rows].numpy().copy()
 
     def memory(self) -> tuple[Arrays, Arrays]:
         """Return the algorithm state and the learner state of the shard's peers."""

@@ -33,8 +33,9 @@ from p2pfl.simulation.recommendation.topologies import TopologyCandidate, select
 from p2pfl.simulation.recommendation.trials import Trial, TrialConfig, apply_trial_config
 from p2pfl.simulation.setup.data_split import labels_of
 from p2pfl.simulation.setup.distributions import parse_distribution
-from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.resolve import OWN, resolve, schedule_of
+from p2pfl.simulation.setup.problem import OWN, Problem
+from p2pfl.simulation.setup.resolve import resolve
+from p2pfl.simulation.setup.topology import schedule_of
 from p2pfl.simulation.simulate import merge_recipe
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.specs import parse_name, split_names
@@ -239,7 +240,11 @@ def recommend(
     fixed = "topology" in settings or requested.method.algorithm.topology  # some algorithms require a specific topology
     names = topologies or ((requested.topology,) if fixed else ())
     candidate_topologies = select_topologies(
-        lambda name: schedule_of(msgspec.structs.replace(requested, topology=name)), requested.peers, names
+        lambda name: schedule_of(
+            msgspec.structs.replace(problem.recipe, topology=name), problem.data, problem.parts, problem.names
+        ),
+        problem.peers,
+        names,
     )
     costs = _build_cost_model(problem, candidate_topologies, bandwidth, latency)
     max_rounds = requested.rounds if seconds is None or "rounds" in settings else _MAX_ROUNDS
@@ -272,9 +277,7 @@ def recommend(
         log=say or (lambda text: None),
     )
     result = SettingsSearch(problem, limits).run()
-    recommended = msgspec.structs.replace(
-        apply_trial_config(problem.recipe, result.choice), rounds=rounds_for(result.choice)
-    )
+    recommended = msgspec.structs.replace(apply_trial_config(problem, result.choice), rounds=rounds_for(result.choice))
     is_reproducible = OWN not in (recommended.data, recommended.model) and loss is None
     measure: Measure = "accuracy" if problem.data.task == "classification" else "loss"
     return _build_recommendation(

@@ -149,7 +149,7 @@ class SettingsSearch:
     def _config_error(self, choice: TrialConfig) -> UsageError | None:
         """Return an error if a configuration is invalid or too slow for a single round, or None otherwise."""
         try:
-            apply_trial_config(self._problem.recipe, choice)
+            apply_trial_config(self._problem, choice)
         except UsageError as error:
             return error
         return (

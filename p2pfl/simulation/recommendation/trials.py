@@ -16,7 +16,7 @@ from p2pfl.seeds import derive_seed
 from p2pfl.simulation.engines import select_engine
 from p2pfl.simulation.setup.engine_interface import InitialState, RoundReport, StateTensors
 from p2pfl.simulation.setup.problem import Problem
-from p2pfl.simulation.setup.resolve import schedule_of
+from p2pfl.simulation.setup.topology import schedule_of
 
 NUM_FOLDS = 5  # each fold holds out a fifth of the samples
 _MAX_VALIDATION_SAMPLES = 2000  # maximum number of validation samples per fold
@@ -168,14 +168,16 @@ class Trial:
         self._states[fold] = ending.round, ending.vectors, ending.memory
 
 
-def apply_trial_config(recipe: Recipe, choice: TrialConfig) -> Recipe:
-    """Return a copy of the recipe with a candidate's topology, algorithm, compressor and learning rate.
+def apply_trial_config(problem: Problem, choice: TrialConfig) -> Recipe:
+    """Return the problem's recipe with a candidate's topology, algorithm, compressor and learning rate.
 
     Raises:
         RecipeError, TopologyError, UsageError: The candidate is incompatible with the recipe.
     """
-    configured = build_run_recipe({**recipe_to_settings(recipe), **asdict(choice)})
-    error = topology_incompatibility(configured.method, schedule_of(configured))
+    configured = build_run_recipe({**recipe_to_settings(problem.recipe), **asdict(choice)})
+    error = topology_incompatibility(
+        configured.method, schedule_of(configured, problem.data, problem.parts, problem.names)
+    )
     if error:
         raise RecipeError(error)
     return configured
@@ -184,8 +186,8 @@ def apply_trial_config(recipe: Recipe, choice: TrialConfig) -> Recipe:
 def _configure_problem(problem: Problem, choice: TrialConfig, rounds: int) -> Problem:
     # All engines compute the same result, so use the fastest. A trial is always evaluated in the round where it pauses.
     overrides = {"engine": "auto", "rounds": rounds, "evaluate_every": rounds}
-    recipe = msgspec.structs.replace(apply_trial_config(problem.recipe, choice), **overrides)
-    return replace(problem, recipe=recipe, schedule=schedule_of(recipe))
+    recipe = msgspec.structs.replace(apply_trial_config(problem, choice), **overrides)
+    return replace(problem, recipe=recipe, schedule=schedule_of(recipe, problem.data, problem.parts, problem.names))
 
 
 class _TrialRecorder:

@@ -28,6 +28,7 @@ from p2pfl.simulation.results.csv_rows import (
 from p2pfl.simulation.results.custom_metrics import CustomMetricEvaluator, CustomMetricValues
 from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.optimality import OptimalityMonitor
+from p2pfl.simulation.results.own_tests import OwnTestEvaluator
 from p2pfl.simulation.setup.data_split import partition_class_counts
 from p2pfl.simulation.setup.engine_interface import PeerCounts, PeerFloats, RoundReport, StateTensors
 from p2pfl.simulation.setup.problem import Problem
@@ -144,6 +145,7 @@ class SimulationRecorder:
             select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed) if recipe.attack else None
         )
         self.own = CustomMetricEvaluator(problem, layout, self.warn)
+        self.own_tests = OwnTestEvaluator(problem, layout)
         self.best: BestRound | None = None  # the round with the best validation score
         self._has_rare_class = bool(rare_classes(class_counts(problem.data.train)))
         self.figures: dict[str, float] = {}  # latest additional metrics, averaged over peers
@@ -212,6 +214,10 @@ class SimulationRecorder:
         custom, models = self._compute_custom_metrics(report), report.models
         custom = replace(custom, network={**custom.network, **(validation or {})})
         report = replace(report, metrics={**report.metrics, **custom.per_peer}, models=None)
+        figures = {**_mean_extra_metrics(report), **custom.network}
+        if self.own_tests.columns and report.evaluated and models is not None:
+            own_scores = self.own_tests.per_peer(models(), self.honest_peers(report))
+            report = replace(report, metrics={**report.metrics, **own_scores})
         if self._byzantine_mask is not None:
             report = _mask_byzantine_peers(report, self._byzantine_mask)
         report = self.optimality.add_metrics(report, is_stopping=self._stop_requested)
@@ -219,7 +225,7 @@ class SimulationRecorder:
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
             usual = {*self.problem.task_metrics} - {"accuracy"}  # accuracy has a standard column
-            self.extra = tuple(sorted(usual.union(report.metrics, self.own.peer_columns)))
+            self.extra = tuple(sorted(usual.union(report.metrics, self.own.peer_columns, self.own_tests.columns)))
         self.last = report
         if report.evaluated:
             self.last_evaluated = report
@@ -228,7 +234,7 @@ class SimulationRecorder:
         self.rounds.append(
             round_metrics(report) | {name: custom.network.get(name) for name in self.own.network_columns}
         )
-        self.figures = {**_mean_extra_metrics(report), **custom.network} or self.figures
+        self.figures = figures or self.figures
         is_best = self._update_best_round(self.rounds[-1])
         if self._snapshots is not None:
             present = np.flatnonzero(report.present).tolist()
@@ -260,9 +266,13 @@ class SimulationRecorder:
                 "skipped"
             )
             return CustomMetricValues()
-        present = np.flatnonzero(report.present)
-        honest = present if self._byzantine_mask is None else present[~self._byzantine_mask[present]]
-        return self.own.evaluate(report.round + 1, present.tolist(), report.models(), honest.tolist())
+        present = np.flatnonzero(report.present).tolist()
+        return self.own.evaluate(report.round + 1, present, report.models(), self.honest_peers(report))
+
+    def honest_peers(self, report: RoundReport) -> list[int]:
+        """Return the peers that finished a round and are not Byzantine, whose scores count."""
+        is_honest = report.present if self._byzantine_mask is None else report.present & ~self._byzantine_mask
+        return [int(peer) for peer in np.flatnonzero(is_honest)]
 
     def _update_best_round(self, row: Row) -> bool:
         """Record the round as the best if its validation score is the best so far, and return whether it is."""

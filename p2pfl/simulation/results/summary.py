@@ -15,6 +15,7 @@ from p2pfl.simulation.results.record import SimulationRecorder
 from p2pfl.simulation.setup.data_split import labels_of
 from p2pfl.simulation.setup.engine_interface import FinalState
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.telemetry.run_folder.summary import MeanAndWorst, SimulationSummary
 from p2pfl.telemetry.version import installed_version
 from p2pfl.vectors.layout import ModelLayout
@@ -57,6 +58,7 @@ def build_summary(
         "rounds": ending.round,
         # Inline edge lists and file paths are not suitable as display names.
         "topology": recipe.topology if is_generator_spec(recipe.topology) else problem.schedule.name,
+        "is_adaptive": is_adaptive(recipe),
         "algorithm": recipe.algorithm,
         "objective": recipe.objective,
         "seed": recipe.seed,
@@ -107,6 +109,7 @@ def build_summary(
         "simulated_s": final.get("simulated_time_s"),
         "present": int(last.present.sum()) if last is not None else problem.peers,
         "warnings": list(dict.fromkeys([*previous.get("warnings", []), *record.warnings])),
+        "identity": dict(problem.identity),
         "facts": dict(ending.facts),
         "folder": str(record.folder) if record.folder is not None else None,
     }

@@ -1,27 +1,32 @@
 """Partitions a simulation's dataset among its peers, and into training, validation and test sets."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data import partition
+from p2pfl.data.clients.forms import ClientData
+from p2pfl.data.clients.keys import OWNER
 from p2pfl.data.examples import Data
 from p2pfl.data.folds import Fold
 from p2pfl.data.partition import Indices
 from p2pfl.data.sources import quadratic
 from p2pfl.data.sources.load import parts_of
+from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.validation import validation_mask
 from p2pfl.errors import DataError, RecipeError
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.recipe.folds import parse_fold
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.seeds import derive_seed
-from p2pfl.simulation.setup.problem import Problem
-from p2pfl.specs import ParsedSpec, did_you_mean_suffix, parse
+from p2pfl.simulation.setup.problem import OWN, Problem
+from p2pfl.specs import ParsedSpec, did_you_mean_suffix, parse, plugins, split_names
 from p2pfl.specs.matching import find_name
 
+_MAX_PEERS_LISTED = 10
 SPLITS = {  # the option that each split accepts
     "auto": "",
     "iid": "",
@@ -94,9 +99,7 @@ def split_among_peers(recipe: Recipe, data: Data) -> tuple[Indices, ...]:
             return partition.split_by_group(_read_split_column(recipe, data, spec), peers, key, samples)
 
 
-def without_validation(
-    recipe: Recipe, data: Data, parts: tuple[Indices, ...]
-) -> tuple[tuple[Indices, ...], Indices | None]:
+def without_validation(recipe: Recipe, clients: ClientData) -> tuple[tuple[Indices, ...], Indices | None]:
     """Remove the validation samples from every peer's partition.
 
     Returns:
@@ -105,23 +108,28 @@ def without_validation(
     Raises:
         DataError: A peer would have no training samples left.
     """
+    parts, files = clients.parts, clients.files or (clients.data,)
     if not recipe.validation:
         return parts, None
     if is_quadratic(recipe):
         raise RecipeError(
             "quadratic data has a known optimum and does not support a validation set. Remove the validation setting."
         )
-    is_validation = validation_mask(data.train, recipe.validation, recipe.seed_for("data"))
+    is_validation = np.concatenate(
+        [validation_mask(d.train, recipe.validation, recipe.seed_for("data")) for d in files]
+    )
+    if recipe.clients:  # indices may leave out samples, such as the clients' test samples
+        is_validation &= np.isin(np.arange(len(is_validation)), np.concatenate(parts))
     remaining = tuple(part[~is_validation[part]] for part in parts)
     if recipe.stops_early:  # as on a live peer, a peer with too few samples trains on all of them
         remaining = tuple(after if len(after) else before for before, after in zip(parts, remaining, strict=True))
-    for peer, (before, after) in enumerate(zip(parts, remaining, strict=True)):
+    for peer, before, after in zip(clients.names, parts, remaining, strict=True):
         if len(before) and not len(after):
             raise DataError(
                 f"validation = {recipe.validation:g} holds out all training samples of peer {peer}. Use a smaller "
                 "validation fraction, or give each peer more samples."
             )
-    return remaining, np.flatnonzero(is_validation)
+    return remaining, np.flatnonzero(is_validation) if is_validation.any() else None
 
 
 def partition_class_counts(problem: Problem) -> tuple[Sequence[str], npt.NDArray[np.int64]]:
@@ -129,11 +137,15 @@ def partition_class_counts(problem: Problem) -> tuple[Sequence[str], npt.NDArray
 
     If the dataset has no classes, all samples are counted under the single label "examples".
     """
-    labels = labels_of(problem.data)
+    return count_classes(problem.data, problem.parts)
+
+
+def count_classes(data: Data, parts: Sequence[Indices]) -> tuple[Sequence[str], npt.NDArray[np.int64]]:
+    """Return what `partition_class_counts` does, for any partitions of a dataset."""
+    labels = labels_of(data)
     if labels is None:
-        return ("examples",), np.array([[len(part)] for part in problem.parts], dtype=np.int64)
-    classes = len(problem.data.labels)
-    return problem.data.labels, np.stack([np.bincount(labels[part], minlength=classes) for part in problem.parts])
+        return ("examples",), np.array([[len(part)] for part in parts], dtype=np.int64)
+    return data.labels, np.stack([np.bincount(labels[part], minlength=len(data.labels)) for part in parts])
 
 
 def labels_of(data: Data) -> npt.NDArray[np.int64] | None:
@@ -152,10 +164,32 @@ def fold_of(recipe: Recipe) -> Fold | None:
     number, num_folds, group_column = parse_fold(recipe.fold)
     if group_column:
         return Fold(number, num_folds, group_column, whole=True)
-    split = parse(recipe.split)
-    if split.name == "column":
-        return Fold(number, num_folds, split.options.get("name", ""))
-    return Fold(number, num_folds, whole=split.name != "auto" or recipe.alpha > 0)
+    if key := client_key(recipe):
+        return Fold(number, num_folds, "" if key == OWNER else key)
+    return Fold(number, num_folds, whole=parse(recipe.split).name != "auto" or recipe.alpha > 0)
+
+
+def client_key(recipe: Recipe) -> str:
+    """Return the column or key of the data that assigns samples to peers, or "" if there is none."""
+    if not recipe.clients:
+        return parse(recipe.split).options.get("name", "")
+    first, *others = split_names(recipe.clients)
+    is_path = bool(others) or len(Path(first).parts) > 1 or Path(first).expanduser().exists() or is_table(first)
+    return "" if is_path or recipe.clients == OWN or plugins.split_function_spec(recipe.clients) else first
+
+
+def describe_column_split(recipe: Recipe, data: Data, parts: Sequence[Indices]) -> str:
+    """Return a note that says which values of the column each peer got, or "" if the split is not by column."""
+    spec = parse(recipe.split)
+    if spec.name != "column":
+        return ""
+    values = _read_split_column(recipe, data, spec)
+    groups = [f"{peer} has {format_names(np.unique(values[part]).tolist(), 3)}" for peer, part in enumerate(parts)]
+    return (
+        f"the seed assigns the rows to peers: peer {'; '.join(groups[:_MAX_PEERS_LISTED])}"
+        f"{'; …' * (len(groups) > _MAX_PEERS_LISTED)}. For one named peer per value, use --clients "
+        f"{shell_quote(spec.options['name'])} instead of --split."
+    )
 
 
 def is_quadratic(recipe: Recipe) -> bool:

@@ -3,9 +3,9 @@
 import copy
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -16,18 +16,14 @@ from torch import nn
 from p2pfl.averaging.compatibility import topology_incompatibility
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data import partition
+from p2pfl.data.clients.forms import ClientData
+from p2pfl.data.clients.keys import group_by_key, keys_in_file
 from p2pfl.data.examples import Data, Examples, is_sequences
-from p2pfl.data.folds import with_fold
 from p2pfl.data.from_python import to_zero_based_classes, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
 from p2pfl.data.sources import quadratic
-from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.sources.quadratic_objective import Objective
-from p2pfl.data.tables.declarations.schema_file import NO_GROUP
-from p2pfl.data.tables.parsing.decoding import is_table
-from p2pfl.data.text.reading import parse_text_source
 from p2pfl.errors import DataError, ModelError, RecipeError, TopologyError, UnusedInput
-from p2pfl.graphs import named
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
 from p2pfl.graphs.weighting import apply_mixing_method
@@ -41,19 +37,26 @@ from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.old_names import lazy_getattr
 from p2pfl.optimization.losses import named_loss
 from p2pfl.printable import pluralize
-from p2pfl.recipe.auto import implies_encoding, is_auto, needs_classes
+from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
-from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.size_limits import check_simulation_size
 from p2pfl.recipe.topology_files import TopologyLike, load_schedule, load_topology
 from p2pfl.seeds import derive_seed
-from p2pfl.simulation.setup.data_split import fold_of, is_quadratic, split_among_peers, without_validation
-from p2pfl.simulation.setup.problem import Problem
-from p2pfl.specs import ParsedSpec, is_function_reference, parse, parse_name
-from p2pfl.specs.matching import find_name
-
-OWN = "own"  # the name in a recipe for a model or dataset that was passed as a Python object
+from p2pfl.simulation.setup.clients import resolve_clients
+from p2pfl.simulation.setup.data_split import (
+    client_key,
+    describe_column_split,
+    is_quadratic,
+    split_among_peers,
+    without_validation,
+)
+from p2pfl.simulation.setup.dataset import resolve_data
+from p2pfl.simulation.setup.problem import NEW_RUN, OWN, Legacy, Problem
+from p2pfl.simulation.setup.round_topologies import check_rounds_can_differ
+from p2pfl.simulation.setup.topology import topology_spec, unweighted_schedule
+from p2pfl.specs import is_function_reference
+from p2pfl.specs.matching import respell
 
 __getattr__ = lazy_getattr(
     __name__,
@@ -70,7 +73,8 @@ def resolve(
     test: DatasetLike | None = None,
     loss: Loss | None = None,
     topology: TopologyLike | None = None,
-    legacy: bool = False,
+    clients: Any = None,
+    legacy: Legacy = NEW_RUN,
 ) -> Problem:
     """Load and partition the recipe's dataset, and build the `Problem` that a simulation engine runs.
 
@@ -84,24 +88,34 @@ def resolve(
         test: The test samples that go with `train`. Without them, models are not evaluated.
         loss: A function that maps (outputs, targets) to a mean loss. It replaces the default loss for the targets.
         topology: A custom topology that replaces the recipe's topology.
-        legacy: Whether an earlier release started the run. See `load_data`.
+        clients: The clients as a Python object other than a function. See `simulate`.
+        legacy: What to do as the earlier release that started the run.
 
     Raises:
         RecipeError: Settings conflict, or the algorithm does not support the topology.
         DataError, ModelError, TopologyError: The dataset, model or topology is invalid.
     """
-    _check_arguments(recipe, model, train, test)
+    _check_arguments(recipe, model, train, test, has_clients=clients is not None or bool(recipe.clients))
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
-    recipe, data = _resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy)
-    recipe, data = _complete_from_data(recipe, data, has_model=model is not None)
-    schedule = schedule_of(recipe, custom_schedule)
+    if clients is not None or recipe.clients:
+        recipe, divided = resolve_clients(recipe, clients, train, test)
+        recipe, data = _complete_from_data(recipe, divided.data, has_model=model is not None)
+    else:
+        recipe, data = resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy)
+        recipe, data = _complete_from_data(recipe, data, has_model=model is not None)
+        recipe, divided = split_dataset(recipe, data, None if legacy.column else custom_schedule or recipe.topology)
+        data = divided.data
+    names = divided.names
+    parts, validation_indices = without_validation(recipe, replace(divided, data=data))
+    validation_parts = tuple(map(np.setdiff1d, divided.parts, parts)) if recipe.validation else ()
+    graph = unweighted_schedule(recipe, data, parts, names, custom_schedule)
+    schedule = apply_mixing_method(graph, recipe.mixing)
+    recipe = msgspec.structs.replace(recipe, topology=topology_spec(recipe, graph, is_given=topology is not None))
+    check_rounds_can_differ(recipe)
     incompatibility = topology_incompatibility(recipe.method, schedule) if recipe.averages_models else ""
     if incompatibility:
         raise RecipeError(incompatibility)
-    all_parts = split_among_peers(recipe, data)
-    parts, validation_indices = without_validation(recipe, data, all_parts)
-    validation_parts = tuple(map(np.setdiff1d, all_parts, parts)) if recipe.validation else ()
     if recipe.algorithm == "pooled":
         parts, schedule = (partition.union_of_partitions(parts),), Schedule.from_topology(Topology("pooled", 1, ()))
     if model is None and train is not None and recipe.model == OWN:
@@ -134,7 +148,13 @@ def resolve(
         if layout.frozen and dry_run.modifies_frozen:
             recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
     select_shared_tensors(layout, recipe.share, recipe.buffers)
-    recipe = msgspec.structs.replace(recipe, topology=_topology_spec(recipe, custom_schedule))
+    own_tests = {
+        name: data.test.subset(torch.from_numpy(part))
+        for name, part in zip(names, divided.test_parts, strict=False)
+        if len(part)
+    }
+    if divided.common_test is not None:
+        data = replace(data, test=data.test.subset(torch.from_numpy(divided.common_test)))
     objective = _exact_objective(recipe, data, parts) if loss is None else None
     return Problem(
         recipe,
@@ -144,25 +164,44 @@ def resolve(
         schedule,
         build,
         loss or quadratic.loss_for_dataset(recipe.data),
-        tuple(map(str, range(len(parts)))) if recipe.algorithm != "pooled" else ("pooled",),
+        names if recipe.algorithm != "pooled" else ("pooled",),
         None if objective is None else objective.lowest,
         of_object,
         objective if model is None else None,
         validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
         validation_parts=validation_parts,
         legacy=legacy,
+        own_tests=own_tests,
+        files=divided.files,
     )
 
 
+def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -> tuple[Recipe, ClientData]:
+    """Divide a dataset by the recipe's split.
+
+    If the split is by a column whose values are the names of the topology's nodes, each value becomes a named client.
+    """
+    parts, key = split_among_peers(recipe, data), client_key(recipe)
+    if key and topology is not None and not recipe.samples:
+        with suppress(TopologyError, DataError):  # reported later if it matters
+            labels = load_topology(topology, recipe.peers).labels
+            sites = group_by_key(data, *keys_in_file(data, recipe.data, key))
+            if {*respell(labels, sites.names)} == {*sites.names}:
+                return msgspec.structs.replace(recipe, clients=key, split="auto"), sites
+    if note := describe_column_split(recipe, data, parts):
+        data = replace(data, notes=(note, *data.notes))
+    return recipe, ClientData(data, tuple(map(str, range(len(parts)))), parts)
+
+
 def _check_arguments(
-    recipe: Recipe, model: nn.Module | Builder | None, train: DatasetLike | None, test: DatasetLike | None
+    recipe: Recipe, model: object, train: DatasetLike | None, test: DatasetLike | None, *, has_clients: bool
 ) -> None:
     """Reject the mistakes that can be found without loading the data."""
     if recipe.rounds < 1:
         raise RecipeError(
             "rounds = 0 means training until stopped, which simulations do not support. Set rounds to at least 1."
         )
-    if test is not None and train is None:
+    if test is not None and train is None and not has_clients:
         raise RecipeError("test= was passed without train=. Pass both, or select a dataset by name with data=.")
     if model is not None:
         check_is_model(model)
@@ -258,103 +297,6 @@ def _build_with_conversion(build: Callable[[], nn.Module], conversion: InputConv
     module = build()
     module.register_forward_pre_hook(lambda _, inputs: (conversion(inputs[0]), *inputs[1:]) if inputs else None)
     return module
-
-
-def _resolve_data(
-    recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None, *, has_module: bool, legacy: bool
-) -> tuple[Recipe, Data]:
-    if train is not None:
-        needs_classes = not has_module or bool(recipe.alpha or recipe.attack) or recipe.split not in ("auto", "iid")
-        data, fold = to_data(train, test, needs_classes=needs_classes), fold_of(recipe)
-        recipe = msgspec.structs.replace(recipe, data=train.name if isinstance(train, Data) else OWN)
-        return recipe, data if fold is None else with_fold(data, fold)
-    if recipe.data == OWN:
-        raise RecipeError(
-            "the recipe's dataset was passed as a Python object, which a recipe cannot store. Pass it again with "
-            "train= and test=, or select a dataset by name with data=."
-        )
-    if not recipe.data:
-        raise RecipeError(
-            "the data setting is empty. Specify a dataset name or a file, or remove the setting to use the default."
-        )
-    if is_quadratic(recipe):
-        # Write the implied options into the dataset name, so that the name identifies the same data in any recipe.
-        spec = parse(recipe.data)
-        implied = {"groups": recipe.peers, "seed": recipe.seed_for("data")}
-        if recipe.samples:
-            implied["samples"] = recipe.samples
-        options = {**{key: str(value) for key, value in implied.items()}, **spec.options}
-        if options["groups"] != str(recipe.peers):
-            raise DataError(
-                f"the groups option of {recipe.data} does not match the number of peers ({recipe.peers}). Remove the "
-                "groups option."
-            )
-        recipe = msgspec.structs.replace(recipe, data=str(ParsedSpec(spec.name, options)))
-    elif (
-        recipe.target
-        and not (is_table(recipe.data, recipe.target) or Path(recipe.data).expanduser().is_dir())
-        and parse_text_source(recipe.data) is None
-    ):
-        raise RecipeError(
-            f"the target setting selects a column of a .csv file, but the dataset is {recipe.data!r}. Remove the "
-            "target setting."
-        )
-    return recipe, data_in(recipe, legacy=legacy)
-
-
-def data_in(recipe: Recipe, *, legacy: bool = False) -> Data:
-    """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded."""
-    settings = msgspec.structs.asdict(recipe)
-    options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
-    data = load_data(recipe.data, **options, fold=fold_of(recipe), legacy=legacy)
-    if data.train.rows is not None and needs_classes(settings):
-        from p2pfl.data.tables.encoding.samples import with_task
-
-        data = with_task(data, "classification")
-    groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
-    if find_name(parse(recipe.split).options.get("name", ""), groups) and ":" not in recipe.fold:
-        # Each peer gets the rows of one ID, so no ID can be held out entirely.
-        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP))
-    return data
-
-
-def schedule_of(recipe: Recipe, topology: TopologyLike | None = None) -> Schedule:
-    """Return the topology schedule for a run, with the recipe's mixing weights.
-
-    Args:
-        recipe: The training settings, which specify a topology by name or as a file.
-        topology: A custom topology that replaces the recipe's topology.
-
-    Raises:
-        TopologyError: The topology does not support the recipe's number of peers.
-    """
-    if topology is None:
-        if named.is_buildable(recipe.topology):
-            return recipe.schedule(recipe.peers)
-        topology = load_topology(recipe.topology, recipe.peers)
-    topology = load_schedule(topology)
-    if topology.nodes != recipe.peers:
-        raise TopologyError(
-            f"topology {topology.name!r} has {topology.nodes} nodes, but the run has {recipe.peers} peers. Set "
-            f"peers={topology.nodes}, or use a topology that supports any number of peers, such as 'ring'."
-        )
-    return apply_mixing_method(topology, recipe.mixing)
-
-
-def _topology_spec(recipe: Recipe, topology: Topology | Schedule | None) -> str:
-    """Return the topology string to store in the recipe, inlining a file's or custom topology's edges if possible."""
-    if topology is None:
-        if named.is_buildable(recipe.topology):
-            return recipe.topology
-        loaded = load_topology(recipe.topology, recipe.peers)
-        return recipe.topology if loaded.weights is not None else named.to_inline_spec(loaded)
-    if isinstance(topology, Schedule):
-        if not topology.static:
-            return topology.name
-        topology = topology.at(0)
-    if topology.weights is None:
-        return named.to_inline_spec(topology)
-    return f"own {topology.name}" if parse_name(topology.name) in named.NAMES else topology.name
 
 
 def _with_resolved_model(recipe: Recipe, data: Data, model: nn.Module | Builder | None) -> Recipe:

@@ -1,26 +1,27 @@
 """Defines and executes sweep jobs, which are single runs that can be sent to another process or machine."""
 
-import hashlib
-import inspect
 import re
 import shutil
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, TypeAlias
 
 import msgspec
 
-from p2pfl.errors import ModelError, P2pflError
+from p2pfl.errors import FolderInUse, ModelError, P2pflError
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import baseline_overrides, build_run_recipe, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.recipe.user_code.code_digests import hash_function_code
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
 from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
+from p2pfl.simulation.identity.files import hash_parts
+from p2pfl.simulation.identity.run import FILE, GRAPH, UNKNOWN, Identity, identify
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.state import checkpoints
-from p2pfl.specs import is_file_function_reference, plugins, split_names, split_path
+from p2pfl.specs import plugins
 from p2pfl.storage.models.model_files import read_checkpoint_metadata
 from p2pfl.storage.run_layout import BASELINES_DIR, CHECKPOINTS_DIR
 from p2pfl.storage.run_lock import lock_run_folder
@@ -32,43 +33,49 @@ Row: TypeAlias = dict[str, Any]  # JSON-serializable job result with the keys fo
 
 _MAX_NAME_CHARS = 40  # maximum characters of a topology name in a folder name
 _MAX_PATH_CHARS = 4096  # maximum characters in a path
-_CHUNK_BYTES = 1 << 20
+HASH_CHARS = 10  # characters of a job's key at the end of its folder name
 TOPOLOGIES_DIR = "topologies"  # subfolder of a sweep for topologies that were passed as objects
 _TOPOLOGY_SETTINGS = ("topology", "mixing", "topology_seed")  # settings that do not affect baselines
 
 
 class SweepJob(msgspec.Struct, frozen=True):
-    """One run of a sweep, with its settings and output folder."""
+    """One run of a sweep.
+
+    Attributes:
+        track: See `telemetry.trackers.tracker`.
+        key: A hash of the settings and the identity. Jobs with the same key are the same run.
+        identity: The digests of the run's inputs. See `simulation.identity.run`.
+        labels: The names by which readers tell the swept objects and topology files apart.
+        objects: The further arguments of `simulate`. A job that has any cannot be encoded as JSON.
+    """
 
     settings: dict[str, Setting]
     folder: str
-    track: str | None = None  # see `telemetry.trackers.tracker`
+    track: str | None = None
+    key: str = ""
+    identity: Identity = {}
+    labels: dict[str, str] = {}
+    objects: dict[str, Any] = {}
+
+    @property
+    def unidentified(self) -> dict[str, str]:
+        """The reason for each input whose content is unknown, because of which the run is never reused."""
+        return {
+            key: digest.removeprefix(UNKNOWN) for key, digest in self.identity.items() if digest.startswith(UNKNOWN)
+        }
 
 
-def hash_path(path: Path) -> str:
-    """Return a 32-digit hex hash of a file's contents, or of the names and contents of all files in a folder.
-
-    Raises:
-        OSError: A file cannot be read.
-    """
-    digest = hashlib.blake2b(digest_size=16)
-    for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
-        if file.is_file():
-            digest.update(f"{file.relative_to(path)};{file.stat().st_size};".encode())
-            with file.open("rb") as opened:
-                while chunk := opened.read(_CHUNK_BYTES):
-                    digest.update(chunk)
-    return digest.hexdigest()
-
-
-def create_job(recipe: Recipe, out: Path, digest: Callable[[Path], str] = hash_path) -> SweepJob:
-    """Create the sweep job for a recipe, with an output folder whose name is derived from the recipe.
-
-    Recipes with the same settings and the same data, code and topology files get the same folder, so finished runs are
-    not repeated.
+def create_job(
+    recipe: Recipe,
+    out: Path,
+    objects: Mapping[str, Any] = MappingProxyType({}),
+    labels: Mapping[str, str] = MappingProxyType({}),
+    known: dict[Any, str] | None = None,
+) -> SweepJob:
+    """Create the sweep job for a recipe, with an output folder whose name is derived from the run's identity.
 
     Args:
-        digest: A function that hashes a file or folder.
+        known: The cache of `identify`.
     """
     recipe = msgspec.structs.replace(recipe, workers=1)  # runs execute in parallel, on one core each
     topology = Path(recipe.topology[:_MAX_PATH_CHARS])
@@ -77,89 +84,50 @@ def create_job(recipe: Recipe, out: Path, digest: Callable[[Path], str] = hash_p
         f"{topology_name[:_MAX_NAME_CHARS]} {recipe.averaging_summary}" if recipe.averages_models else recipe.algorithm
     )
     slug = re.sub(r"[^\w=.]+", "-", label)[: 2 * _MAX_NAME_CHARS].strip("-.")
-    name = f"{slug}-{_hash_recipe_and_files(recipe, digest)[:10]}"
-    folder = out / name if recipe.averages_models else out / BASELINES_DIR / name
-    return SweepJob(
-        recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe), str(folder)
-    )
+    identity = identify(recipe, {name: value for name, value in objects.items() if name != "track"}, known)
+    inputs = [(name, digest, digest.startswith(UNKNOWN) and labels.get(name)) for name, digest in identity.items()]
+    key = hash_parts([recipe.fingerprint, *inputs]) if inputs else recipe.fingerprint
+    folder = (out if recipe.averages_models else out / BASELINES_DIR) / f"{slug}-{key[:HASH_CHARS]}"
+    settings = recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe)
+    labels = {**labels, **({"topology": topology.stem} if identity.get("topology", "").startswith(GRAPH) else {})}
+    return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects))
 
 
-def create_baseline_job(
-    recipe: Recipe, algorithm: str, out: Path, digest: Callable[[Path], str] = hash_path
-) -> SweepJob:
-    """Create the job that runs a baseline for a recipe.
-
-    Recipes that differ only in settings that do not affect the baseline get the same job.
-    """
+def baseline_recipe(recipe: Recipe, algorithm: str) -> Recipe:
+    """Return the recipe of a baseline, which is the same for recipes that differ only in how peers communicate."""
     defaults = msgspec.structs.asdict(Recipe())
     overrides = {key: defaults[key] for key in (*_TOPOLOGY_SETTINGS, *NETWORK_MODEL_SETTINGS, "engine")}
     # The complete graph supports any number of peers.
-    baseline_recipe = msgspec.structs.replace(
-        recipe, **{**overrides, **baseline_overrides(algorithm), "topology": "complete"}
-    )
-    return create_job(baseline_recipe, out, digest)
-
-
-def _hash_recipe_and_files(recipe: Recipe, digest: Callable[[Path], str]) -> str:
-    code = [text for text in (recipe.model, *split_names(recipe.metrics)) if is_file_function_reference(text)]
-    specs = (recipe.topology, recipe.data, *code)
-    contents = [_hash_named_files(text, digest) for text in specs]
-    contents += filter(None, (_hash_custom_function(getattr(recipe, key), digest) for key in PLUGIN_SETTINGS))
-    if not any(contents):
-        return recipe.fingerprint
-    return hashlib.blake2b(";".join([recipe.fingerprint, *contents]).encode(), digest_size=16).hexdigest()
-
-
-def _hash_named_files(text: str, digest: Callable[[Path], str]) -> str:
-    path = Path(text).expanduser()
-    try:
-        if path.exists():
-            return digest(path)
-        path = Path(split_path(text)[0]).expanduser()  # as in reviews.csv:text=review or data.py:examples
-        files = (
-            _code_and_referenced_files(path.parent)
-            if is_file_function_reference(text)
-            else [path]
-            if path.exists()
-            else []
-        )
-        return "".join(map(digest, files))
-    except OSError:
-        return ""  # either a long inline topology, or an unreadable file that the run will report
-
-
-def _hash_custom_function(text: str, digest: Callable[[Path], str]) -> str:
-    """Return a hash of the custom function that a setting names, or "" if the setting is built in."""
-    parsed = plugins.split_function_spec(text)
-    if parsed is None:
-        return ""
-    function = plugins.get_function("", parsed[0])
-    if plugins.was_passed_as_object(parsed[0]):
-        return hash_function_code(function)
-    file = inspect.getsourcefile(inspect.unwrap(function))
-    return _hash_named_files(parsed[0] if is_file_function_reference(parsed[0]) else file or "", digest)
-
-
-def _code_and_referenced_files(folder: Path) -> list[Path]:
-    """Return the Python files in a folder and its direct subfolders, plus the adjacent files that they mention."""
-    code = sorted([*folder.glob("*.py"), *folder.glob("*/*.py")])
-    text = "".join(file.read_text(encoding="utf-8", errors="replace") for file in code)
-    return code + [
-        file for file in sorted(folder.iterdir()) if file not in code and file.is_file() and file.name in text
-    ]
+    return msgspec.structs.replace(recipe, **{**overrides, **baseline_overrides(algorithm), "topology": "complete"})
 
 
 def uses_in_memory_objects(job: SweepJob) -> bool:
-    """Return whether a job's settings refer to Python objects that exist only in the current process."""
-    return any(map(plugins.was_passed_as_object, collect_custom_functions(job.settings, PLUGIN_SETTINGS)))
+    """Return whether a job needs Python objects that exist only in the current process."""
+    functions = collect_custom_functions(job.settings, [key for key in PLUGIN_SETTINGS if key in job.settings])
+    return bool(job.objects) or any(map(plugins.was_passed_as_object, functions))
 
 
 def load_finished_result(job: SweepJob) -> Row | None:
-    """Return a job's saved result if it has already finished, or None if it still has to be run or resumed."""
+    """Return a job's saved result if it has finished with the same inputs, or None if it has to be run or resumed."""
     summary = RunFolder(Path(job.folder)).summary_or_empty()
-    if not summary or summary.get("stopped"):
+    if not summary or summary.get("stopped") or job.unidentified or not _has_same_inputs(job, summary):
         return None
     return {"folder": job.folder, "error": None, "summary": summary}
+
+
+def add_identity(job: SweepJob, summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's summary with the job's labels and identity.
+
+    The digests of objects are those from the start of the sweep, because a run may change an object's state. The
+    digests of files are those that the run itself has found, so that an edit during the sweep is noticed.
+    """
+    stored = {key for key, digest in job.identity.items() if digest.startswith((FILE, GRAPH))}
+    found = {key: digest for key, digest in summary.get("identity", {}).items() if key in stored}
+    return {**summary, "identity": job.identity | found, "labels": job.labels}
+
+
+def _has_same_inputs(job: SweepJob, summary: Mapping[str, Any]) -> bool:
+    return bool(add_identity(job, summary)["identity"] == job.identity)
 
 
 def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
@@ -178,30 +146,33 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         return saved_result
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    folder = Path(job.folder)
+    folder, summary, error = RunFolder(Path(job.folder)), None, None
     try:
         register_custom_functions(job.settings)
         recipe = build_run_recipe(job.settings)
-        resume = _can_resume(folder, recipe)
-        if folder.exists() and not resume:
-            with lock_run_folder(folder):  # ensure that no other process is using the folder
-                shutil.rmtree(folder)  # discard an attempt that cannot be resumed
-        run = simulate(
-            recipe, out=folder, resume=resume, stopped=stopped, save_models=False, progress=False, track=job.track
-        )
+        resume = _can_resume(job, recipe)
+        if folder.path.exists() and not resume:
+            with lock_run_folder(folder.path):  # ensure that no other process is using the folder
+                shutil.rmtree(folder.path)  # discard an attempt that cannot be resumed
+        arguments: dict[str, Any] = {"save_models": False, "track": job.track, **job.objects}
+        run = simulate(recipe, out=folder.path, resume=resume, stopped=stopped, progress=False, **arguments)
         if not run.summary["stopped"]:
-            shutil.rmtree(folder / CHECKPOINTS_DIR, ignore_errors=True)  # large, and no longer needed
-        summary = to_json_values(run.summary)
+            shutil.rmtree(folder.path / CHECKPOINTS_DIR, ignore_errors=True)  # large, and no longer needed
+        summary = add_identity(job, to_json_values(run.summary))
         if plugins.split_function_spec(recipe.algorithm):  # the analysis must not import the function to learn its name
-            summary["algorithm_name"] = name = make_algorithm(recipe.algorithm).name
-            RunFolder(folder).write_summary(RunFolder(folder).read_summary() | {"algorithm_name": name})
-        return {"folder": job.folder, "error": None, "summary": summary}
-    except P2pflError as error:
-        return {"folder": job.folder, "error": str(error), "summary": None}
-    except (Exception, SystemExit) as error:  # an error, for example in user code, fails only this run
-        return {"folder": job.folder, "error": f"{type(error).__name__}: {error}", "summary": None}
+            summary["algorithm_name"] = make_algorithm(recipe.algorithm).name
+    except FolderInUse as in_use:
+        return {"folder": job.folder, "error": str(in_use), "summary": None, "is_busy": True}
+    except P2pflError as failure:
+        error = str(failure)
+    except (Exception, SystemExit) as failure:  # an error, for example in user code, fails only this run
+        error = f"{type(failure).__name__}: {failure}"
     finally:
         torch.set_num_threads(threads)
+    if written := summary or folder.summary_or_empty():
+        with suppress(OSError):  # the run has reported that its folder is not writable
+            folder.write_summary(add_identity(job, written))
+    return {"folder": job.folder, "error": error, "summary": summary}
 
 
 def run_remote_job(job: ValueWithCode[SweepJob]) -> Row:
@@ -209,11 +180,14 @@ def run_remote_job(job: ValueWithCode[SweepJob]) -> Row:
     return run_job(job.value)
 
 
-def _can_resume(folder: Path, recipe: Recipe) -> bool:
+def _can_resume(job: SweepJob, recipe: Recipe) -> bool:
     """Return whether a run's folder contains a checkpoint with rounds left to run.
 
     A run that completed all rounds but lost its summary cannot be resumed.
     """
+    folder = Path(job.folder)
+    if job.unidentified or not _has_same_inputs(job, RunFolder(folder).summary_or_empty()):
+        return False
     try:
         return read_checkpoint_metadata(checkpoints.checkpoint_path(folder)).round < recipe.rounds
     except ModelError:

@@ -4,7 +4,7 @@ A file contains the module's entire `state_dict`, so plain PyTorch can load it. 
 trainable or frozen, followed by the buffers that peers may share. The metadata lists the remaining tensors.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import MappingProxyType
@@ -25,6 +25,7 @@ from p2pfl.vectors.framing import Span
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 EXTRA_TENSOR_PREFIX = "."  # name prefix of tensors that are not part of the model (no parameter name starts with it)
+_BUFFERS_KEY = "p2pfl.buffers"
 _NON_VECTOR_KEY = (
     "rest"  # metadata key that lists the saved tensors that are not in the parameter vector (see `ModelLayout.rest`)
 )
@@ -149,10 +150,20 @@ def _tied_weights(layout: ModelLayout, vector: Vector) -> dict[str, torch.Tensor
 def encode_non_vector_names(layout: ModelLayout) -> dict[str, str]:
     """Encode the names of the tensors that are not in the parameter vector as safetensors metadata.
 
-    A tied weight maps to its name in the vector. Any other tensor maps to an empty string.
+    A tied weight maps to its name in the vector. Any other tensor maps to an empty string. A second entry lists the
+    buffers in the vector.
     """
     names = {name: value if isinstance(value, str) else "" for name, value in layout.rest.items()}
-    return {_NON_VECTOR_KEY: msgspec.json.encode(names).decode()} if names else {}
+    buffers = [name for name, _ in layout.tensors[len(layout.tensors) - layout.buffers :]]
+    entries = {_NON_VECTOR_KEY: names, _BUFFERS_KEY: buffers}
+    return {key: msgspec.json.encode(value).decode() for key, value in entries.items() if value}
+
+
+def parameter_names(names: Iterable[str], metadata: Mapping[str, str]) -> list[str]:
+    """Return the names of a model file's tensors that are parameters, given its safetensors metadata."""
+    others = {name for key in (_NON_VECTOR_KEY, _BUFFERS_KEY) for name in msgspec.json.decode(metadata.get(key, "[]"))}
+    statistics = ("running_mean", "running_var")  # the files of earlier releases do not list their buffers
+    return [name for name in names if name not in others and not name.endswith(statistics)]
 
 
 def encode_metadata(metadata: msgspec.Struct) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 import io
 import os
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -67,7 +68,7 @@ class RunFolder:
 
     def model_file(self, name: str, snapshot: str = "") -> Path:
         """Return the path of a peer's final model, or of a saved snapshot such as `round-10` or `best`."""
-        return self.path / MODELS_DIR / snapshot / f"{name}{MODEL_SUFFIX}"
+        return self.path / MODELS_DIR / snapshot / _model_file_name(name)
 
     def model_files(self) -> list[Path]:
         """Return the paths of the existing final models, sorted by name."""
@@ -75,7 +76,7 @@ class RunFolder:
 
     def local_baseline_file(self, name: str) -> Path:
         """Return the path of a peer's local-only baseline model."""
-        return self.path / LOCAL_ONLY_DIR / f"{name}{MODEL_SUFFIX}"
+        return self.path / LOCAL_ONLY_DIR / _model_file_name(name)
 
     def checkpoint_file(self, name: str) -> Path:
         """Return the path of the newest checkpoint with this name."""
@@ -159,6 +160,11 @@ class RunFolder:
             return decode(data)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise DataError(f"{path} is corrupt: {error}") from error
+
+
+def _model_file_name(peer: str) -> str:
+    """Return the file name for a peer's model. A client's name may have characters that file names cannot."""
+    return re.sub(r'[/\\:*?"<>|]', lambda match: f"%{ord(match[0]):02X}", peer) + MODEL_SUFFIX
 
 
 def _decode_event(line: bytes) -> RunEvent:

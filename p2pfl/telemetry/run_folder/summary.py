@@ -99,6 +99,7 @@ class SimulationSummary(RunSummary):
     engine: str
     why: str  # the reason why this engine was selected
     mixing: str
+    is_adaptive: bool  # whether a function chose each round's graph from the models
     model: str  # the model as specified in the recipe
     parameters: int
     data: str
@@ -115,6 +116,8 @@ class SimulationSummary(RunSummary):
     present: int
     warnings: Sequence[str]
     facts: Mapping[str, Any]  # engine-specific statistics
+    identity: Mapping[str, str]  # digests of the inputs that the settings only name, such as files and functions
+    own_test: NotRequired[dict[str, Any]]  # the scores on the clients' own test data, with the keys of those above
     references: NotRequired[Mapping[str, str]]  # folder of each baseline, relative to the run folder
     tuned: NotRequired[MeanAndWorst | None]  # result after each peer has fine-tuned its model
 
@@ -146,6 +149,7 @@ def comparison_rows(summary: Mapping[str, Any]) -> tuple[str, list[tuple[str, st
         ("each peer alone", summary.get("alone")),
         (TOGETHER, summary.get("accuracy") or summary.get("loss")),
         ("after local fine-tuning", summary.get("tuned")),
+        ("personalized", summary.get("personalized")),
         ("average of all models", mean_model),
         ("exact average each round (fedavg)", summary.get("fedavg")),
         ("all data in one place", summary.get("pooled")),
@@ -166,6 +170,16 @@ def comparison_rows(summary: Mapping[str, Any]) -> tuple[str, list[tuple[str, st
     return ("test accuracy" if has_accuracy else "test loss"), formatted_rows
 
 
+def comparison_table(summary: Mapping[str, Any]) -> tuple[list[str], list[tuple[str, ...]]]:
+    """Return the headings and rows of `comparison_rows`, with two more columns if clients have their own test data."""
+    metric, rows = comparison_rows(summary)
+    if not summary.get("own_test"):
+        return [metric, "mean", "worst peer"], [*rows]
+    common, own = ({row[0]: row[1:] for row in each} for each in (rows, comparison_rows(summary["own_test"])[1]))
+    joined = [(name, *common.get(name, ("", "")), *own.get(name, ("", ""))) for name in common | own]
+    return [metric, "mean", "worst peer", "on own data", "worst peer"], [*joined]
+
+
 def describe_run(summary: Mapping[str, Any]) -> str:
     """Return a one-line description of a run with its peer count, topology, dataset and number of rounds."""
     peers, rounds = summary["peers"], summary["rounds"]
@@ -181,6 +195,5 @@ def describe_run(summary: Mapping[str, Any]) -> str:
 
 def results_html(summary: Mapping[str, Any], folder: str) -> str:
     """Return a run's results as an HTML table for notebooks, with a description and the output folder."""
-    metric, rows = comparison_rows(summary)
     files = f"<div>Files: {escape_html(folder)}</div>" if folder else ""
-    return html_table(describe_run(summary), (metric, "mean", "worst peer"), rows) + files
+    return html_table(describe_run(summary), *comparison_table(summary)) + files

@@ -52,6 +52,7 @@ ROUNDS_COLUMNS = (
     "distance_before_mixing",
 )
 EDGES_COLUMNS = ("round", "from", "to", "bytes")
+OWN_TEST_COLUMNS = ("own_test_accuracy", "own_test_loss")  # in metrics.csv, if clients have their own test data
 PARTITION_COLUMNS = ("peer", "label", "count")
 TEXT_COLUMNS = {METRICS_FILE: ("peer",), ROUNDS_FILE: (), EDGES_FILE: ("from", "to"), PARTITION_FILE: ("peer", "label")}
 TAIL_BYTES = 1 << 16  # enough for the last few rounds of a live run

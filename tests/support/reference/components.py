@@ -192,7 +192,7 @@ def _topologies() -> Iterator[str]:
         "[topology file](simulation.md). The option `seed` of a random topology defaults to the "
         "[`topology_seed`](settings.md#topology_seed) setting."
     )
-    for name, builder in topologies._BUILDERS.items():
+    for name, builder in {**topologies._BUILDERS, **topologies._DESIGNS}.items():
         yield from _describe_function(name, builder)
     yield "### Bundled topology files"
     yield "Select one of these topologies by its name. Each has a fixed number of peers."

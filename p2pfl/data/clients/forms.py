@@ -1,0 +1,153 @@
+"""Defines `Client`, and recognizes the forms in which users pass a collection of clients."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Subset
+
+from p2pfl.data.examples import Data
+from p2pfl.data.partition import Indices
+from p2pfl.errors import DataError
+from p2pfl.printable import printable
+from p2pfl.storage.run_layout import MEAN_MODEL
+from p2pfl.types import seat_order
+
+
+@dataclass(frozen=True)
+class Client:
+    """A simulated peer with its own data.
+
+    Attributes:
+        name: The name of the peer in results, plots, link files and topology files.
+        train: The training data: a Dataset, a DataLoader, an (inputs, targets) pair, the path of a file or folder, or
+            indices into the training set of the run.
+        test: The client's own test data in the same form, or None. Indices select from the test set of the run, or from
+            its training set if it has no test set.
+    """
+
+    name: str
+    train: Any
+    test: Any = None
+
+
+@dataclass(frozen=True)
+class ClientData:
+    """The data of all clients as one dataset.
+
+    Attributes:
+        data: The dataset. Its test set includes the clients' own test samples.
+        parts: The indices of each client's samples in `data.train`.
+        test_parts: The indices of each client's own samples in `data.test`, or empty if no client has any.
+        common_test: The indices in `data.test` on which all peers are evaluated, or None for all.
+        files: The datasets whose training samples form `data.train` in this order, if the clients are files.
+    """
+
+    data: Data
+    names: tuple[str, ...]
+    parts: tuple[Indices, ...]
+    test_parts: tuple[Indices, ...] = ()
+    common_test: Indices | None = None
+    files: tuple[Data, ...] = ()
+
+
+def to_clients(given: Any) -> list[Client]:
+    """Return a list or dict of clients as `Client` objects. Unnamed files get their names, and others their index.
+
+    Raises:
+        DataError: `given` is not a collection of clients, or a name is unusable.
+    """
+    is_dataset = isinstance(given, torch.utils.data.Dataset) or hasattr(given, "column_names")
+    if is_dataset or not isinstance(given, Iterable):
+        raise DataError(
+            f"clients is a single {type(given).__name__}. Pass a list or dict with the data or the sample indices of "
+            "each client, a key such as 'writer_id', or a partitioning function."
+        )
+    if not isinstance(given, Mapping):
+        items = list(given)
+        names = _file_names(items) if all(map(is_path, items)) else range(len(items))
+        pairs = list(zip(names, items, strict=True))
+    else:
+        pairs = list(given.items())
+    clients = [item if isinstance(item, Client) else Client(str(name), *_train_and_test(item)) for name, item in pairs]
+    return [replace(each, name=name) for each, name in zip(clients, check_names(c.name for c in clients), strict=True)]
+
+
+def check_names(names: Iterable[object]) -> tuple[str, ...]:
+    """Return the clients' names as printable text, or raise `DataError` if there are none or one is unusable."""
+    texts = tuple(printable(str(name)).strip() for name in names)
+    if not texts:
+        raise DataError("there are no clients. Pass at least one.")
+    for name, count in Counter(texts).items():
+        if count > 1 or name in ("", "*", MEAN_MODEL):
+            problem = f"{count} clients have the name" if count > 1 else "a client cannot have the name"
+            raise DataError(f"{problem} {name!r}. Give each client another, distinct name.")
+    return texts
+
+
+def list_client_files(entries: Sequence[str]) -> list[Path]:
+    """Return one path per client. A single folder stands for the files and folders in it."""
+    paths = [Path(entry).expanduser() for entry in entries]
+    if len(paths) > 1 or not paths[0].is_dir():
+        return paths
+    is_data = (path for path in paths[0].iterdir() if not path.name.lower().startswith((".", "~$", "__", "readme")))
+    return sorted(is_data, key=lambda path: seat_order(path.stem))
+
+
+def is_path(value: object) -> bool:
+    return isinstance(value, str | PathLike)
+
+
+def is_flat(values: Any) -> bool:
+    """Return whether a value is a one-dimensional array, or a collection of plain numbers or strings."""
+    if isinstance(values, list | tuple | set | frozenset | range):
+        return all(isinstance(value, str | int | float) or getattr(value, "ndim", None) == 0 for value in values)
+    return getattr(values, "ndim", None) == 1
+
+
+def to_indices(value: Any, sources: Sequence[object], size: int, owner: str) -> Indices | None:
+    """Return the sorted sample indices that a list, a mask or a Subset of one of `sources` selects, or else None.
+
+    Args:
+        size: The number of samples to select from.
+        owner: The owner of the indices in error messages, such as "the training data of client a".
+
+    Raises:
+        DataError: An index is not a whole number from 0 to `size` - 1.
+    """
+    if isinstance(value, Subset) and any(value.dataset is source for source in sources):
+        value = value.indices
+    if not is_flat(value):
+        return None
+    numbers = np.array(sorted(value)) if isinstance(value, set | frozenset) else np.asarray(value)
+    if numbers.dtype == np.bool_ and len(numbers) == size:
+        return np.flatnonzero(numbers)
+    is_valid = np.isin(numbers, np.arange(size)) if numbers.dtype.kind in "iuf" else np.zeros(len(numbers), np.bool_)
+    if not is_valid.all():
+        raise DataError(
+            f"{owner} contains {numbers[~is_valid][0].item()!r}, which is not an index into the {size:,} samples. Use "
+            f"whole numbers from 0 to {size - 1}, or a mask with one entry per sample."
+        )
+    return np.sort(numbers.astype(np.int64))
+
+
+def _train_and_test(item: Any) -> tuple[Any, Any]:
+    """Split a client's entry into its training data and its test data, which may be None."""
+    if isinstance(item, Mapping) and "train" in item:
+        return item["train"], item.get("test")
+    if not isinstance(item, tuple | list) or len(item) != 2 or (is_flat(item) and not all(map(is_path, item))):
+        return item, None
+    are_arrays = all(hasattr(part, "ndim") for part in item) and not all(map(is_flat, item))
+    are_samples = isinstance(item, list) and all(isinstance(part, tuple | dict) for part in item)
+    return (item, None) if are_arrays or are_samples else (item[0], item[1])
+
+
+def _file_names(paths: Sequence[Any]) -> list[str]:
+    """Return the files' names without suffixes, or the names of their folders if the former are not distinct."""
+    stems = [path.name if path.is_dir() else Path(path.name.removesuffix(".gz")).stem for path in map(Path, paths)]
+    return stems if len(set(stems)) == len(stems) else [Path(path).absolute().parent.name for path in paths]

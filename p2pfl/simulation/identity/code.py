@@ -1,0 +1,207 @@
+"""Hashes the user's code and Python objects, with everything of the user's that they refer to."""
+
+import ast
+import dis
+import hashlib
+import importlib
+import importlib.util
+import os
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path, PurePath
+from types import CodeType, FunctionType, MappingProxyType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from p2pfl.recipe.user_code.source_digests import canonical_form, dependency_statements
+from p2pfl.simulation.identity.files import FileHasher, hash_parts
+from p2pfl.specs.plugins import is_library_file
+
+_DYNAMIC_CODE = {"import_module", "__import__", "exec", "spec_from_file_location", "run_path"}
+_ENVIRONMENT = {"environ", "getenv"}
+
+
+class Unidentifiable(Exception):
+    """The error raised if the content of an input cannot be determined. The message is a clause that says why."""
+
+
+def hash_source(file: str, name: str, files: FileHasher) -> str:
+    """Return a hash of the statements that a top-level name depends on, in its file and in the user's other modules.
+
+    Comments, formatting and other statements do not count. Files that the statements name do.
+    """
+    folders = [Path(entry or ".") for entry in sys.path if not is_library_file(f"{Path(entry).absolute()}/")]
+    parts = set()
+    for source, statement in dependency_statements(file, name, folders):
+        files.folders[Path(source).absolute().parent] = None
+        nodes = list(ast.walk(statement))
+        names = {getattr(node, "id", None) or getattr(node, "attr", "") for node in nodes}
+        parts.add(
+            hash_parts(
+                [
+                    canonical_form(statement),
+                    *_outside_inputs(names, (getattr(node, "value", None) for node in nodes), files),
+                ]
+            )
+        )
+    return hash_parts(sorted(parts))
+
+
+class ObjectHasher:
+    """A hasher for Python objects. Installed libraries count by name, and the user's functions by their bytecode."""
+
+    def __init__(self, files: FileHasher, *, reads_tensors: bool = True) -> None:
+        """Create the hasher. Without `reads_tensors`, only the shapes and dtypes of tensors count."""
+        self._files, self._reads_tensors = files, reads_tensors
+        self._known: dict[int, tuple[str, object]] = {}  # holding each object prevents the reuse of its id
+
+    def __call__(self, value: Any) -> str:
+        """Return the hash of a value, or raise `Unidentifiable`."""
+        if isinstance(value, str | PurePath):
+            return repr(str(value)) + self._files.named(str(value))
+        if value is None or type(value) in (bool, int, float, complex, type(...)):
+            return repr(value)
+        if id(value) not in self._known:
+            self._known[id(value)] = "cycle", value
+            self._known[id(value)] = hash_parts([type(value).__name__, *self._parts(value)]), value
+        return self._known[id(value)][0]
+
+    def _parts(self, value: Any) -> Iterable[object]:
+        if isinstance(value, bytes | bytearray):
+            return [hashlib.sha256(value).hexdigest()]
+        if isinstance(value, torch.Tensor) and value.layout == torch.strided and not torch.nn.parameter.is_lazy(value):
+            raw = value.detach().cpu().resolve_conj().reshape(-1).contiguous().view(torch.uint8).numpy()
+            content = self._reads_tensors and hashlib.sha256(raw.data).hexdigest()
+            return value.dtype, value.shape, value.requires_grad, content
+        if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+            return (
+                value.dtype,
+                value.shape,
+                hashlib.sha256(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data).hexdigest(),
+            )
+        if type(value) in (dict, MappingProxyType):
+            return [(key if isinstance(key, str) else self(key), self(item)) for key, item in value.items()]
+        if type(value) in (list, tuple, set, frozenset):
+            return sorted(map(self, value)) if isinstance(value, set | frozenset) else map(self, value)
+        if isinstance(value, CodeType):
+            return (
+                value.co_code.hex(),
+                value.co_names,
+                value.co_varnames,
+                [self(c) if not isinstance(c, str) else c for c in value.co_consts],
+            )
+        return map(self, self._contents(value))
+
+    def _contents(self, value: Any) -> list[Any]:
+        """Return the objects that make up a module, class, function or instance."""
+        if isinstance(value, ModuleType):
+            return [_public(vars(value))] if _is_users(value) else [{value.__name__: None}]
+        if isinstance(value, type):
+            is_users = _is_users(sys.modules.get(value.__module__))
+            return (
+                [value.__bases__, _public(vars(value))]
+                if is_users
+                else [{f"{value.__module__}.{value.__qualname__}": None}]
+            )
+        if isinstance(value, FunctionType):
+            return self._function_contents(value)
+        if isinstance(value, property | cached_property):
+            return [getattr(value, "fget", None) or getattr(value, "func", None)]
+        if isinstance(value, torch.nn.Module):
+            return [type(value), {name: item for name, item in vars(value).items() if name != "training"}]
+        if callable(getattr(type(value), "__get__", None)) and hasattr(value, "__wrapped__"):  # a cache or class method
+            return [value.__wrapped__]
+        try:
+            reduced: str | tuple[Any, ...] = value.__reduce_ex__(4)
+        except Exception as error:  # pickling runs the user's code
+            raise Unidentifiable(f"it contains a {type(value).__name__}, whose state cannot be read") from error
+        if isinstance(reduced, str):
+            return [{reduced: None}]
+        make, arguments, state, *items = (*reduced, None)
+        if isinstance(state, dict):  # a cached value depends on whether it was used
+            state = {k: v for k, v in state.items() if not isinstance(getattr(type(value), str(k), 0), cached_property)}
+        return [make, arguments, state, *(list(each) for each in items[:2] if each is not None)]
+
+    def _function_contents(self, function: FunctionType) -> list[Any]:
+        cells = [cell.cell_contents for cell in function.__closure__ or () if _is_filled(cell)]
+        file = function.__globals__.get("__file__")
+        if file and is_library_file(file):
+            name = function.__qualname__
+            return [
+                {f"{function.__module__}.{name}": None},
+                cells if "<locals>" in name else getattr(function, "__wrapped__", None),
+            ]
+        if file:
+            self._files.folders[Path(file).absolute().parent] = None
+        codes = list(_code_objects(function.__code__))
+        names = {name for code in codes for name in code.co_names}
+        used = {}
+        for step in (step for code in codes for step in dis.get_instructions(code)):
+            if step.opname in ("LOAD_GLOBAL", "LOAD_NAME") and step.argval in function.__globals__:
+                used[step.argval] = _narrow(function.__globals__[step.argval], names)
+            elif step.opname == "IMPORT_NAME":
+                used[f"import {step.argval}"] = _narrow(_import_users(step.argval, function.__globals__), names)
+        outside = _outside_inputs(names, (constant for code in codes for constant in code.co_consts), self._files)
+        return [function.__code__, function.__defaults__, function.__kwdefaults__, cells, used, dict.fromkeys(outside)]
+
+
+def _outside_inputs(names: set[str], constants: Iterable[object], files: FileHasher) -> list[str]:
+    """Return the hashes of the files and environment variables that code with these names and constants may read."""
+    if dynamic := sorted(names & _DYNAMIC_CODE):
+        raise Unidentifiable(f"its code calls {dynamic[0]}, which can load any other code")
+    texts = [constant for constant in constants if isinstance(constant, str)]
+    variables = [hash_parts([text, os.environ.get(text)]) for text in texts if names & _ENVIRONMENT]
+    return [*(files.named(text, is_code=True) for text in texts), *variables]
+
+
+def _narrow(value: object, names: set[str], depth: int = 4) -> object:
+    """Reduce a module of the user's to the attributes with the given names. Other values are returned unchanged."""
+    if not isinstance(value, ModuleType) or not _is_users(value) or "getattr" in names:
+        return value
+    return {
+        name: _narrow(item, names, depth - 1) for name, item in sorted(vars(value).items()) if name in names and depth
+    }
+
+
+def _import_users(name: str, namespace: Mapping[str, Any]) -> ModuleType | None:
+    """Return the user's module that an import statement inside a function names, or None for a library."""
+    for candidate in (name, f"{namespace.get('__package__')}.{name}".rstrip(".")):
+        with suppress(ImportError, ValueError):
+            top = importlib.util.find_spec(candidate.partition(".")[0])
+            if top and not is_library_file(top.origin or next(iter(top.submodule_search_locations or ()), "")):
+                return importlib.import_module(candidate)
+    return None
+
+
+def _is_users(module: ModuleType | None) -> bool:
+    """Return whether a module is the user's own code, as opposed to a part of Python or of an installed package."""
+    location = getattr(module, "__file__", None) or next(iter(vars(module).get("__path__", ()) if module else ()), None)
+    return (
+        module is None or module.__name__ == "__main__" or (isinstance(location, str) and not is_library_file(location))
+    )
+
+
+def _public(namespace: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a namespace without the entries that Python itself maintains."""
+    return {
+        name: item
+        for name, item in namespace.items()
+        if isinstance(item, FunctionType) or not (name.endswith("__") or name == "_abc_impl")
+    }
+
+
+def _code_objects(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _code_objects(constant)
+
+
+def _is_filled(cell: Any) -> bool:
+    with suppress(ValueError):
+        return cell.cell_contents is not cell
+    return False

@@ -1,0 +1,94 @@
+"""Loads the dataset of a simulation from its recipe or from Python objects."""
+
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.data.clients.keys import select_fields
+from p2pfl.data.examples import Data
+from p2pfl.data.folds import with_fold
+from p2pfl.data.sources.load import load_data, to_data
+from p2pfl.data.tables.declarations.schema_file import NO_GROUP
+from p2pfl.data.tables.parsing.decoding import is_table
+from p2pfl.data.text.reading import parse_text_source
+from p2pfl.errors import DataError, RecipeError
+from p2pfl.learning.learner import DatasetLike
+from p2pfl.recipe.auto import implies_encoding, needs_classes
+from p2pfl.recipe.read_options import option_entries, read_options
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.simulation.setup.data_split import client_key, fold_of, is_quadratic
+from p2pfl.simulation.setup.problem import NEW_RUN, OWN, Legacy
+from p2pfl.specs import ParsedSpec, join_names, parse
+from p2pfl.specs.matching import find_name
+
+
+def resolve_data(
+    recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None, *, has_module: bool, legacy: Legacy = NEW_RUN
+) -> tuple[Recipe, Data]:
+    """Load the recipe's dataset or convert `train` and `test`, and return the data with the recipe that names it."""
+    if train is not None:
+        needs_classes = not has_module or bool(recipe.alpha or recipe.attack) or recipe.split not in ("auto", "iid")
+        if recipe.clients:
+            train, test = (select_fields(part, option_entries(recipe.ignore), recipe.target) for part in (train, test))
+        data, fold = to_data(train, test, needs_classes=needs_classes or bool(recipe.clients)), fold_of(recipe)
+        recipe = msgspec.structs.replace(recipe, data=train.name if isinstance(train, Data) else OWN)
+        return recipe, data if fold is None else with_fold(data, fold)
+    if recipe.data == OWN:
+        raise RecipeError(
+            "the recipe's dataset was passed as a Python object, which a recipe cannot store. Pass it again with "
+            "train= and test=, or select a dataset by name with data=."
+        )
+    if not recipe.data:
+        raise RecipeError(
+            "the data setting is empty. Specify a dataset name or a file, or remove the setting to use the default."
+        )
+    if is_quadratic(recipe):
+        # Write the implied options into the dataset name, so that the name identifies the same data in any recipe.
+        spec = parse(recipe.data)
+        implied = {"groups": recipe.peers, "seed": recipe.seed_for("data")}
+        if recipe.samples:
+            implied["samples"] = recipe.samples
+        options = {**{key: str(value) for key, value in implied.items()}, **spec.options}
+        if options["groups"] != str(recipe.peers):
+            raise DataError(
+                f"the groups option of {recipe.data} does not match the number of peers ({recipe.peers}). Remove the "
+                "groups option."
+            )
+        recipe = msgspec.structs.replace(recipe, data=str(ParsedSpec(spec.name, options)))
+    elif (
+        recipe.target
+        and not (is_table(recipe.data, recipe.target) or Path(recipe.data).expanduser().is_dir())
+        and parse_text_source(recipe.data) is None
+    ):
+        raise RecipeError(
+            f"the target setting selects a column of a .csv file, but the dataset is {recipe.data!r}. Remove the "
+            "target setting."
+        )
+    return recipe, data_in(recipe, legacy=legacy)
+
+
+def data_in(recipe: Recipe, *, legacy: Legacy = NEW_RUN, one_class: bool = False) -> Data:
+    """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded.
+
+    The column that assigns the rows of a table to peers is not an input, because it often gives the target away.
+    """
+    key, ignored = "" if legacy.column else client_key(recipe), option_entries(recipe.ignore)
+    if key and (texts := parse_text_source(recipe.data, recipe.target or None)) and texts.text and not texts.writer:
+        recipe = msgspec.structs.replace(recipe, data=f"{recipe.data},writer={key}") if recipe.clients else recipe
+    elif key and find_name(key, [recipe.target, *ignored]) is None and is_table(recipe.data, recipe.target):
+        try:
+            return data_in(msgspec.structs.replace(recipe, ignore=join_names([*ignored, key])), legacy=legacy)
+        except DataError as error:
+            raise DataError(str(error).replace(f"{key!r} to ignore", f"{key!r} to split by")) from error
+    settings = msgspec.structs.asdict(recipe)
+    options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
+    data = load_data(recipe.data, **options, fold=fold_of(recipe), legacy=legacy.reading, one_class=one_class)
+    if data.train.rows is not None and needs_classes(settings):
+        from p2pfl.data.tables.encoding.samples import with_task
+
+        data = with_task(data, "classification")
+    groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
+    if find_name(client_key(recipe), groups) and ":" not in recipe.fold:
+        # Each peer gets the rows of one ID, so no ID can be held out entirely.
+        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP), legacy=legacy)
+    return data

@@ -1,0 +1,124 @@
+"""Relates the jobs of a sweep to the runs that its folder already has, including those of earlier releases."""
+
+import csv
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path, PureWindowsPath
+
+import msgspec
+
+from p2pfl.errors import P2pflError
+from p2pfl.printable import format_names, pluralize
+from p2pfl.recipe.from_settings import convert_types
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.simulation.identity.run import FILE, GRAPH
+from p2pfl.simulation.setup.data_split import client_key
+from p2pfl.simulation.state.checkpoints import legacy_of
+from p2pfl.simulation.sweeps.jobs import HASH_CHARS, SweepJob, add_identity
+from p2pfl.simulation.sweeps.plan import Cell
+from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
+from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
+from p2pfl.telemetry.csv_text import read_records
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+
+_RESOLVED_SETTINGS = ("topology", "model", "data")  # recipe.toml may spell these differently than the user did
+_UNCHECKED_SETTINGS = ("preparation", "latency", "bandwidth")  # earlier releases ignored the files that these name
+
+
+def recorded_folders(out: Path) -> Iterator[Path]:
+    """Yield the folders of the sweep's runs and baselines that have a record."""
+    return (file.parent for root in (out, out / BASELINES_DIR) for file in root.glob(f"*/{SWEEP_RECORD_FILE}"))
+
+
+def find_earlier_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], None]) -> list[Cell]:
+    """Return the cells with each job in the folder where an earlier release has started it, if one has."""
+    _record_released_runs(out)
+    records = {folder: record for folder in recorded_folders(out) if (record := read_record(folder))}
+    adopted = {record.key: folder for folder, record in records.items() if record.is_adopted and record.key}
+    summaries = (RunFolder(folder) for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/"))
+    released = {
+        run.path.name[-HASH_CHARS:]: run.path
+        for run in summaries
+        if not (run.path in records and records[run.path].key) and run.has_events and _is_released(run)
+    }
+    digest, unchecked = cache(hash_path), {}
+
+    def locate(job: SweepJob) -> SweepJob:
+        if released and job.key not in adopted and not job.objects:
+            recipe = convert_types(job.settings, Recipe)
+            # Those releases trained on the column that the split is by, so their results are wrong.
+            if not client_key(recipe) and (folder := released.get(released_hash(recipe, digest)[:HASH_CHARS])):
+                adopted[job.key] = folder
+                _adopt(job, folder, records.get(folder) or SweepRecord("", {}))
+        if job.key not in adopted:
+            return job
+        unchecked[job.key] = [key for key in _UNCHECKED_SETTINGS if key in job.identity]
+        return msgspec.structs.replace(job, folder=str(adopted[job.key]))
+
+    located = [replace(c, job=locate(c.job), baselines={k: locate(v) for k, v in c.baselines.items()}) for c in cells]
+    if unchecked:
+        files = sorted({f"the {key} file" for keys in unchecked.values() for key in keys})
+        gaps = format_names([*files, "modules or files that your code loads from other folders"], conjunction="or")
+        say(
+            f"note: keeping {pluralize(len(unchecked), 'run')} of an earlier release, which did not check {gaps}. "
+            "With buffers = mix, its consensus distance also includes buffers. To repeat a run, delete its folder."
+        )
+    return located
+
+
+def mark_outdated_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], None]) -> None:
+    """Mark the recorded runs that used another version of one of the cells' inputs, and say which input has changed."""
+    current = {Path(cell.job.folder) for cell in cells}
+    by_settings = {_settings_key(cell.settings): cell.job.identity for cell in cells}
+    stored = {
+        (key, cell.settings.get(key)): digest
+        for cell in cells
+        for key, digest in cell.job.identity.items()
+        if digest.startswith((FILE, GRAPH))
+    }
+    changed: list[list[str]] = []
+    for folder in set(recorded_folders(out)) - current:
+        if (record := read_record(folder)) and record.settings and not record.is_outdated:
+            identity = by_settings.get(_settings_key(record.settings))
+            now = {key: stored.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
+            if identity is not None or now != record.identity:
+                changed.append([key for key, new in (identity or now).items() if new != record.identity.get(key)])
+                write_record(folder, msgspec.structs.replace(record, is_outdated=True))
+    if changed:
+        inputs = format_names(sorted({key for keys in changed for key in keys}), conjunction="and") or "an input"
+        say(
+            f"note: {inputs} changed since {pluralize(len(changed), 'earlier run')}, which the results and the "
+            "analysis now leave out. The folders are kept."
+        )
+
+
+def _settings_key(settings: object) -> bytes:
+    return msgspec.json.encode(settings, order="sorted")
+
+
+def _is_released(run: RunFolder) -> bool:
+    """Return whether a run was started by a release that did not record identities."""
+    summary = run.summary_or_empty()
+    return "identity" not in summary if summary else legacy_of(run.path).column
+
+
+def _adopt(job: SweepJob, folder: Path, record: SweepRecord) -> None:
+    write_record(folder, msgspec.structs.replace(record, key=job.key, identity=job.identity, is_adopted=True))
+    if summary := RunFolder(folder).summary_or_empty():
+        with suppress(OSError):  # the record is enough to find the run again
+            RunFolder(folder).write_summary(add_identity(job, summary))
+
+
+def _record_released_runs(out: Path) -> None:
+    """Write a record for each row that an earlier release has put in results.csv, so that the row is kept."""
+    with suppress(OSError, csv.Error):
+        for index, row in enumerate(read_records((out / SWEEP_RESULTS_FILE).read_bytes())):
+            folder = out / PureWindowsPath(row.get("folder") or "").name  # splits at both kinds of slashes
+            with suppress(OSError, P2pflError):
+                if folder != out and not (folder / SWEEP_RECORD_FILE).exists():
+                    settings = msgspec.structs.asdict(convert_types(RunFolder(folder).read_settings(), Recipe))
+                    settings |= {key: row[key] for key in _RESOLVED_SETTINGS if key in row} | {"workers": 0}
+                    write_record(folder, SweepRecord("", settings, time=index, error=row.get("error") or None))

@@ -1,0 +1,183 @@
+"""Expands the arguments of `sweep`, which may include Python objects, into one job per combination."""
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.data.sources.load import check_default_model
+from p2pfl.errors import RecipeError, UsageError
+from p2pfl.graphs.schedule import Schedule
+from p2pfl.graphs.topology import Topology
+from p2pfl.recipe.from_settings import build_run_recipe, convert_types, recipe_to_settings
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.size_limits import check_grid_size
+from p2pfl.recipe.toml import Sweep, read_sweep
+from p2pfl.recipe.topology_files import as_topology, with_peer_count
+from p2pfl.recipe.topology_writing import portable_topology, save_topology
+from p2pfl.recipe.user_code.loading import register_custom_functions, unload_modified_files
+from p2pfl.recipe.user_code.objects import readable_name
+from p2pfl.simulation.baselines import BASELINE_NAMES
+from p2pfl.simulation.identity.run import UNKNOWN, identify_object, short_digest
+from p2pfl.simulation.setup.problem import OWN
+from p2pfl.simulation.sweeps.jobs import TOPOLOGIES_DIR, SweepJob, baseline_recipe, create_job
+from p2pfl.specs.matching import unused_name
+
+# The arguments of `simulate` that a recipe cannot name if they are objects. Other functions are registered by name.
+_OBJECT_ARGUMENTS = ("model", "train", "test", "clients", "metrics", "schedule", "engine", "track", "save_models")
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One combination of a sweep's values.
+
+    Attributes:
+        settings: All settings as the results table shows them, with a label for each object.
+        baselines: The jobs of the baselines by name.
+    """
+
+    settings: Mapping[str, Any]
+    job: SweepJob
+    baselines: Mapping[str, SweepJob]
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A sweep together with its Python objects.
+
+    Attributes:
+        fixed: The objects that all runs have in common, by argument name.
+        axes: The values of everything that varies, by their labels. The label of a setting's value is the value.
+    """
+
+    sweep: Sweep
+    fixed: Mapping[str, Any]
+    axes: Mapping[str, Mapping[Any, Any]]
+
+    def check_default_model(self) -> None:
+        """Raise `DataError` if the default model would be huge for one of the datasets."""
+        first = {**self.sweep.base, **self.fixed, **{key: next(iter(axis)) for key, axis in self.axes.items()}}
+        for data in self.axes.get("data", [first.get("data")]):
+            check_default_model({**first, "model": "model" in self.fixed or first.get("model"), "data": data})
+
+    def cells(self, out: Path) -> Iterator[Cell]:
+        """Yield every combination, with the last axis varying fastest. Incompatible settings make a job that fails."""
+        known: dict[Any, str] = {}
+        for labels in itertools.product(*self.axes.values()):
+            chosen = dict(zip(self.axes, labels, strict=True))
+            values = {**self.sweep.base, **self.fixed, **{key: self.axes[key][label] for key, label in chosen.items()}}
+            objects = {key: value for key, value in values.items() if _is_object(key, value)}
+            names = {key: chosen[key] for key in objects if key in chosen}
+            settings = with_peer_count({key: value for key, value in values.items() if key not in objects})
+            try:
+                recipe, references = build_run_recipe(settings), self.sweep.references
+            except RecipeError:
+                recipe, references = convert_types(settings, Recipe), ()
+            inputs = {key: value for key, value in objects.items() if key != "engine"}
+            baselines = {
+                name: create_job(baseline_recipe(recipe, name), out, inputs, names, known) for name in references
+            }
+            shown = {**msgspec.structs.asdict(recipe), **dict.fromkeys(objects.keys() - {"track"}, OWN), **names}
+            shown |= {} if "workers" in chosen else {"workers": 0}  # every run has one core
+            yield Cell(shown, create_job(recipe, out, objects, names, known), baselines)
+
+
+def build_plan(
+    base: Sweep | Recipe | Mapping[str, Any] | str | Path | None,
+    overrides: Mapping[str, Any],
+    grid: Mapping[str, Any],
+    references: Sequence[str] | None,
+    out: Path,
+) -> Plan:
+    """Check the arguments of `sweep`, and save their graphs in `out`.
+
+    Raises:
+        RecipeError, UsageError: A setting is unknown or has an invalid value, or the folder is not writable.
+    """
+    if isinstance(base, str | Path):
+        base = read_sweep(Path(base))
+    if isinstance(base, Recipe):
+        base = recipe_to_settings(base)
+    unload_modified_files()
+    start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
+    common = {key: value for key, value in common.items() if value is not None and key not in grid}
+    fixed = {key: value for key, value in common.items() if _is_object(key, value)}
+    labeled = {key: axis for key, values in grid.items() if (axis := _label_objects(key, values))}
+    everything = {**start.base, **start.grid, **common, **grid}
+    has_names = "clients" in everything or "column" in str(everything.get("split"))
+    settings, plain_grid = (
+        _save_topologies({key: value for key, value in part.items() if key not in {**fixed, **labeled}}, out, has_names)
+        for part in (common, grid)
+    )
+    plain_grid = {
+        key: [*values.values()] if isinstance(values, Mapping) else values for key, values in plain_grid.items()
+    }
+    if not isinstance(base, Sweep):
+        start, settings = Sweep(register_custom_functions(settings)), {}
+    sweep = start.with_overrides(settings, plain_grid)
+    axes = {key: {value: value for value in values} for key, values in sweep.grid.items() if key not in fixed} | labeled
+    axes = {key: axes[key] for key in (*(key for key in axes if key not in grid), *grid)}
+    check_grid_size(axes)
+    baselines = sweep.references if references is None else tuple(references)
+    if unknown := [name for name in baselines if name not in BASELINE_NAMES]:
+        raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
+    return Plan(replace(sweep, references=tuple(dict.fromkeys(baselines))), fixed, axes)
+
+
+def _is_object(key: str, value: Any) -> bool:
+    is_list_of_names = key == "metrics" and isinstance(value, list | tuple) and all(isinstance(v, str) for v in value)
+    return key in _OBJECT_ARGUMENTS and not isinstance(value, str | Path) and not is_list_of_names
+
+
+def _label_objects(key: str, values: Any) -> dict[str, Any]:
+    """Return the values of an axis by label if any of them is an object, and otherwise nothing.
+
+    The keys of a dict are the labels. Otherwise, a function has its name, and another object its type and digest.
+    """
+    is_list = isinstance(values, list) or (isinstance(values, tuple) and key not in ("train", "test"))
+    items = list(values.values()) if isinstance(values, Mapping) else list(values) if is_list else [values]
+    if key not in _OBJECT_ARGUMENTS or not any(_is_object(key, item) for item in items):
+        return {}
+    if isinstance(values, Mapping):
+        return {str(label): item for label, item in values.items()}
+    labeled: dict[str, Any] = {}
+    for item in items:
+        label = readable_name(item) if _is_object(key, item) else str(item)
+        is_named = not _is_object(key, item) or getattr(item, "__qualname__", "").isidentifier()
+        if not is_named and not (digest := identify_object(item, weights=key != "model")).startswith(UNKNOWN):
+            label += f" {short_digest(digest)}"
+        labeled[unused_name(label, labeled)] = item
+    return labeled
+
+
+def _save_topologies(settings: Mapping[str, Any], out: Path, has_names: bool) -> dict[str, Any]:
+    """Save topology objects as files in the sweep's folder, and return settings that refer to those files.
+
+    Args:
+        has_names: Whether the peers may have names, so that the files need the names of the nodes.
+    """
+
+    def to_spec(topology: Any, name: str = "") -> Any:
+        if callable(topology):
+            return topology
+        topology = as_topology(topology)
+        if isinstance(topology, Schedule) and topology.static:
+            topology = topology.at(0)
+        if not isinstance(topology, Topology):
+            return portable_topology(topology) if isinstance(topology, Schedule) else topology
+        topology = topology.with_labels(topology.labels if has_names else (), name)
+        try:
+            return str(save_topology(out / TOPOLOGIES_DIR, topology, topology.labels))
+        except OSError as error:
+            raise UsageError(
+                f"cannot write to the folder {out}: {error.strerror}. Choose another output folder."
+            ) from error
+
+    if (value := settings.get("topology")) is None:
+        return dict(settings)
+    if isinstance(value, Mapping):
+        return {**settings, "topology": [to_spec(item, str(name)) for name, item in value.items()]}
+    return {**settings, "topology": list(map(to_spec, value)) if isinstance(value, list | tuple) else to_spec(value)}

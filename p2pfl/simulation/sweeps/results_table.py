@@ -1,0 +1,195 @@
+"""Writes results.csv, which has one row for each run that any call or shard of a sweep has ended in its folder."""
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from p2pfl.errors import UsageError
+from p2pfl.simulation.baselines import baseline_scores
+from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
+from p2pfl.simulation.sweeps.jobs import Row, SweepJob
+from p2pfl.simulation.sweeps.plan import Cell
+from p2pfl.storage.files import atomic_files
+from p2pfl.storage.files.file_lock import FileLock
+from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_PLAN_FILE, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
+from p2pfl.telemetry.csv_text import dataframe_to_csv
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_METRIC_COLUMNS: Mapping[str, tuple[str, ...]] = {
+    "accuracy_mean": ("accuracy", "mean"),
+    "accuracy_worst": ("accuracy", "worst"),
+    "mean_model_accuracy": ("mean_model", "accuracy"),
+    "loss_mean": ("loss", "mean"),
+    "consensus_distance": ("consensus_distance",),
+    "relative_distance": ("relative_distance",),
+    "total_variation": ("heterogeneity", "total_variation"),
+    "rounds": ("rounds",),
+    "steps": ("steps",),
+    "bytes_sent": ("bytes_sent",),
+    "wall_s": ("wall_s",),
+    "simulated_s": ("simulated_s",),
+    "engine": ("engine",),
+    "suboptimality": ("mean_model", "suboptimality"),
+    "gradient_norm": ("mean_model", "gradient_norm"),
+}
+_OWN_TEST_COLUMNS: Mapping[str, tuple[str, ...]] = {  # only in sweeps whose clients have their own test data
+    "own_accuracy_mean": ("own_test", "accuracy", "mean"),
+    "own_accuracy_worst": ("own_test", "accuracy", "worst"),
+    "own_loss_mean": ("own_test", "loss", "mean"),
+}
+_REFRESH_S = 1.0
+_INTEGER_COLUMNS = ("rounds", "steps", "bytes_sent")
+_STATUS_COLUMNS = ("stopped", "ended_early", "error", "folder")  # the last columns of results.csv
+_BASELINE_STATISTICS: Mapping[str, tuple[str, ...]] = {
+    "alone": ("mean", "worst"),
+    "pooled": ("mean",),
+    "fedavg": ("mean", "worst"),
+}
+
+
+class _Ended(NamedTuple):
+    """A run that has ended. `stamp` is the modification time of its record."""
+
+    record: SweepRecord
+    summary: dict[str, Any]
+    stamp: int = 0
+
+
+def own_columns(frame: "pd.DataFrame") -> list[str]:
+    """Return the names of the custom metric columns in a sweep's results table."""
+    built_in = {*_METRIC_COLUMNS, *_OWN_TEST_COLUMNS, *_baseline_columns(_BASELINE_STATISTICS), *_STATUS_COLUMNS}
+    first_metric = list(frame.columns).index(next(iter(_METRIC_COLUMNS)))  # earlier columns are the sweep axes
+    return [name for name in frame.columns[first_metric:] if name not in built_in]
+
+
+class ResultsTable:
+    """The sweep's results.csv and plan.json. Shards can share them, because rows come from the runs' records."""
+
+    def __init__(self, out: Path, cells: Sequence[Cell], axes: Sequence[str], references: Sequence[str]) -> None:
+        self._out, self._cells, self._axes, self._references = out, cells, [*axes], references
+        self._settings = {cell.job.folder: dict(cell.settings) for cell in cells}
+        self._ended: dict[Path, _Ended] = {}
+        self._unrecorded: dict[Path, _Ended] = {}  # runs whose folder was in use
+        self._next_write_time = 0.0
+        self._earlier_axes: list[str] = []
+        with suppress(OSError, msgspec.MsgspecError, LookupError, TypeError):
+            self._earlier_axes = [*map(str, msgspec.json.decode((out / SWEEP_PLAN_FILE).read_bytes())["grid"])]
+        with suppress(OSError):  # the plan file is needed only for monitoring
+            plan = {"runs": len(self._settings), "grid": [*dict.fromkeys((*self._earlier_axes, *axes))]}
+            atomic_files.write(out / SWEEP_PLAN_FILE, msgspec.json.encode(plan) + b"\n")
+
+    def add(self, job: SweepJob, row: Row) -> None:
+        """Record the result of a job."""
+        folder = Path(job.folder)
+        earlier = read_record(folder) or SweepRecord("", {}, time=time.time())
+        settings = self._settings.get(job.folder, earlier.settings)
+        record = SweepRecord(
+            job.key, settings, job.identity, job.labels, earlier.time, row["error"], False, earlier.is_adopted
+        )
+        if row.get("is_busy"):
+            self._unrecorded[folder] = _Ended(record, {})
+        else:
+            write_record(folder, record)
+            self._ended.pop(folder, None)
+
+    def refresh(self) -> None:
+        """Rewrite results.csv, but rarely enough that a sweep of many short runs is not slowed down."""
+        if (start := time.monotonic()) > self._next_write_time:
+            self.write()
+            self._next_write_time = time.monotonic() + max(_REFRESH_S, 20 * (time.monotonic() - start))
+
+    def write(self) -> "pd.DataFrame":
+        """Write results.csv, with earlier runs before those of the grid, and return the rows of the grid."""
+        path, lock = self._out / SWEEP_RESULTS_FILE, FileLock(self._out / f".{SWEEP_RESULTS_FILE}.lock")
+        try:
+            lock.acquire(wait=True)
+            ended = self._read_ended()
+            rows = [(cell.settings, cell.job.folder) for cell in self._cells if Path(cell.job.folder) in ended]
+            earlier = [
+                (record.settings, str(folder))
+                for folder, (record, *_) in sorted(ended.items(), key=lambda item: item[1].record.time)
+                if record.settings and not record.is_outdated and str(folder) not in self._settings
+            ]
+            varied = _varied_keys([settings for settings, _ in (*earlier, *rows)]) if earlier else []
+            axes = [*dict.fromkeys((*self._earlier_axes * bool(earlier), *self._axes, *varied))]
+            atomic_files.write(path, dataframe_to_csv(self._frame([*earlier, *rows], axes, ended)).encode())
+        except OSError as error:
+            raise UsageError(f"cannot write {path}: {error.strerror}. Choose another output folder.") from error
+        finally:
+            lock.release(remove=True)
+        return self._frame(rows, self._axes, ended)
+
+    def _read_ended(self) -> dict[Path, _Ended]:
+        """Return the record and the summary of every run that has ended, after adding the scores of its baselines."""
+        for folder in recorded_folders(self._out):
+            with suppress(OSError):  # another shard is repeating the run
+                stamp = (folder / SWEEP_RECORD_FILE).stat().st_mtime_ns
+                is_known = folder in self._ended and self._ended[folder].stamp == stamp
+                if not is_known and (record := read_record(folder)):
+                    summary = {} if record.error else RunFolder(folder).summary_or_empty()
+                    self._ended[folder] = _Ended(record, summary, stamp)
+        ended = {folder: each for folder, each in self._ended.items() if each.record.error or each.summary}
+        for cell in self._cells:
+            folders = (Path(job.folder) for job in (cell.job, *cell.baselines.values()))
+            summary, *baselines = (ended[folder].summary if folder in ended else {} for folder in folders)
+            finished = {
+                name: each for name, each in zip(cell.baselines, baselines, strict=True) if each and not each["stopped"]
+            }
+            paths = {name: f"../{BASELINES_DIR}/{Path(cell.baselines[name].folder).name}" for name in finished}
+            if summary and not paths.items() <= summary.get("references", {}).items():
+                summary |= {**baseline_scores(summary, finished), "references": summary.get("references", {}) | paths}
+                with suppress(OSError):  # the scores are also in results.csv
+                    RunFolder(Path(cell.job.folder)).write_summary(summary)
+        return ended | self._unrecorded
+
+    def _frame(
+        self, rows: Sequence[tuple[Mapping[str, Any], str]], axes: Sequence[str], ended: Mapping[Path, _Ended]
+    ) -> "pd.DataFrame":
+        import pandas as pd
+
+        summaries = [ended[Path(folder)].summary for _, folder in rows]
+        references = dict.fromkeys(
+            (*self._references, *(name for each in summaries for name in each.get("references", ())))
+        )
+        paths = {**_METRIC_COLUMNS, **(_OWN_TEST_COLUMNS if any("own_test" in each for each in summaries) else {})}
+        paths = {name: path for name, path in {**paths, **_baseline_columns(references)}.items() if name not in axes}
+        for name in dict.fromkeys(name for summary in summaries for name in summary.get("metrics") or {}):
+            paths[f"metric_{name}" if name in (*axes, *paths, *_STATUS_COLUMNS) else name] = "metrics", name
+        paths |= {name: (name,) for name in ("stopped", "ended_early")}
+        lines = [
+            [
+                *map(settings.get, axes),
+                *(_get_nested(summary, path) for path in paths.values()),
+                ended[Path(folder)].record.error,
+                folder,
+            ]
+            for (settings, folder), summary in zip(rows, summaries, strict=True)
+        ]
+        frame = pd.DataFrame(lines, columns=[*axes, *paths, "error", "folder"])
+        integer_columns = [name for name in _INTEGER_COLUMNS if name not in axes]
+        frame[integer_columns] = frame[integer_columns].astype("Int64")  # nullable integers
+        return frame
+
+
+def _varied_keys(settings: Sequence[Mapping[str, Any]]) -> list[str]:
+    keys = dict.fromkeys(key for each in settings for key in each)
+    return [key for key in keys if len({each[key] for each in settings if key in each}) > 1]
+
+
+def _baseline_columns(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
+    return {f"{name}_{statistic}": (name, statistic) for name in names for statistic in _BASELINE_STATISTICS[name]}
+
+
+def _get_nested(summary: Mapping[str, Any], path: Sequence[str]) -> Any:
+    value: Any = summary
+    for key in path:
+        value = (value or {}).get(key)
+    return value

@@ -1,0 +1,264 @@
+"""Tests for simulations of the user's own clients: their rows, their names and their own test scores."""
+
+import json
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from PIL import Image
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
+
+import p2pfl
+from p2pfl.errors import DataError, RecipeError, TopologyError, UsageError
+from tests.support.clients import PARTS, ROWS, SITES, TESTS, X, Y, trained_rows, write_site_files, write_sites_table
+from tests.support.messages import mentions, naming
+
+WHOLE = TensorDataset(X, Y)
+OWNER = {row: name for name, rows in PARTS.items() for row in rows}
+USED = sorted(OWNER)
+TABLE = {"target": "outcome", "model": "logistic", "rounds": 1}
+
+
+class Writers(Dataset):
+    def __len__(self):
+        return len(USED)
+
+    def __getitem__(self, index):
+        row = USED[index]
+        return {"x": X[row], "digit": int(Y[row]), "writer_id": OWNER[row]}
+
+
+def by_name(make):
+    return {name: make(rows) for name, rows in PARTS.items()}
+
+
+def linear():
+    return nn.Linear(ROWS, 3)
+
+
+def alone(**arguments):
+    return p2pfl.simulate(model=linear, algorithm="alone", rounds=1, batch_size=4, **arguments)
+
+
+FORMS = {
+    "datasets": lambda: {"clients": by_name(lambda rows: TensorDataset(X[rows], Y[rows]))},
+    "subsets": lambda: {"clients": by_name(lambda rows: Subset(WHOLE, rows))},
+    "subsets of train": lambda: {"train": WHOLE, "clients": by_name(lambda rows: Subset(WHOLE, rows))},
+    "loaders": lambda: {"clients": by_name(lambda rows: DataLoader(Subset(WHOLE, rows), 4, shuffle=True))},
+    "tensors": lambda: {"clients": by_name(lambda rows: (X[rows], Y[rows]))},
+    "arrays": lambda: {"clients": by_name(lambda rows: (X[rows].numpy(), Y[rows].numpy()))},
+    "lists of samples": lambda: {"clients": by_name(lambda rows: [WHOLE[row] for row in rows])},
+    "indices": lambda: {"train": (X, Y), "clients": PARTS},
+    "sets": lambda: {"train": WHOLE, "clients": by_name(set)},
+    "float indices": lambda: {"train": WHOLE, "clients": by_name(lambda rows: np.array(rows[::-1], dtype=float))},
+    "masks": lambda: {
+        "train": WHOLE,
+        "clients": by_name(lambda rows: torch.isin(torch.arange(ROWS), torch.tensor(rows))),
+    },
+    "objects": lambda: {"clients": [p2pfl.Client(name, Subset(WHOLE, rows)) for name, rows in PARTS.items()]},
+    "function": lambda: {"train": WHOLE, "clients": lambda labels: PARTS if labels.tolist() == Y.tolist() else None},
+    "function of the dataset": lambda: {"train": WHOLE, "clients": lambda train: by_name(lambda r: Subset(train, r))},
+    "key": lambda: {"train": Writers(), "clients": "writer_id", "target": "digit"},
+    "key in a frame": lambda: {
+        "train": (pd.DataFrame(X[USED].numpy()).assign(site=[*map(OWNER.get, USED)]), Y[USED].numpy()),
+        "clients": "site",
+    },
+    "key per sample": lambda: {"train": (X[USED], Y[USED]), "clients": np.array([*map(OWNER.get, USED)])},
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("engine", ["matrix", pytest.param("event", marks=pytest.mark.exhaustive)])
+def test_every_peer_trains_on_exactly_its_rows(form, engine):
+    assert trained_rows(alone(engine=engine, **FORMS[form]())) == PARTS
+
+
+@pytest.mark.exhaustive
+def test_every_peer_trains_on_exactly_its_rows_on_ray():
+    ray = pytest.importorskip("ray")
+    ray.init(num_cpus=2, include_dashboard=False)
+    try:
+        for form in ("tensors", "subsets", "indices", "key"):
+            assert trained_rows(alone(engine="ray", **FORMS[form]())) == PARTS
+    finally:
+        ray.shutdown()
+
+
+def test_indices_of_a_built_in_split_repeat_its_run():
+    settings = {"data": "digits", "model": "logistic", "rounds": 2, "steps": 2}
+    built_in = p2pfl.simulate(**settings, peers=5, alpha=0.3)
+    own = p2pfl.simulate(**settings, clients=built_in.problem.parts)
+    assert own.peers == built_in.peers
+    assert torch.equal(own.vectors, built_in.vectors)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_flower_partitions_are_matched_by_sample_index(is_assigned):
+    partitioners = pytest.importorskip("flwr_datasets.partitioner")
+    dataset = pytest.importorskip("datasets").Dataset.from_dict({"x": X.tolist(), "label": Y.tolist()})
+    ours, theirs = (partitioners.DirichletPartitioner(4, "label", alpha=1, min_partition_size=2) for _ in range(2))
+    theirs.dataset = dataset.add_column("row", range(ROWS))
+    if is_assigned:
+        ours.dataset = dataset
+    run = alone(clients=ours, train=None if is_assigned else (X, Y))
+    assert trained_rows(run) == {str(index): sorted(theirs.load_partition(index)["row"]) for index in range(4)}
+
+
+@pytest.mark.exhaustive
+def test_flower_natural_ids_name_the_clients_and_are_no_input():
+    partitioner = pytest.importorskip("flwr_datasets.partitioner").NaturalIdPartitioner("writer_id")
+    dataset = pytest.importorskip("datasets").Dataset.from_list(
+        [{**each, "x": each["x"].tolist()} for each in Writers()]
+    )
+    assert trained_rows(alone(clients=partitioner, train=dataset, target="digit")) == PARTS
+
+
+@pytest.mark.parametrize("as_indices", [False, True])
+def test_own_test_scores_are_those_of_the_returned_models(tmp_path, as_indices):
+    x = X + torch.eye(3)[Y].repeat(1, ROWS // 3) * torch.linspace(-0.2, 0.3, ROWS)[:, None]
+    select = (lambda rows: rows) if as_indices else (lambda rows: (x[rows], Y[rows]))
+    clients = {name: (select(PARTS[name]), select(TESTS[name])) for name in PARTS}
+    settings = {"model": linear, "rounds": 2, "lr": 1.0, "references": ["alone", "pooled"], "tune": 3}
+    run = p2pfl.simulate(train=(x, Y) if as_indices else None, clients=clients, out=tmp_path, **settings)
+
+    def scores(model, rows):
+        with torch.no_grad():
+            outputs = model(x[rows])
+        accuracy, loss = (outputs.argmax(1) == Y[rows]).float().mean(), nn.functional.cross_entropy(outputs, Y[rows])
+        return pytest.approx({"accuracy": float(accuracy), "loss": float(loss)}, rel=1e-5)
+
+    own = json.loads((tmp_path / "summary.json").read_text())["own_test"]
+    last = pd.read_csv(tmp_path / "metrics.csv").query("round == 1").set_index("peer")
+    for index, (name, rows) in enumerate(TESTS.items()):
+        shared = linear()
+        nn.utils.vector_to_parameters(run.vectors[index], shared.parameters())
+        assert own["by_peer"][name] == scores(shared, rows)
+        assert {"accuracy": last.own_test_accuracy[name], "loss": last.own_test_loss[name]} == scores(shared, rows)
+        assert own["tuned"]["by_peer"][name] == scores(run.model(name), rows)
+        pooled = run.references["pooled"]
+        assert pooled.summary["own_test"]["by_peer"][name] == scores(pooled.model(), rows)
+    assert own["alone"] == run.references["alone"].summary["own_test"]["accuracy"]
+    assert len(run.problem.test) == 6  # without a common test set, all own test samples form it
+    assert "on own data" in run._repr_html_()
+
+
+def test_common_test_set_is_kept_apart_from_own_tests():
+    clients = [p2pfl.Client("a", (X[:9], Y[:9]), (X[9:12], Y[9:12])), p2pfl.Client("b", (X[12:20], Y[12:20]))]
+    run = alone(clients=clients, test=(X[40:], Y[40:]))
+    assert torch.equal(run.problem.test.inputs, X[40:])
+    assert [*run.summary["own_test"]["by_peer"]] == ["a"]
+
+
+@pytest.mark.parametrize("setting", [{"clients": "Site"}, {"split": "column:name=site", "peers": 4}])
+def test_client_column_is_not_an_input(tmp_path, setting):
+    run = p2pfl.simulate(data=write_sites_table(tmp_path / "rows.csv", noise=True), **TABLE, **setting)
+    assert [column["name"] for column in run.problem.data.preparation["columns"]] == ["a", "b"]
+
+
+@pytest.mark.parametrize("setting", [{"clients": "site"}, {"split": "column:name=site", "seed": 2}, {}])
+def test_sites_are_on_the_nodes_of_their_names(tmp_path, setting):
+    (tmp_path / "links.csv").write_text("Corfe,dent\nCorfe,ashby\nCorfe,brill\n")
+    (tmp_path / "latency.csv").write_text("from,to,latency_s\ncorfe,dent,5\n*,*,0\n")
+    files = write_site_files(tmp_path / "sites")
+    own_files = {"clients": {name: files / f"{name}.csv" for name in reversed(SITES)}}
+    data = {"data": write_sites_table(tmp_path / "rows.csv"), **setting} if setting else own_files
+    links = {"topology": tmp_path / "links.csv", "latency": tmp_path / "latency.csv"}
+    run = p2pfl.simulate(**data, **links, **TABLE, min_deadline_s=60, out=tmp_path / "run")
+    assert run.partition.groupby("peer")["count"].sum().idxmax() == run.edges["to"].mode()[0] == "corfe"
+    times = run.metrics.set_index("peer")["simulated_time_s"]
+    assert times["dent"] > 5 > times["ashby"]
+    assert p2pfl.load_run(tmp_path / "run").peers == (*SITES, "mean")
+
+
+def test_unnamed_column_split_says_which_peer_has_which_site(tmp_path):
+    said = []
+    table = write_sites_table(tmp_path / "rows.csv")
+    run = p2pfl.simulate(data=table, split="column:name=site", peers=4, **TABLE, say=said.append)
+    assert any(mentions(text, f"{run.problem.counts.argmax()} has corfe", "--clients site") for text in said)
+
+
+def test_graph_with_misspelled_node_is_rejected():
+    with pytest.raises(TopologyError, match=naming("sauth", "south")):
+        p2pfl.simulate(train=WHOLE, clients=PARTS, model=linear, topology=nx.path_graph(["north", "east", "sauth"]))
+
+
+def test_files_keep_their_rows_and_share_one_encoding(tmp_path):
+    folder = write_site_files(tmp_path / "sites", noise=True)  # each site has one class
+    brill = pd.read_csv(folder / "brill.csv")
+    brill[["outcome", "b", "a"]].rename(columns=str.upper).to_csv(folder / "brill.csv", index=False, sep=";")
+    run = p2pfl.simulate(clients=folder, **TABLE, out=tmp_path / "run")
+    assert (run.peers, run.problem.data.labels) == ((*SITES,), ("no", "yes"))
+    raw = [p2pfl.load_data(folder / f"{site}.csv", target="outcome", one_class=True).train.rows.frame for site in SITES]
+    values = np.concatenate([frame.rename(columns=str.lower)[["a", "b"]] for frame in raw])
+    encoded = torch.cat([run.problem.examples(peer).inputs for peer in range(4)])
+    assert encoded.numpy() == pytest.approx((values - values.mean(0)) / values.std(0), abs=1e-5)
+    assert [run.problem.examples(peer).targets.unique().tolist() for peer in range(4)] == [[1], [1], [0], [0]]
+    assert p2pfl.simulate(out=tmp_path / "run", resume=True, rounds=2).summary["rounds"] == 2
+
+
+def test_image_folders_are_clients(tmp_path):
+    for site, (label, shade) in {"a": ("cat", 0), "b": ("dog", 255)}.items():
+        for name in (label, "fox"):
+            (tmp_path / site / name).mkdir(parents=True)
+            for index in range(6):
+                Image.new("L", (8, 8), shade if name == label else 100 + index).save(
+                    tmp_path / site / name / f"{index}.png"
+                )
+    run = p2pfl.simulate(clients=tmp_path, model="logistic", rounds=1)
+    labels = run.partition.query("count > 0").groupby("peer")["label"].agg(list).to_dict()
+    assert labels == {"a": ["cat", "fox"], "b": ["dog", "fox"]}
+
+
+def test_keys_of_arrays_texts_and_built_in_data(tmp_path):
+    np.savez(tmp_path / "rows.npz", x=X.numpy(), y=Y.numpy(), writer_id=np.arange(ROWS) // 20)
+    rows = trained_rows(alone(data=str(tmp_path / "rows.npz"), clients="writer_id"))
+    assert {name: {row // 20 for row in each} for name, each in rows.items()} == {"0": {0}, "1": {1}, "2": {2}}
+    lines = [f"good day number {index},{index % 2},{'ann' if index < 20 else 'bo'}" for index in range(40)]
+    (tmp_path / "notes.csv").write_text("\n".join(["note,kind,author", *lines]))
+    texts = p2pfl.simulate(data=f"{tmp_path}/notes.csv:text=note", target="kind", clients="author", rounds=1, steps=1)
+    assert texts.peers == ("ann", "bo")
+    heart = p2pfl.simulate(data="heart", clients="owner", model="logistic", rounds=1)
+    assert {*heart.summary["own_test"]["by_peer"]} == {*p2pfl.load_data("heart").holders}
+
+
+def test_names_cannot_leave_the_models_folder(tmp_path):
+    alone(train=WHOLE, clients={"../up": [0, 1], "a:\x1bb": [2, 3]}, out=tmp_path)
+    assert p2pfl.load_run(tmp_path).peers == ("../up", "a:b", "mean")
+    assert not [*tmp_path.glob("*.safetensors")]
+
+
+def test_resume_rejects_other_indices(tmp_path):
+    alone(train=WHOLE, clients=PARTS, out=tmp_path)
+    with pytest.raises(RecipeError, match=naming("clients", "changed")):
+        p2pfl.simulate(model=linear, train=WHOLE, clients=PARTS | {"north": [1]}, out=tmp_path, resume=True, rounds=2)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "kind", "facts"),
+    [
+        ({"train": WHOLE, "clients": {"a": [0, 60]}}, DataError, ("client a", "60")),
+        ({"train": WHOLE, "clients": {"a": [0, -1]}}, DataError, ("client a", "-1")),
+        ({"train": WHOLE, "clients": {"a": [0], "b": []}}, DataError, ("client b", "no training samples")),
+        ({"train": WHOLE, "clients": {"a": ([0, 1], [1])}}, DataError, ("sample 1", "test sample")),
+        ({"train": WHOLE, "clients": {"mean": [0]}}, DataError, ("'mean'",)),
+        ({"train": WHOLE, "clients": PARTS, "peers": 5}, RecipeError, ("3 clients", "5 peers")),
+        ({"train": WHOLE, "clients": PARTS, "alpha": 0.1}, RecipeError, ("clients", "alpha")),
+        ({"train": WHOLE, "clients": PARTS, "fold": "1/2"}, RecipeError, ("fold",)),
+        ({"train": WHOLE, "clients": lambda dataset: PARTS}, RecipeError, ("'dataset'", "labels", "train")),
+        ({"train": WHOLE, "clients": "writer"}, DataError, ("'writer'",)),
+        ({"train": WHOLE, "clients": [(X, Y)]}, RecipeError, ("unused",)),
+        ({"train": WHOLE, "clients": [0, 0, 1]}, DataError, ("3 entries", "60")),
+        ({"train": WHOLE, "split": PARTS}, UsageError, ("clients=",)),
+        ({"train": [WHOLE, WHOLE]}, DataError, ("clients=",)),
+        ({"clients": WHOLE}, DataError, ("single TensorDataset",)),
+        ({"clients": {"a": (X, Y), "b": (X[:, :5], Y)}}, DataError, ("[5] at client b",)),
+        ({"clients": {"a": (X, Y[:5])}}, DataError, ("client a", "5 targets")),
+    ],
+)
+def test_invalid_clients_are_rejected_with_the_cause(arguments, kind, facts):
+    with pytest.raises(kind, match=naming(*facts)):
+        alone(**arguments)

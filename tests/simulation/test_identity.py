@@ -1,0 +1,239 @@
+"""Tests that a sweep reuses a run exactly if its inputs are unchanged, and that the analysis agrees."""
+
+import json
+import os
+import sys
+import threading
+from pathlib import Path
+
+import msgspec
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch import nn
+
+import p2pfl
+from p2pfl import plots
+from p2pfl.errors import UsageError
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.user_code.loading import unload_modified_files
+from p2pfl.simulation.identity.run import UNKNOWN, identify_object
+from p2pfl.simulation.sweeps.plan import build_plan
+from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
+from tests.support.clients import PARTS, ROWS, X, Y
+from tests.support.messages import mentions
+
+TINY = {"data": "quadratic:dim=2", "peers": 4, "rounds": 1, "steps": 1}
+OWN = {"train": (X, Y), "test": (X, Y), "rounds": 1, "steps": 1}
+MODEL = """
+import numpy, torch
+from layers import width
+def net():  # version {comment}
+    from nets import head
+    numpy.loadtxt("start.txt"), numpy.loadtxt(f"scale{{1}}.dat")
+    return torch.nn.Linear(width(), head.OUTPUTS + {model})
+def unused():
+    return {unused}
+"""
+# The text of each file for a version number, and whether the file is an input.
+FILES = {
+    "layers.py": ("def width():\n    return 2 + {}\n", True),
+    "nets/head.py": ("OUTPUTS = 2 + {}\n", True),
+    "start.txt": ("{}\n", True),
+    "scale1.dat": ("{}\n", True),
+    "rows.csv": ("a,b\n1,{}\n", True),
+    "columns.toml": ("# {}\n", True),
+    "latency.csv": ("from,to,latency_s\n*,*,{}\n", True),
+    "losses.py": ("def loss(outputs, targets):\n    return {}\n", True),
+    "figure.py": ("print({})\n", False),
+    "notes.txt": ("{}\n", False),
+    "other.csv": ("{}\n", False),
+    "nets/unused.py": ("WIDTH = {}\n", False),
+}
+IS_INPUT = {name: is_input for name, (_, is_input) in FILES.items()}
+IS_INPUT |= {
+    "model": True,
+    "lr": True,
+    "edge": True,
+    "indices": True,
+    "closure": True,
+    "comment": False,
+    "unused": False,
+}
+
+
+def reused(*arguments, **options):
+    """Run a sweep in this process, and return the number of finished runs that it has kept."""
+    steps = []
+    p2pfl.sweep(*arguments, workers=1, progress=steps.append, **{"say": lambda text: None, **options})
+    return steps[-1].repeated
+
+
+def job_folder(versions, stamps):
+    """Write a project with the given version of everything, and return the folder of its run."""
+    texts = {name: text.format(versions[name]) for name, (text, _) in FILES.items()}
+    for name, text in (texts | {"model.py": MODEL.format(**versions)}).items():
+        if not (path := Path(name)).exists() or path.read_text() != text:
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
+            os.utime(path, (stamp := next(stamps), stamp))
+    graph, factor = nx.cycle_graph(9), versions["closure"]
+    graph.add_edge(0, 2 + versions["edge"])
+    files = {"data": "rows.csv", "preparation": "columns.toml", "latency": "latency.csv", "loss": "losses.py:loss"}
+    objects = {"topology": graph, "clients": [[versions["indices"]]], "metrics": lambda model: factor}
+    plan = build_plan(files | objects, {"model": "model.py:net", "lr": 1 + versions["lr"]}, {}, (), Path("out"))
+    return next(plan.cells(Path("out"))).job.folder
+
+
+def test_run_is_reused_exactly_if_no_input_has_changed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    stamps, inputs_by_folder = iter(range(1, 10**6)), {}
+
+    def check(versions):
+        inputs = {name: version for name, version in versions.items() if IS_INPUT[name]}
+        assert inputs_by_folder.setdefault(job_folder(versions, stamps), inputs) == inputs
+        assert [*inputs_by_folder.values()].count(inputs) == 1
+
+    for name in IS_INPUT:
+        check(dict.fromkeys(IS_INPUT, 0) | {name: 1})
+
+    @settings(max_examples=4, deadline=None)
+    @given(st.lists(st.tuples(st.sampled_from([*IS_INPUT]), st.integers(0, 2)), max_size=6))
+    def change_one_thing_at_a_time(changes):
+        versions = dict.fromkeys(IS_INPUT, 0)
+        for name, version in changes:
+            versions[name] = version
+            check(versions)
+
+    change_one_thing_at_a_time()
+    Path("model.py").unlink()
+    unload_modified_files()
+
+
+def test_objects_are_identified_by_content():
+    def scaled(factor, helper=abs):
+        return lambda x: helper(x) * factor
+
+    def layer(activation=nn.ReLU, seed=0):
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(2, 2), activation())
+
+    makers = [
+        lambda: scaled(1),
+        lambda: scaled(2),
+        lambda: scaled(1, scaled(3)),
+        lambda: scaled(1, scaled(4)),
+        layer,
+        lambda: layer(nn.Tanh),
+        lambda: layer(seed=1),
+        lambda: {"a": {1, 2}},
+        lambda: {"b": {1, 2}},
+        lambda: np.arange(4).reshape(2, 2),
+        lambda: np.arange(4).reshape(2, 2).T,
+        lambda: pd.DataFrame({"a": ["x", "y"]}),
+        lambda: pd.DataFrame({"a": ["x", "z"]}),
+        lambda: torch.utils.data.Subset(torch.utils.data.TensorDataset(X), [1]),
+        lambda: torch.utils.data.Subset(torch.utils.data.TensorDataset(X), [2]),
+    ]
+    digests = [identify_object(make()) for make in makers]
+    assert digests == [identify_object(make()) for make in makers]
+    assert len({*digests}) == len(makers)
+    assert not any(digest.startswith(UNKNOWN) for digest in digests)
+
+
+def test_unidentifiable_input_is_rerun_with_the_reason(tmp_path):
+    lock, said = threading.Lock(), []
+    base = TINY | {"metrics": {"locked": lambda outputs, targets: lock.locked()}}
+    assert [reused(base, out=tmp_path, say=said.append) for _ in range(2)] == [0, 0]
+    assert mentions(said[-1], "metrics", "never reused", "lock")
+    assert len(pd.read_csv(tmp_path / "results.csv")) == 1
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+def test_sweep_over_objects_equals_simulate_and_is_analyzed_by_label(tmp_path, workers):
+    models = [nn.Linear(ROWS, 3), nn.Sequential(nn.Linear(ROWS, 3), nn.Tanh())]
+    partitions = {"all": PARTS, "few": {name: rows[:3] for name, rows in PARTS.items()}}
+    grid = {"model": models, "clients": partitions}
+    frame = p2pfl.sweep(OWN, grid, out=tmp_path, workers=workers)
+    expected = [
+        p2pfl.simulate(**OWN, model=m, clients=c).summary["loss"]["mean"] for m in models for c in partitions.values()
+    ]
+    assert frame["loss_mean"].tolist() == pytest.approx(expected)
+    assert frame["clients"].tolist() == ["all", "few"] * 2
+    table = plots.compare(tmp_path).table
+    assert {*zip(table["model"], table["clients"], strict=True)} == {
+        *zip(frame["model"], frame["clients"], strict=True)
+    }
+    assert reused(OWN, grid, out=tmp_path) == 4
+
+
+def test_graphs_of_the_same_name_are_compared_separately(tmp_path):
+    graphs = [nx.relabel_nodes(nx.path_graph(4), dict(enumerate(order))) for order in ([0, 1, 2, 3], [0, 2, 1, 3])]
+    p2pfl.sweep(TINY, {"topology": graphs, "seed": [0, 1]}, out=tmp_path / "sweep", workers=1)
+    assert sorted(plots.compare(tmp_path / "sweep").table["topology"]) == ["unnamed", "unnamed-2"]
+    for index, graph in enumerate(graphs):
+        p2pfl.simulate(**TINY, topology=graph, out=tmp_path / "same seed" / str(index))
+        p2pfl.simulate(**TINY, topology=graph, seed=index, out=tmp_path / "per seed" / str(index))
+    assert plots.compare(tmp_path / "same seed").table["seeds"].tolist() == [1, 1]
+    assert plots.compare(tmp_path / "per seed").table["seeds"].tolist() == [2]
+
+
+def test_results_keep_earlier_rows_until_their_input_changes(tmp_path):
+    (links := tmp_path / "latency.csv").write_text("from,to,latency_s\n*,*,1\n")
+    base, out, said = TINY | {"latency": links}, tmp_path / "out", []
+    reused(base, {"bandwidth": [1, 2.5]}, out=out)
+    assert len(p2pfl.sweep(base, {"lr": [0.5]}, out=out, workers=1)) == 1
+    results = pd.read_csv(out / "results.csv")
+    assert results[["bandwidth", "lr"]].to_numpy().tolist() == [[1, Recipe().lr], [2.5, Recipe().lr], [0, 0.5]]
+    links.write_text("from,to,latency_s\n*,*,2\n")
+    assert reused(base, {"lr": [0.5]}, out=out, say=said.append) == 0
+    assert mentions(said[0], "latency", "3 earlier runs")
+    assert len(pd.read_csv(out / "results.csv")) == len(plots.compare(out).table) == 1
+
+
+def test_incompatible_combination_is_a_failed_row(tmp_path):
+    grid = {"algorithm": ["gossip", "choco"], "compressor": ["none", "top-k"]}
+    frame = p2pfl.sweep(TINY, grid, out=tmp_path, workers=1)
+    assert frame["error"].notna().tolist() == [False, False, True, False]
+    assert plots.compare(tmp_path).table["failed"].sum() == 1
+    with pytest.raises(UsageError, match="gosip"):
+        p2pfl.sweep(TINY, {"algorithm": ["gossip", "gosip"]}, out=tmp_path)
+
+
+def test_shards_divide_the_runs_and_share_the_results(tmp_path):
+    grid, totals = {"seed": [0, 1, 2]}, []
+    for shard in ("2/2", (1, 2)):
+        p2pfl.sweep(
+            TINY, grid, out=tmp_path / "a", workers=1, shard=shard, references=["alone"], progress=totals.append
+        )
+    assert [step.total for step in totals if step.row is None] == [3, 3]
+    whole = p2pfl.sweep(TINY, grid, out=tmp_path / "b", workers=1, references=["alone"])
+    columns = ["seed", "loss_mean", "alone_mean"]
+    assert pd.read_csv(tmp_path / "a" / "results.csv")[columns].to_numpy() == pytest.approx(whole[columns].to_numpy())
+    with pytest.raises(UsageError, match="I/N"):
+        p2pfl.sweep(TINY, grid, out=tmp_path, shard="0/2")
+
+
+def test_finished_runs_of_an_earlier_release_are_kept_with_a_note(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("steps.py").write_text("def halve(round):\n    return 0.5\n")
+    Path("latency.csv").write_text("from,to,latency_s\n*,*,1\n")
+    base, said = TINY | {"lr_schedule": "steps.py:halve", "latency": "latency.csv"}, []
+    folder = Path(p2pfl.sweep(base, out="out", workers=1)["folder"][0])
+    summary = json.loads((folder / "summary.json").read_text())
+    (folder / "summary.json").write_text(
+        json.dumps({k: v for k, v in summary.items() if k not in ("identity", "labels")})
+    )
+    (folder / "sweep.json").unlink()
+    old = folder.rename(f"out/ring-{released_hash(msgspec.convert(base | {'workers': 1}, Recipe), hash_path)[:10]}")
+    Path("out/results.csv").write_text(f"accuracy_mean,error,folder\n,,{old}\n")
+    assert reused(base, {"seed": [0, 1]}, out="out", say=said.append) == 1
+    assert mentions(said[0], "1 run", "earlier release", "latency file")
+    Path("figure.py").write_text("")
+    assert reused(base, {"seed": [0, 1]}, out="out") == 2
+    assert plots.compare("out").table["seeds"].tolist() == [2]

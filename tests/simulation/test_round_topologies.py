@@ -1,0 +1,161 @@
+"""Tests for partial participation, and for topologies that see the clients or each round's models."""
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.errors import RecipeError, TopologyError, UsageError
+from tests.support.messages import naming
+
+SIZES = [3, 4, 5, 6, 7, 8]
+_DRAWS = torch.Generator().manual_seed(0)
+CLIENTS = {f"c{size}": (torch.randn(size, 2, generator=_DRAWS), torch.arange(size) % 2) for size in SIZES}
+SETTINGS = {"clients": CLIENTS, "model": "logistic", "dtype": "float64", "batch_size": 8, "lr": 0.5, "rounds": 4}
+RAY = pytest.param("ray", marks=pytest.mark.exhaustive)
+SHIFT = np.roll(np.eye(6), 1, axis=1)
+RING = (np.eye(6) + SHIFT + SHIFT.T) / 3
+
+
+def train_one_step(run, vectors, peers):
+    """Return the models and losses after a full-batch step of plain PyTorch by the given peers."""
+    vectors, losses = vectors.clone(), np.full(6, np.nan)
+    for peer in peers:
+        model, (x, y) = run.problem.build(), CLIENTS[run.peers[peer]]
+        nn.utils.vector_to_parameters(vectors[peer], model.parameters())
+        loss = nn.functional.cross_entropy(model(x.double()), y)
+        gradient = nn.utils.parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()]))
+        vectors[peer], losses[peer] = vectors[peer] - 0.5 * gradient, loss.item()
+    return vectors.detach(), losses
+
+
+def initial_vectors(run):
+    return nn.utils.parameters_to_vector(run.problem.build().parameters()).detach().repeat(6, 1)
+
+
+@pytest.mark.parametrize("engine", ["matrix", "event", RAY])
+@pytest.mark.parametrize(
+    ("settings", "weights"),
+    [
+        ({"topology": "ring"}, RING),
+        ({"topology": (np.eye(6) + SHIFT) / 2}, (np.eye(6) + SHIFT) / 2),
+        ({"topology": "ring", "weighting": "examples"}, RING * np.minimum(1, np.divide.outer(SIZES, SIZES).T)),
+        ({"topology": "ring", "share": "*"}, RING),
+    ],
+)
+def test_absent_peers_keep_their_models_and_count_as_missing_neighbors(engine, settings, weights):
+    run = p2pfl.simulate(**SETTINGS, **settings, participation=0.5, engine=engine)
+    vectors, drawn = initial_vectors(run), set()
+    for _, rows in run.metrics.groupby("round"):
+        takes_part = rows["steps"].to_numpy() > 0
+        assert takes_part.sum() == 3
+        drawn.add(tuple(takes_part))
+        matrix = weights * np.outer(takes_part, takes_part) * (1 - np.eye(6))
+        matrix += np.diag(1 - matrix.sum(axis=1))
+        vectors = torch.from_numpy(matrix) @ train_one_step(run, vectors, np.flatnonzero(takes_part))[0]
+    assert len(drawn) > 1
+    torch.testing.assert_close(run.vectors, vectors, rtol=0, atol=1e-12)
+
+
+def test_participants_depend_only_on_the_seed():
+    def steps(**settings):
+        return p2pfl.simulate(**SETTINGS, participation=0.3, **settings).metrics["steps"].tolist()
+
+    assert steps(topology="ring") == steps(topology="star", compressor="quantize") != steps(seed=1)
+
+
+@pytest.mark.parametrize("setting", [{"algorithm": "gradient-tracking"}, {"robust": "median"}, {"overlap": True}])
+def test_participation_rejects_methods_that_need_every_peer(setting):
+    with pytest.raises(RecipeError, match=naming("participation", *setting)):
+        p2pfl.simulate(**SETTINGS, participation=0.5, **setting)
+
+
+def test_function_sees_names_sizes_and_label_counts(tmp_path):
+    seen = {}
+
+    def around_largest(label_counts, sizes, names):
+        seen.update(counts=label_counts.tolist(), sizes=sizes.tolist())
+        return nx.star_graph([names[sizes.argmax()], *names[:-1]])
+
+    run = p2pfl.simulate(**SETTINGS, topology=around_largest, out=tmp_path)
+    assert seen == {"counts": [[-(-size // 2), size // 2] for size in SIZES], "sizes": SIZES}
+    assert run.edges["to"].mode()[0] == "c8"
+    assert p2pfl.load_topology(tmp_path / "topology.toml").degree(5) == 5
+
+
+def test_parameter_with_a_default_stays_an_option():
+    run = p2pfl.simulate(**SETTINGS, topology=lambda n, sizes=2: nx.circulant_graph(n, [1, sizes]))
+    assert run.metrics["neighbors"].unique().tolist() == [4]
+
+
+def pair_extremes(losses):
+    """Return the matrix that averages only the peers with the lowest and the highest loss."""
+    matrix, pair = np.eye(6), [np.argmin(losses), np.argmax(losses)]
+    matrix[np.ix_(pair, pair)] = 0.5
+    return matrix
+
+
+@pytest.mark.parametrize("engine", ["matrix", RAY])
+@pytest.mark.parametrize("settings", [{}, {"share": "*"}, pytest.param({"workers": 2}, marks=pytest.mark.exhaustive)])
+def test_adaptive_function_sees_the_trained_models_and_losses_of_its_round(engine, settings):
+    seen = []
+
+    def adaptive(round, vectors, models, losses):
+        assert torch.equal(vectors[2], nn.utils.parameters_to_vector(models[2].parameters()))
+        seen.append((round, vectors, losses))
+        return pair_extremes(losses)
+
+    run = p2pfl.simulate(**SETTINGS, **settings, topology=adaptive, engine=engine)
+    vectors = initial_vectors(run)
+    assert [round for round, *_ in seen] == [0, 1, 2, 3]
+    for _, seen_vectors, seen_losses in seen:
+        vectors, losses = train_one_step(run, vectors, range(6))
+        torch.testing.assert_close(seen_vectors, vectors, rtol=0, atol=1e-12)
+        assert seen_losses == pytest.approx(losses)
+        vectors = torch.from_numpy(pair_extremes(losses)) @ vectors
+    torch.testing.assert_close(run.vectors, vectors, rtol=0, atol=1e-12)
+    assert len(run.edges) == 2 * 4
+
+
+def test_adaptive_run_resumes_exactly(tmp_path):
+    whole = p2pfl.simulate(**SETTINGS, topology=pair_extremes)
+    p2pfl.simulate(**{**SETTINGS, "rounds": 2}, topology=pair_extremes, out=tmp_path)
+    resumed = p2pfl.simulate(**SETTINGS, topology=pair_extremes, out=tmp_path, resume=True)
+    assert torch.equal(whole.vectors, resumed.vectors)
+
+
+@pytest.mark.parametrize(
+    ("settings", "facts"),
+    [
+        ({"latency": 1}, ("all peers", "matrix")),
+        ({"algorithm": "d2"}, ("d2", "static")),
+        ({"overlap": True}, ("overlap",)),
+    ],
+)
+def test_adaptive_topology_is_rejected_where_it_has_no_meaning(settings, facts):
+    with pytest.raises(UsageError, match=naming(*facts)):
+        p2pfl.simulate(**SETTINGS, topology=pair_extremes, **settings)
+
+
+@pytest.mark.parametrize(("topology", "fact"), [("stl-fw:k=3", "topology save"), (pair_extremes, "simulation")])
+def test_live_peers_reject_topologies_that_need_all_data(topology, fact):
+    with pytest.raises(TopologyError, match=fact):
+        p2pfl.Peer("alice", nn.Linear(2, 2), CLIENTS["c4"], topology=topology)
+
+
+@pytest.mark.parametrize("engine", ["matrix", "event", RAY])
+def test_consensus_distance_covers_only_parameters(engine, tmp_path):
+    def normalized():
+        return nn.Sequential(nn.Linear(2, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
+
+    run = p2pfl.simulate(**SETTINGS | {"model": normalized}, buffers="mix", engine=engine, out=tmp_path)
+    weights = torch.stack([nn.utils.parameters_to_vector(run.model(peer).parameters()).detach() for peer in run.peers])
+    expected = pytest.approx(float((weights - weights.mean(0)).square().sum(1).mean()))
+    assert run.summary["consensus_distance"] == expected
+    from p2pfl.live.processes.pool import consensus_distance_from_files
+
+    assert (
+        consensus_distance_from_files([tmp_path / "models" / f"{name}.safetensors" for name in run.peers]) == expected
+    )
