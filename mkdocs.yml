@@ -80,6 +80,7 @@ nav:
       - Run experiments:
           - guides/compare_topologies.md
           - guides/simulate.md
+          - guides/clients.md
           - guides/analyze.md
           - guides/sweeps.md
           - guides/papers.md

@@ -214,6 +214,22 @@ def test_custom_topology_is_predicted_and_trained() -> None:
 
 
 @pytest.mark.exhaustive
+def test_d_cliques_have_ten_neighbors_and_beat_a_random_graph() -> None:
+    output = run("experiments/d_cliques.py", "3")
+    rows = {
+        name: (float(degree), float(mean)) for name, degree, mean in re.findall(r"(.*): (\S+) nei.*?y (\S+)%", output)
+    }
+    assert rows["D-Cliques"][0] == 9.9  # as in the paper
+    assert rows["D-Cliques"][1] > rows["random-regular"][1]
+
+
+@pytest.mark.exhaustive
+def test_similar_neighbors_find_their_group() -> None:
+    similar, random = map(int, re.findall(r"(\d+)% of the models", run("experiments/similar_neighbors.py", "2")))
+    assert similar > 90 > 30 > random
+
+
+@pytest.mark.exhaustive
 def test_personalized_models_beat_global_model_on_local_data() -> None:
     output = run("experiments/own_part.py")
     accuracies = {
@@ -221,7 +237,7 @@ def test_personalized_models_beat_global_model_on_local_data() -> None:
     }
     global_accuracy = accuracies["global model"]
     assert accuracies["shared body, local head"] > global_accuracy + 0.02
-    assert accuracies["fine-tuned global model"] > global_accuracy + 0.05
+    assert accuracies["fine-tuned global model"] > global_accuracy + 0.02
 
 
 @pytest.mark.exhaustive

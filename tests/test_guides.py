@@ -74,7 +74,7 @@ READY_AFTER = {
 # Approximate durations of the slowest pages, which start first so that none of them is left for the end.
 DURATIONS_S = {"README.md": 120, "docs/guides/grid.md": 100, "docs/guides/fits.md": 60, "docs/guides/sweeps.md": 45}
 # These pages mostly repeat long computations that the tests of their commands also cover.
-EXHAUSTIVE_PAGES = ("docs/guides/sweeps.md", "docs/guides/analyze.md", "docs/guides/fits.md")
+EXHAUSTIVE_PAGES = ("docs/guides/clients.md", "docs/guides/sweeps.md", "docs/guides/analyze.md", "docs/guides/fits.md")
 EXIT_STATUSES = {"p2pfl doctor": 1}  # reports that only the loopback interface is up
 # Commands that run while peers are training. Any other command waits until the peers have finished.
 CONCURRENT_COMMANDS = ("p2pfl start", "p2pfl peers", "p2pfl network", "p2pfl statistics")

@@ -13,6 +13,7 @@ from tests.support.messages import naming
 
 NAMES = [
     "Algorithm",
+    "Client",
     "Compressor",
     "Data",
     "FederatedDataLoader",

@@ -15,7 +15,7 @@ import p2pfl
 def skewed_clients(labels: np.ndarray, test_labels: np.ndarray, peers: int, seed: int) -> list[tuple[np.ndarray, ...]]:
     """Divide each class by Dirichlet proportions, which are the same for the training and the test samples."""
     rng = np.random.default_rng(seed)
-    proportions = rng.dirichlet(np.full(peers, 0.2), size=labels.max() + 1)
+    proportions = rng.dirichlet(np.full(peers, 0.1), size=labels.max() + 1)
     owners = [np.array([rng.choice(peers, p=proportions[label]) for label in part]) for part in (labels, test_labels)]
     return [tuple(np.flatnonzero(owner == peer) for owner in owners) for peer in range(peers)]
 

@@ -38,7 +38,7 @@ clients = [
 rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 30
 methods = {
     "most similar": {"topology": most_similar},
-    "random gossip": {"topology": "epidemic-oracle:k=4"},
+    "random gossip": {"topology": "epidemic-oracle:s=4"},
     "each peer alone": {"algorithm": "alone"},
 }
 for name, method in methods.items():

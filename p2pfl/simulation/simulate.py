@@ -35,10 +35,10 @@ from p2pfl.simulation.identity.run import identify
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, write_each
 from p2pfl.simulation.setup.engine_interface import Engine
-from p2pfl.simulation.setup.problem import NEW_RUN, OWN, Legacy, Problem
+from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
-from p2pfl.simulation.state.checkpoints import legacy_of
+from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
@@ -119,11 +119,7 @@ def simulate(
     if unknown:
         raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
     folder = Path(out) if out is not None else None
-    if not isinstance(settings.get("split", ""), str):
-        raise UsageError("split takes the name of a built-in split. Pass your own partition as clients=.")
-    if callable(clients) or isinstance(clients, str | Path):
-        name = str(clients) if isinstance(clients, str | Path) else register_object(clients)
-        settings, clients = {**settings, "clients": name}, None
+    settings, clients = with_clients(recipe, settings, clients)
     if callable(topology):
         settings, topology = {**settings, "topology": topology}, None
     topology = None if topology is None else as_topology(topology)
@@ -141,8 +137,7 @@ def simulate(
     given = {"train": train, "test": test, "clients": clients, "schedule": schedule, **arguments}
     objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
     identity = identify(full_recipe, objects)
-    legacy = legacy_of(folder) if resume and folder is not None else NEW_RUN
-    problem = _resolve_with_objects(full_recipe, objects, legacy)
+    problem = _resolve_with_objects(full_recipe, objects, folder if resume else None)
     metric_functions = (
         *load_custom_metrics(full_recipe.metrics),
         *load_custom_metrics(None if isinstance(metrics, str) else metrics),
@@ -185,6 +180,17 @@ def simulate(
         return attach_baselines(run, baselines)
 
 
+def with_clients(recipe: object, settings: Mapping[str, Any], clients: Any) -> tuple[dict[str, Any], Any]:
+    """Return the settings with the `clients` that a recipe can name, and the clients if it cannot (or else None)."""
+    if not isinstance(settings.get("split", ""), str):
+        raise UsageError("split takes the name of a built-in split. Pass your own partition as clients=.")
+    if clients is None and isinstance(recipe, Mapping):
+        clients = recipe.get("clients")
+    if callable(clients) or isinstance(clients, str | Path):
+        return {**settings, "clients": register_object(clients) if callable(clients) else str(clients)}, None
+    return {**settings, **({} if clients is None else {"clients": OWN})}, clients
+
+
 def merge_recipe(
     recipe: Recipe | Mapping[str, Setting | CustomComponent] | str | Path | None,
     settings: Mapping[str, Setting | CustomComponent],
@@ -224,7 +230,7 @@ def _read_saved_recipe(folder: Path | None) -> Recipe:
     return read_recipe(folder / RECIPE_FILE)
 
 
-def _resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], legacy: Legacy) -> Problem:
+def _resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], resumed: Path | None) -> Problem:
     """Resolve a recipe with the arguments that are Python objects. The recipe already contains those given by name."""
     if not objects.keys() & {"model", "train"} and OWN in (recipe.model, "" if recipe.clients else recipe.data):
         raise UsageError(
@@ -232,7 +238,8 @@ def _resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], legacy: Le
             "the object again as model= or train=."
         )
     names = ("model", "train", "test", "clients", "loss", "topology")
-    return resolve(recipe, **{name: objects.get(name) for name in names}, legacy=legacy)
+    legacy, legacy_column = (resumed is not None and is_legacy_run(resumed, name) for name in ("split", "clients"))
+    return resolve(recipe, **{name: objects.get(name) for name in names}, legacy=legacy, legacy_column=legacy_column)
 
 
 def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None]) -> None:

@@ -9,7 +9,7 @@ from PIL import Image
 
 import p2pfl
 from p2pfl.data.sources.seen_rows import match_rows
-from p2pfl.simulation.state.checkpoints import legacy_of
+from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.storage.models.model_files import read_model_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from tests.support.commands import run_command
@@ -66,7 +66,7 @@ def test_resumed_simulation_keeps_its_models_and_its_split(tmp_path):
     file, folder = write(tmp_path / "old.csv", patients(50)), tmp_path / "run"
     simulate(folder, file, target="ill")
     first, contents = (folder / "models/0.safetensors").read_bytes(), folder / "checkpoints/contents.json"
-    assert not legacy_of(folder).reading
+    assert not is_legacy_run(folder)
     contents.write_text(json.dumps({"training examples": json.loads(contents.read_text())["training examples"]}))
     for rounds in range(2, 7):
         assert simulate(folder, file, rounds, target="ill", resume=True).legacy

@@ -94,7 +94,7 @@ def run_rejected(run: Run, *arguments: object) -> str:
 
 def test_list_includes_all_topologies_and_bundled_files(run: Run) -> None:
     result = run_json(run, "list")
-    assert [entry["name"] for entry in result["topologies"]] == list(NAMES)
+    assert [entry["name"] for entry in result["topologies"]] == [*NAMES, "stl-fw"]
     assert set(ALL_TOPOLOGIES) <= set(NAMES)
     assert [entry["name"] for entry in result["files"]] == list(list_files())
     petersen = next(entry for entry in result["files"] if entry["name"] == "petersen")

@@ -215,7 +215,7 @@ def test_directories_are_stripped_from_paths(text: str, expected: str) -> None:
 
 
 def test_directories_are_stripped_from_all_path_settings() -> None:
-    settings = {**dict.fromkeys(relative_paths._PATH_SETTINGS, "/srv/a.py:f"), "metrics": "/srv/a.py:f,/srv/b.py:g"}
+    settings = {**dict.fromkeys(relative_paths.PATH_SETTINGS, "/srv/a.py:f"), "metrics": "/srv/a.py:f,/srv/b.py:g"}
     filtered = update_for_viewer(RunViewUpdate(run={"settings": settings}), {}).run["settings"]
     assert filtered == {**dict.fromkeys(settings, "a.py:f"), "metrics": "a.py:f,b.py:g"}
 

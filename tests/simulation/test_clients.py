@@ -76,17 +76,6 @@ def test_every_peer_trains_on_exactly_its_rows(form, engine):
     assert trained_rows(alone(engine=engine, **FORMS[form]())) == PARTS
 
 
-@pytest.mark.exhaustive
-def test_every_peer_trains_on_exactly_its_rows_on_ray():
-    ray = pytest.importorskip("ray")
-    ray.init(num_cpus=2, include_dashboard=False)
-    try:
-        for form in ("tensors", "subsets", "indices", "key"):
-            assert trained_rows(alone(engine="ray", **FORMS[form]())) == PARTS
-    finally:
-        ray.shutdown()
-
-
 def test_indices_of_a_built_in_split_repeat_its_run():
     settings = {"data": "digits", "model": "logistic", "rounds": 2, "steps": 2}
     built_in = p2pfl.simulate(**settings, peers=5, alpha=0.3)

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -15,6 +16,7 @@ import pytest
 import torch
 from torch import nn
 
+import p2pfl
 from p2pfl.errors import NetworkError, TrainingError, UsageError
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import import_user_function, register_custom_functions
@@ -34,6 +36,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.sweeps.jobs import Row, create_job, run_job, run_remote_job
 from p2pfl.simulation.sweeps.on_ray import run_on_ray
+from tests.support.clients import PARTS, ROWS, X, Y, trained_rows
 from tests.support.fake_ray import InProcessRayEngine
 from tests.support.messages import mentions, naming
 
@@ -367,6 +370,52 @@ def user_file(tmp_path: Path) -> str:
     (tmp_path / "halves.py").write_text("HALF = 0.5")
     (tmp_path / "mine.py").write_text(USER_CODE)
     return f"{tmp_path}/mine.py"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("form", ["indices", "tensors", "subsets"])
+def test_every_client_trains_on_exactly_its_rows(address: str, form: str) -> None:
+    whole = torch.utils.data.TensorDataset(X, Y)
+    select = {
+        "indices": list,
+        "tensors": whole.__getitem__,
+        "subsets": lambda rows: torch.utils.data.Subset(whole, rows),
+    }
+    data = {"clients": {name: select[form](rows) for name, rows in PARTS.items()}}
+    data["train"] = whole if form == "indices" else None
+    run = p2pfl.simulate(**data, model=nn.Linear(ROWS, 3), algorithm="alone", rounds=1, engine="ray", address=address)
+    assert trained_rows(run) == PARTS
+
+
+def by_loss_and_size(vectors: torch.Tensor, losses: np.ndarray) -> list[tuple[int, int]]:
+    order = np.argsort(np.nan_to_num(losses) + vectors.norm(dim=1).numpy()).tolist()
+    return [*pairwise(order)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"participation": 0.5},
+        {"participation": 0.5, "topology": by_loss_and_size, "share": "0.*"},
+        {"topology": by_loss_and_size},
+    ],
+)
+def test_participation_adaptive_topology_and_buffers_match_matrix_engine(address: str, settings: dict) -> None:
+    model = nn.Sequential(nn.Linear(ROWS, 3), nn.BatchNorm1d(3))
+    common = {
+        "train": (X, Y),
+        "model": model,
+        "buffers": "mix",
+        "peers": 6,
+        "rounds": 4,
+        "dtype": "float64",
+        **settings,
+    }
+    expected, run = p2pfl.simulate(**common, engine="matrix"), p2pfl.simulate(**common, engine="ray", address=address)
+    torch.testing.assert_close(run.vectors, expected.vectors, rtol=0, atol=1e-12)
+    assert run.edges.equals(expected.edges)
+    assert run.summary["consensus_distance"] == pytest.approx(expected.summary["consensus_distance"])
 
 
 @pytest.mark.exhaustive

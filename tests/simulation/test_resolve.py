@@ -96,9 +96,8 @@ def test_column_split_gives_each_peer_one_site(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(CSV)
     resolved = problem(data=str(file), target="price", split="column:name=site", peers=3)
-    one_hot = [resolved.examples(peer).inputs[:, :3] for peer in range(3)]
-    assert [len(torch.unique(rows, dim=0)) for rows in one_hot] == [1, 1, 1]
-    assert len(torch.unique(torch.cat(one_hot), dim=0)) == 3
+    sites = [{*rows.table["site"].iloc[rows.positions]} for rows in (resolved.examples(peer).rows for peer in range(3))]
+    assert [*map(len, sites), len(set().union(*sites))] == [1, 1, 1, 3]
 
 
 def test_pooled_baseline_is_one_peer_with_union_of_partitions() -> None:

@@ -8,13 +8,13 @@ from torch import nn
 
 import p2pfl
 from p2pfl.errors import RecipeError, TopologyError, UsageError
+from p2pfl.live.processes.pool import consensus_distance_from_files
 from tests.support.messages import naming
 
 SIZES = [3, 4, 5, 6, 7, 8]
 _DRAWS = torch.Generator().manual_seed(0)
 CLIENTS = {f"c{size}": (torch.randn(size, 2, generator=_DRAWS), torch.arange(size) % 2) for size in SIZES}
 SETTINGS = {"clients": CLIENTS, "model": "logistic", "dtype": "float64", "batch_size": 8, "lr": 0.5, "rounds": 4}
-RAY = pytest.param("ray", marks=pytest.mark.exhaustive)
 SHIFT = np.roll(np.eye(6), 1, axis=1)
 RING = (np.eye(6) + SHIFT + SHIFT.T) / 3
 
@@ -35,7 +35,7 @@ def initial_vectors(run):
     return nn.utils.parameters_to_vector(run.problem.build().parameters()).detach().repeat(6, 1)
 
 
-@pytest.mark.parametrize("engine", ["matrix", "event", RAY])
+@pytest.mark.parametrize("engine", ["matrix", "event"])
 @pytest.mark.parametrize(
     ("settings", "weights"),
     [
@@ -97,9 +97,8 @@ def pair_extremes(losses):
     return matrix
 
 
-@pytest.mark.parametrize("engine", ["matrix", RAY])
 @pytest.mark.parametrize("settings", [{}, {"share": "*"}, pytest.param({"workers": 2}, marks=pytest.mark.exhaustive)])
-def test_adaptive_function_sees_the_trained_models_and_losses_of_its_round(engine, settings):
+def test_adaptive_function_sees_the_trained_models_and_losses_of_its_round(settings):
     seen = []
 
     def adaptive(round, vectors, models, losses):
@@ -107,7 +106,7 @@ def test_adaptive_function_sees_the_trained_models_and_losses_of_its_round(engin
         seen.append((round, vectors, losses))
         return pair_extremes(losses)
 
-    run = p2pfl.simulate(**SETTINGS, **settings, topology=adaptive, engine=engine)
+    run = p2pfl.simulate(**SETTINGS, **settings, topology=adaptive)
     vectors = initial_vectors(run)
     assert [round for round, *_ in seen] == [0, 1, 2, 3]
     for _, seen_vectors, seen_losses in seen:
@@ -145,7 +144,7 @@ def test_live_peers_reject_topologies_that_need_all_data(topology, fact):
         p2pfl.Peer("alice", nn.Linear(2, 2), CLIENTS["c4"], topology=topology)
 
 
-@pytest.mark.parametrize("engine", ["matrix", "event", RAY])
+@pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_consensus_distance_covers_only_parameters(engine, tmp_path):
     def normalized():
         return nn.Sequential(nn.Linear(2, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
@@ -154,8 +153,6 @@ def test_consensus_distance_covers_only_parameters(engine, tmp_path):
     weights = torch.stack([nn.utils.parameters_to_vector(run.model(peer).parameters()).detach() for peer in run.peers])
     expected = pytest.approx(float((weights - weights.mean(0)).square().sum(1).mean()))
     assert run.summary["consensus_distance"] == expected
-    from p2pfl.live.processes.pool import consensus_distance_from_files
-
     assert (
         consensus_distance_from_files([tmp_path / "models" / f"{name}.safetensors" for name in run.peers]) == expected
     )

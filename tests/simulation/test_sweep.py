@@ -227,7 +227,8 @@ def test_edited_topology_or_data_file_creates_new_run(tmp_path: Path) -> None:
     nx.write_graphml(nx.path_graph(4), file)
     before = p2pfl.sweep(BASE, {"topology": [str(file)]}, out=tmp_path / "runs", workers=1)
     nx.write_graphml(nx.complete_graph(4), file)
-    after = p2pfl.sweep(BASE, {"topology": [str(file)]}, out=tmp_path / "runs", workers=1)
+    with pytest.warns(UserWarning, match=naming("topology", "changed")):
+        after = p2pfl.sweep(BASE, {"topology": [str(file)]}, out=tmp_path / "runs", workers=1)
     assert after["bytes_sent"][0] == 2 * before["bytes_sent"][0]  # 12 shares per round instead of 6
     table = tmp_path / "data.csv"
     table.write_text("a,b\n1,2\n")

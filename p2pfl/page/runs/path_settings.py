@@ -15,7 +15,7 @@ _TEXT_OPTIONS = ("edges", "text", "name")  # edge lists and column names
 
 def strip_directories(setting: str, value: str) -> str:
     """Return a setting's value with each path shortened to its last component, leaving other text unchanged."""
-    if setting == "metrics":
+    if setting in ("metrics", "clients"):
         return join_names(strip_directories("model", function) for function in split_names(value))
     if setting not in _PATH_SETTINGS:
         return value

@@ -69,6 +69,11 @@ def identify_object(value: object, *, weights: bool = True) -> str:
     return _explained(lambda: OBJECT + hash_parts([ObjectHasher(FileHasher(), reads_tensors=weights)(value)]))
 
 
+def is_stored(digest: str) -> bool:
+    """Return whether a digest covers a file or a graph, which unlike an object has no state that a run may change."""
+    return digest.startswith((FILE, GRAPH))
+
+
 def short_digest(digest: str) -> str:
     """Return the suffix by which labels distinguish inputs of the same name, such as "#3fa1"."""
     return "#" + digest[-4:]

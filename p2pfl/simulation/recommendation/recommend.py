@@ -36,7 +36,7 @@ from p2pfl.simulation.setup.distributions import parse_distribution
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.setup.topology import schedule_of
-from p2pfl.simulation.simulate import merge_recipe
+from p2pfl.simulation.simulate import merge_recipe, with_clients
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.specs import parse_name, split_names
 from p2pfl.types import Setting
@@ -182,6 +182,7 @@ def recommend(
     model: nn.Module | Builder | str | None = None,
     train: DatasetLike | None = None,
     test: DatasetLike | None = None,
+    clients: Any = None,
     loss: Loss | None = None,
     topologies: Sequence[str] = (),
     seconds: float | None = None,
@@ -203,6 +204,7 @@ def recommend(
         model: The model, as for `simulate`.
         train: The training data, as for `simulate`.
         test: The test data, as for `simulate`.
+        clients: The clients, as for `simulate`.
         loss: The loss function, as for `simulate`.
         topologies: The topologies to choose from. If empty, a standard set is used.
         seconds: The time budget of the actual training, at the specified bandwidth and latency. The recommended run has
@@ -225,6 +227,7 @@ def recommend(
     _check_positive(True, bandwidth=bandwidth, latency=latency, sacrifice=sacrifice)
     if isinstance(model, str):
         settings, model = {**settings, "model": model}, None
+    settings, clients = with_clients(recipe, settings, clients)
     requested = merge_recipe(recipe, settings)
     if isinstance(recipe, Mapping):
         settings = {**recipe, **settings}
@@ -236,7 +239,7 @@ def recommend(
     if requested.peers < 2:
         raise RecipeError("a recommendation requires at least 2 peers")
     base_recipe = msgspec.structs.replace(requested, topology="complete", algorithm="gossip", compressor="none")
-    problem = resolve(base_recipe, model=model, train=train, test=test, loss=loss)
+    problem = resolve(base_recipe, model=model, train=train, test=test, clients=clients, loss=loss)
     fixed = "topology" in settings or requested.method.algorithm.topology  # some algorithms require a specific topology
     names = topologies or ((requested.topology,) if fixed else ())
     candidate_topologies = select_topologies(
@@ -278,7 +281,7 @@ def recommend(
     )
     result = SettingsSearch(problem, limits).run()
     recommended = msgspec.structs.replace(apply_trial_config(problem, result.choice), rounds=rounds_for(result.choice))
-    is_reproducible = OWN not in (recommended.data, recommended.model) and loss is None
+    is_reproducible = OWN not in (recommended.data, recommended.model, recommended.clients) and loss is None
     measure: Measure = "accuracy" if problem.data.task == "classification" else "loss"
     return _build_recommendation(
         recommended,

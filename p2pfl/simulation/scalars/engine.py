@@ -234,6 +234,8 @@ def run_scalars(
     progress: Callable[[int, int], None] | None = None,
 ) -> Averaging:
     """Run `average` with a recipe's number of peers, rounds, topology, mixing weights and seed."""
+    if recipe.clients or recipe.participation < 1:
+        raise UsageError("the scalars engine supports neither clients nor participation. Choose another engine.")
     topology: str | Schedule = "ring"
     if needs_topology(scheme):
         topology = _weighted_schedule(recipe.topology, recipe.peers, recipe.seed_for("topology"), recipe.mixing)

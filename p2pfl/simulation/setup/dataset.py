@@ -17,13 +17,19 @@ from p2pfl.recipe.auto import implies_encoding, needs_classes
 from p2pfl.recipe.read_options import option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.setup.data_split import client_key, fold_of, is_quadratic
-from p2pfl.simulation.setup.problem import NEW_RUN, OWN, Legacy
+from p2pfl.simulation.setup.problem import OWN
 from p2pfl.specs import ParsedSpec, join_names, parse
 from p2pfl.specs.matching import find_name
 
 
 def resolve_data(
-    recipe: Recipe, train: DatasetLike | None, test: DatasetLike | None, *, has_module: bool, legacy: Legacy = NEW_RUN
+    recipe: Recipe,
+    train: DatasetLike | None,
+    test: DatasetLike | None,
+    *,
+    has_module: bool,
+    legacy: bool = False,
+    legacy_column: bool = False,
 ) -> tuple[Recipe, Data]:
     """Load the recipe's dataset or convert `train` and `test`, and return the data with the recipe that names it."""
     if train is not None:
@@ -64,25 +70,26 @@ def resolve_data(
             f"the target setting selects a column of a .csv file, but the dataset is {recipe.data!r}. Remove the "
             "target setting."
         )
-    return recipe, data_in(recipe, legacy=legacy)
+    return recipe, data_in(recipe, legacy=legacy, legacy_column=legacy_column)
 
 
-def data_in(recipe: Recipe, *, legacy: Legacy = NEW_RUN, one_class: bool = False) -> Data:
+def data_in(recipe: Recipe, *, legacy: bool = False, legacy_column: bool = False, one_class: bool = False) -> Data:
     """Load the dataset that a recipe specifies, or raise `DataError` if it cannot be loaded.
 
     The column that assigns the rows of a table to peers is not an input, because it often gives the target away.
     """
-    key, ignored = "" if legacy.column else client_key(recipe), option_entries(recipe.ignore)
+    key, ignored = "" if legacy_column else client_key(recipe), option_entries(recipe.ignore)
     if key and (texts := parse_text_source(recipe.data, recipe.target or None)) and texts.text and not texts.writer:
         recipe = msgspec.structs.replace(recipe, data=f"{recipe.data},writer={key}") if recipe.clients else recipe
     elif key and find_name(key, [recipe.target, *ignored]) is None and is_table(recipe.data, recipe.target):
         try:
             return data_in(msgspec.structs.replace(recipe, ignore=join_names([*ignored, key])), legacy=legacy)
         except DataError as error:
-            raise DataError(str(error).replace(f"{key!r} to ignore", f"{key!r} to split by")) from error
+            if f"{key!r} to ignore" not in str(error):  # the split has its own message for a missing column
+                raise
     settings = msgspec.structs.asdict(recipe)
     options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
-    data = load_data(recipe.data, **options, fold=fold_of(recipe), legacy=legacy.reading, one_class=one_class)
+    data = load_data(recipe.data, **options, fold=fold_of(recipe), legacy=legacy, one_class=one_class)
     if data.train.rows is not None and needs_classes(settings):
         from p2pfl.data.tables.encoding.samples import with_task
 
@@ -90,5 +97,5 @@ def data_in(recipe: Recipe, *, legacy: Legacy = NEW_RUN, one_class: bool = False
     groups = () if data.train.rows is None or recipe.group else data.train.rows.schema.names("group")
     if find_name(client_key(recipe), groups) and ":" not in recipe.fold:
         # Each peer gets the rows of one ID, so no ID can be held out entirely.
-        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP), legacy=legacy)
+        return data_in(msgspec.structs.replace(recipe, group=NO_GROUP), legacy=legacy, legacy_column=legacy_column)
     return data

@@ -4,7 +4,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -38,16 +37,6 @@ from p2pfl.vectors.layout import ModelLayout
 OWN = "own"  # the name in a recipe for a model, dataset or clients that were passed as Python objects
 
 
-class Legacy(NamedTuple):
-    """What a resumed run must do as the earlier release did that started it."""
-
-    reading: bool = False  # see `legacy` in `load_data`
-    column: bool = False  # whether the column that a split is made by stays an input, and never names the peers
-
-
-NEW_RUN = Legacy()
-
-
 @dataclass(frozen=True)
 class Problem:
     """The complete input of a simulation engine: settings, data, model and topology.
@@ -73,13 +62,14 @@ class Problem:
         metrics: The user-defined metrics.
         validation: The training samples that are held out to select the best round and settings.
         scheduler: A function that creates a learning rate scheduler from the custom optimizer, or None.
-        legacy: How the data was loaded, if an earlier release started the run.
+        legacy: Whether the data was loaded as an earlier release did, because that release started the run.
         record_ids: The IDs of the run's `TrainingRecord`.
         validation_parts: The indices into `data.train` of each peer's validation samples, if there are any.
         revision: The hub revision of the pretrained weights, if it is known.
         own_tests: The test samples of the clients that have their own, by client name.
         files: The datasets that `data` was joined from, if the clients are files.
         identity: The digests of the run's inputs. See `simulation.identity.run`.
+        legacy_column: Whether the column of a split stays an input, because an earlier release started the run.
     """
 
     recipe: Recipe
@@ -96,13 +86,14 @@ class Problem:
     metrics: tuple[CustomMetric, ...] = ()
     validation: Examples | None = None
     scheduler: ScheduleFactory | None = None
-    legacy: Legacy = NEW_RUN
+    legacy: bool = False
     record_ids: frozenset[str] = frozenset()
     validation_parts: tuple[Indices, ...] = ()
     revision: str = ""
     own_tests: Mapping[str, Examples] = field(default_factory=dict)
     files: tuple[Data, ...] = ()
     identity: Mapping[str, str] = field(default_factory=dict)
+    legacy_column: bool = False
 
     def save_model(
         self, path: Path, vector: torch.Tensor, layout: ModelLayout, round: int, peer: str = "", best_round: int = 0
@@ -113,7 +104,7 @@ class Problem:
             best_round: The earlier round that the weights are from, if any.
         """
         metadata = self.data.model_metadata("" if self.recipe.model == "own" else self.recipe.model, round)
-        split = "legacy" if self.legacy.reading else "current"
+        split = "legacy" if self.legacy else "current"
         metadata = msgspec.structs.replace(
             metadata,
             peer=peer,

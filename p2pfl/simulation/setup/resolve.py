@@ -52,7 +52,7 @@ from p2pfl.simulation.setup.data_split import (
     without_validation,
 )
 from p2pfl.simulation.setup.dataset import resolve_data
-from p2pfl.simulation.setup.problem import NEW_RUN, OWN, Legacy, Problem
+from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.round_topologies import check_rounds_can_differ
 from p2pfl.simulation.setup.topology import topology_spec, unweighted_schedule
 from p2pfl.specs import is_function_reference
@@ -74,7 +74,8 @@ def resolve(
     loss: Loss | None = None,
     topology: TopologyLike | None = None,
     clients: Any = None,
-    legacy: Legacy = NEW_RUN,
+    legacy: bool = False,
+    legacy_column: bool = False,
 ) -> Problem:
     """Load and partition the recipe's dataset, and build the `Problem` that a simulation engine runs.
 
@@ -89,7 +90,8 @@ def resolve(
         loss: A function that maps (outputs, targets) to a mean loss. It replaces the default loss for the targets.
         topology: A custom topology that replaces the recipe's topology.
         clients: The clients as a Python object other than a function. See `simulate`.
-        legacy: What to do as the earlier release that started the run.
+        legacy: Whether an earlier release started the run. See `load_data`.
+        legacy_column: Whether the column of a split stays an input and never names the peers, as up to release 0.2.1.
 
     Raises:
         RecipeError: Settings conflict, or the algorithm does not support the topology.
@@ -102,9 +104,11 @@ def resolve(
         recipe, divided = resolve_clients(recipe, clients, train, test)
         recipe, data = _complete_from_data(recipe, divided.data, has_model=model is not None)
     else:
-        recipe, data = resolve_data(recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy)
+        recipe, data = resolve_data(
+            recipe, train, test, has_module=isinstance(model, nn.Module), legacy=legacy, legacy_column=legacy_column
+        )
         recipe, data = _complete_from_data(recipe, data, has_model=model is not None)
-        recipe, divided = split_dataset(recipe, data, None if legacy.column else custom_schedule or recipe.topology)
+        recipe, divided = split_dataset(recipe, data, None if legacy_column else custom_schedule or recipe.topology)
         data = divided.data
     names = divided.names
     parts, validation_indices = without_validation(recipe, replace(divided, data=data))
@@ -171,6 +175,7 @@ def resolve(
         validation=None if validation_indices is None else data.train.subset(torch.from_numpy(validation_indices)),
         validation_parts=validation_parts,
         legacy=legacy,
+        legacy_column=legacy_column,
         own_tests=own_tests,
         files=divided.files,
     )

@@ -21,7 +21,7 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.simulation.setup.engine_interface import InitialState, StateTensors
-from p2pfl.simulation.setup.problem import NEW_RUN, Legacy, Problem
+from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.resuming import read_replay_position
 from p2pfl.specs import parse_name, plugins
 from p2pfl.storage.files import atomic_files
@@ -180,10 +180,8 @@ def write_digests(folder: Path, digests: Mapping[str, str]) -> None:
 
 def input_digests(problem: Problem) -> dict[str, str]:
     """Return digests of the inputs that a recipe only refers to by name: the training set and any custom topology."""
-    digests = {"training examples": problem.data.train.fingerprint()} | (
-        {} if problem.legacy.reading else {"split": "current"}
-    )
-    if not problem.legacy.column:
+    digests = {"training examples": problem.data.train.fingerprint()} | ({} if problem.legacy else {"split": "current"})
+    if not problem.legacy_column:
         clients = [problem.names, [part.tolist() for part in problem.parts]] if problem.recipe.clients else []
         digests["clients"] = hashlib.blake2b(msgspec.json.encode(clients), digest_size=16).hexdigest()
     if parse_name(problem.recipe.topology) not in named.NAMES:
@@ -208,10 +206,13 @@ def check_digests(folder: Path, digests: Mapping[str, str]) -> None:
             )
 
 
-def legacy_of(folder: Path) -> Legacy:
-    """Return how the data must be loaded to resume the run in a folder, which an earlier release may have started."""
-    digests = _read_digests(folder)
-    return Legacy("split" not in digests, "clients" not in digests) if checkpoint_path(folder).exists() else NEW_RUN
+def is_legacy_run(folder: Path, missing_digest: str = "split") -> bool:
+    """Return whether an earlier release started the run in a folder, whose data must then be loaded as it was.
+
+    Args:
+        missing_digest: The digest that the release did not write: "split" up to 0.2.0, and "clients" up to 0.2.1.
+    """
+    return checkpoint_path(folder).exists() and missing_digest not in _read_digests(folder)
 
 
 def _read_digests(folder: Path) -> dict[str, str]:

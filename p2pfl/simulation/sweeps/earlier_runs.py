@@ -13,9 +13,9 @@ from p2pfl.errors import P2pflError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.identity.run import FILE, GRAPH
+from p2pfl.simulation.identity.run import is_stored
 from p2pfl.simulation.setup.data_split import client_key
-from p2pfl.simulation.state.checkpoints import legacy_of
+from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.simulation.sweeps.jobs import HASH_CHARS, SweepJob, add_identity
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
@@ -77,7 +77,7 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], No
         (key, cell.settings.get(key)): digest
         for cell in cells
         for key, digest in cell.job.identity.items()
-        if digest.startswith((FILE, GRAPH))
+        if is_stored(digest)
     }
     changed: list[list[str]] = []
     for folder in set(recorded_folders(out)) - current:
@@ -102,7 +102,7 @@ def _settings_key(settings: object) -> bytes:
 def _is_released(run: RunFolder) -> bool:
     """Return whether a run was started by a release that did not record identities."""
     summary = run.summary_or_empty()
-    return "identity" not in summary if summary else legacy_of(run.path).column
+    return "identity" not in summary if summary else is_legacy_run(run.path, "clients")
 
 
 def _adopt(job: SweepJob, folder: Path, record: SweepRecord) -> None:

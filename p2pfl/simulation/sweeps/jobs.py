@@ -18,7 +18,7 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_func
 from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
 from p2pfl.simulation.identity.files import hash_parts
-from p2pfl.simulation.identity.run import FILE, GRAPH, UNKNOWN, Identity, identify
+from p2pfl.simulation.identity.run import GRAPH, UNKNOWN, Identity, identify, is_stored
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.state import checkpoints
 from p2pfl.specs import plugins
@@ -121,8 +121,11 @@ def add_identity(job: SweepJob, summary: Mapping[str, Any]) -> dict[str, Any]:
     The digests of objects are those from the start of the sweep, because a run may change an object's state. The
     digests of files are those that the run itself has found, so that an edit during the sweep is noticed.
     """
-    stored = {key for key, digest in job.identity.items() if digest.startswith((FILE, GRAPH))}
-    found = {key: digest for key, digest in summary.get("identity", {}).items() if key in stored}
+    found = {
+        key: digest
+        for key, digest in summary.get("identity", {}).items()
+        if is_stored(digest) and is_stored(job.identity.get(key, ""))
+    }
     return {**summary, "identity": job.identity | found, "labels": job.labels}
 
 
