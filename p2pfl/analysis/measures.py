@@ -11,7 +11,7 @@ from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import DataError, UsageError
 from p2pfl.telemetry.run_folder.folder import RunFolder
-from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, ROUNDS_COLUMNS
+from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -120,6 +120,7 @@ def curves(run: Measured) -> "pd.DataFrame":
     - `relative_distance`: The square root of the consensus distance divided by the averaged model's norm, Ξ/‖x̄‖.
     - `suboptimality`, `gradient_norm`: The excess training loss f(x̄) − f* and the gradient norm ‖∇f(x̄)‖ of the
       averaged model, if a simulation computed them.
+    - `own_accuracy`: The mean accuracy on the clients' own test data. Only runs with such data have this column.
     - `peers`: The number of peers that finished the round.
 
     Raises:
@@ -146,6 +147,8 @@ def curves(run: Measured) -> "pd.DataFrame":
         curve[name] = by_round[name].mean()
     for name in ("validation_accuracy", "validation_loss"):
         curve[name] = by_round[name].mean() if name in rows else np.nan
+    if "own_test_accuracy" in rows:
+        curve["own_accuracy"] = by_round["own_test_accuracy"].mean()
     curve["peers"] = by_round.size()
     if curve["consensus_distance"].isna().all() and run.summary.get("consensus_distance") is not None:
         # In a live run, all models are available together only once, after the peers have saved their final models.
@@ -323,6 +326,7 @@ def label_heterogeneity(run: Measured) -> Heterogeneity | None:
 
 _BUILT_IN_COLUMNS = {
     *VALIDATION_COLUMNS,
+    *OWN_TEST_COLUMNS,
     "mae",
     "perplexity",
     "epsilon",

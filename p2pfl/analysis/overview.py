@@ -47,6 +47,7 @@ def summarize_run(run: Measured, curve: "pd.DataFrame", target: float | None = N
         "suboptimality": _last_value(curve["suboptimality"]),
         "rate": _convergence_rate(run),
         "gradient_norm": _last_value(curve["gradient_norm"]),
+        "own_accuracy": run.summary.get("own_test", {}).get("accuracy"),
         "metrics": _final_custom_metrics(run),
         "predicted": _theoretical_predictions(run, curve),
         "volume": {
@@ -120,6 +121,10 @@ def _score_rows(facts: dict[str, Any]) -> list[_Row]:
         rows.append(("5th percentile of peers", f"{100 * accuracy['p5']:.1f} %", ""))
         rows.append(("std over peers", f"{100 * accuracy['std']:.2f} points", ""))
         rows.append(("Jain index", f"{accuracy['jain']:.4f}", "1 if all peers are equally accurate"))
+    if own := facts.get("own_accuracy"):
+        rows.append(
+            ("accuracy on own test data", f"{100 * own['mean']:.1f} %", f"worst peer {100 * own['worst']:.1f} %")
+        )
     rows += [(f"{name}, your metric", f"{value:.4g}", "") for name, value in facts["metrics"].items()]
     if facts["mean_model_accuracy"] is not None:
         rows.append(("accuracy of the averaged model", f"{100 * facts['mean_model_accuracy']:.1f} %", ""))

@@ -158,7 +158,7 @@ class Study:
         group_settings = {**dict(zip(self.within, group.within, strict=True)), self.compared: group.label}
         relevant = {name: str(value) for name, value in group_settings.items() if name not in _IRRELEVANT_TO_BASELINES}
         for run in self.reference_runs:
-            run_settings, final = _comparable_settings(run), measures.final_accuracy(run)
+            run_settings, final = _comparable_settings(run) | sweep_labels(run), measures.final_accuracy(run)
             if len(final) and all(str(run_settings[name]) == value for name, value in relevant.items()):
                 accuracies.setdefault(run.recipe.algorithm, []).append(float(final.mean()))
         return {name: accuracies[name] for name in measures.REFERENCES if name in accuracies}
@@ -276,8 +276,8 @@ def study(
     else:
         reference_runs = ()  # all runs are baselines, so compare them with each other
     settings = [_comparable_settings(run) for run in (*runs, *failed)]
-    label_inputs((*runs, *failed), [_seeds_of(run) for run in (*runs, *failed)], settings)
     _ignore_algorithm_topologies(settings)
+    label_inputs((*runs, *failed), [_seeds_of(run) for run in (*runs, *failed)], settings)
     varying = [key for key in settings[0] if len({repr(entry[key]) for entry in settings}) > 1]
     best, color, panel = (name.replace("-", "_") for name in (best, color, panel))
     compared, within = _assign_roles(varying, best, color, panel)
@@ -388,15 +388,14 @@ def _comparable_settings(run: Measured) -> dict[str, Any]:
     settings["data"] = re.sub(r"(?<=[:,])(seed|groups)=\d+,?", "", recipe.data).rstrip(",:")
     if not recipe.averages_models:
         settings["algorithm"] = "gossip"  # a baseline is identified by its label in the topology column
-    return settings | {key: label for key, label in sweep_labels(run).items() if key in settings}
+    return settings
 
 
 def _ignore_algorithm_topologies(settings: Sequence[dict[str, Any]]) -> None:
     """Ignore the topology of algorithms that define their own, provided that all other runs use one topology."""
     names = [run_settings["algorithm"] for run_settings in settings]  # custom algorithms must not be imported here
     defines_topology = [
-        plugins.split_function_spec(name.partition(" #")[0]) is None and bool(make_algorithm(name).topology)
-        for name in names
+        plugins.split_function_spec(name) is None and bool(make_algorithm(name).topology) for name in names
     ]
     other_topologies = {
         run_settings["topology"]

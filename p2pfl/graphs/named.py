@@ -162,6 +162,10 @@ def _to_topology(built: Any, spec: str, nodes: int) -> Topology:
             "p2pfl.Topology, a networkx graph, a list of edges or a matrix."
         )
     if nodes > 2 and isinstance(built, list | tuple | set) and all(isinstance(e, tuple) and len(e) == 2 for e in built):
+        if any(isinstance(node, str) for edge in built for node in edge):
+            import networkx as nx
+
+            return Topology.from_networkx(nx.Graph(list(built)), spec)
         return Topology(spec, nodes, built)
     return Topology.from_matrix(built, spec)
 

@@ -70,7 +70,7 @@ class Sweep:
                 effect.
         """
         base = register_custom_functions(base)
-        new_axes = {key: _normalize_axis(key, values) for key, values in grid.items()}
+        new_axes = {key: normalize_axis(key, values) for key, values in grid.items()}
         overridden = {*base, *new_axes}
         for setting, alternative in (("epochs", "steps"), ("steps", "epochs")):
             if (
@@ -81,7 +81,7 @@ class Sweep:
                 overridden.add(alternative)
                 break
         old_base = {key: value for key, value in self.base.items() if key not in overridden}
-        old_axes = {key: _normalize_axis(key, values) for key, values in self.grid.items() if key not in overridden}
+        old_axes = {key: normalize_axis(key, values) for key, values in self.grid.items() if key not in overridden}
         new_base = {key: value for key, value in base.items() if key not in new_axes}
         merged = Sweep({**old_base, **new_base}, {**old_axes, **new_axes}, self.references)
         merged.check()
@@ -195,7 +195,7 @@ def recipe_template(sweep: bool = False) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _normalize_axis(key: str, values: Any) -> list[Any]:
+def normalize_axis(key: str, values: Any) -> list[Any]:
     """Validate the values of one sweep axis, and return them as plain Python values without duplicates."""
     items = [values] if isinstance(values, str) or not isinstance(values, Iterable) else list(values)
     converted = [value.item() if hasattr(value, "item") else value for value in items]

@@ -245,9 +245,11 @@ def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
             sizes = [str(len(component)) for component in topology.components]
             sizes_text = ", ".join(sizes if len(sizes) <= 20 else [*sizes[:20], "…"])
             direction_note = " along its directed edges" if topology.directed else ""
+            pair = [topology.labels[node] for node in topology.components[-1]] if topology.labels else []
+            header_hint = f" If {','.join(pair)} is a header, write from,to instead." * (len(pair) == 2)
             raise TopologyError(
                 f"the graph is not connected{direction_note}. Its components have {sizes_text} nodes. Add edges that "
-                "connect them."
+                f"connect them.{header_hint}"
             )
         return topology if nodes is None else named.check_node_count(topology, nodes)
     except FileNotFoundError as error:

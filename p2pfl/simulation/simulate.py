@@ -249,6 +249,7 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
     if problem.recipe.clients and problem.peers > 1:
         sizes = [f"{name} ({count:,})" for name, count in zip(problem.names, problem.counts.tolist(), strict=True)]
         own = f"; {len(problem.own_tests)} with their own test data" * bool(problem.own_tests)
+        own += "; there is no test data, so no scores are reported" * (problem.test is None)
         say(f"{problem.peers} clients (training samples): {format_names(sizes)}{own}")
     for title, text in summarize_table(problem.data):
         say(f"{title}: {text}" if title else text)

@@ -118,7 +118,7 @@ def test_own_test_scores_are_those_of_the_returned_models(tmp_path, as_indices):
         with torch.no_grad():
             outputs = model(x[rows])
         accuracy, loss = (outputs.argmax(1) == Y[rows]).float().mean(), nn.functional.cross_entropy(outputs, Y[rows])
-        return pytest.approx({"accuracy": float(accuracy), "loss": float(loss)}, rel=1e-5)
+        return pytest.approx({"accuracy": float(accuracy), "loss": float(loss), "samples": len(rows)}, rel=1e-5)
 
     own = json.loads((tmp_path / "summary.json").read_text())["own_test"]
     last = pd.read_csv(tmp_path / "metrics.csv").query("round == 1").set_index("peer")
@@ -126,7 +126,8 @@ def test_own_test_scores_are_those_of_the_returned_models(tmp_path, as_indices):
         shared = linear()
         nn.utils.vector_to_parameters(run.vectors[index], shared.parameters())
         assert own["by_peer"][name] == scores(shared, rows)
-        assert {"accuracy": last.own_test_accuracy[name], "loss": last.own_test_loss[name]} == scores(shared, rows)
+        in_file = {"accuracy": last.own_test_accuracy[name], "loss": last.own_test_loss[name], "samples": len(rows)}
+        assert in_file == scores(shared, rows)
         assert own["tuned"]["by_peer"][name] == scores(run.model(name), rows)
         pooled = run.references["pooled"]
         assert pooled.summary["own_test"]["by_peer"][name] == scores(pooled.model(), rows)

@@ -172,6 +172,14 @@ def test_sweep_over_objects_equals_simulate_and_is_analyzed_by_label(tmp_path, w
     assert reused(OWN, grid, out=tmp_path) == 4
 
 
+def test_dict_names_topologies_and_algorithms(tmp_path):
+    grid = {"topology": {"Ring": "ring", "Ours": lambda n: nx.path_graph(n), "Star": nx.star_graph(3)}}
+    grid["algorithm"] = {"Plain": "gossip"}
+    assert p2pfl.sweep(TINY, grid, out=tmp_path, workers=1)["topology"].tolist() == ["Ring", "Ours", "Star"]
+    assert reused(TINY, {"topology": {"Cycle": "ring"}, "algorithm": grid["algorithm"]}, out=tmp_path) == 1
+    assert sorted(plots.compare(tmp_path).table["topology"]) == ["Cycle", "Ours", "Star"]
+
+
 def test_graphs_of_the_same_name_are_compared_separately(tmp_path):
     graphs = [nx.relabel_nodes(nx.path_graph(4), dict(enumerate(order))) for order in ([0, 1, 2, 3], [0, 2, 1, 3])]
     p2pfl.sweep(TINY, {"topology": graphs, "seed": [0, 1]}, out=tmp_path / "sweep", workers=1)

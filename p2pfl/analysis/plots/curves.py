@@ -33,6 +33,7 @@ _METRIC_AXES: Mapping[str, tuple[str, float]] = {
     "accuracy": ("test accuracy (%)", 0.01),
     "accuracy_worst": ("accuracy of the worst peer (%)", 0.01),
     "mean_model_accuracy": ("accuracy of the averaged model (%)", 0.01),
+    "own_accuracy": ("accuracy on own test data (%)", 0.01),
     "test_loss": ("test loss", 1),
     "train_loss": ("training loss", 1),
     "suboptimality": ("excess training loss f(x̄) − f*", 1),

@@ -14,6 +14,25 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
+def plot_own_accuracy(
+    means: Mapping[str, "pd.DataFrame"],
+    stds: Mapping[str, "pd.DataFrame"] | None = None,
+    lines: Mapping[str, Mapping[str, Any]] | None = None,
+    texts: tuple[str, str, str] = ("", "", ""),
+) -> list[CaptionedFigure]:
+    """Plot the accuracy on the clients' own test data, if they have any.
+
+    Args:
+        texts: The file name suffix, the caption text for the block, and the caption text for the bands.
+    """
+    curves = {label: mean for label, mean in means.items() if "own_accuracy" in mean and mean["own_accuracy"].count()}
+    if not curves:
+        return []
+    caption = f"Accuracy of each peer on its own test data, averaged over peers, versus rounds{texts[1]}.{texts[2]}"
+    figure = plot_curves(curves, "own_accuracy", ["rounds"], stds, lines=lines)
+    return [CaptionedFigure(f"own-accuracy{texts[0]}", caption, figure)]
+
+
 def plot_custom_metrics(
     runs: Mapping[str, Iterable[Measured]],
     curves: Mapping[str, "pd.DataFrame"],

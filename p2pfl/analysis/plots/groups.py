@@ -85,6 +85,7 @@ def plot_block(study: Study, groups: Sequence[RunGroup], description: str) -> li
         figures.append(
             CaptionedFigure(f"loss{suffix}", caption, curves.plot_curves(means, "test_loss", costs, stds, lines=lines))
         )
+    figures += custom_metrics.plot_own_accuracy(means, stds, lines, (suffix, caption_suffix, bands))
     figures += suboptimality.plot_suboptimality(
         means, suffix=suffix, caption_suffix=caption_suffix, bands=bands, stds=stds, lines=lines
     )

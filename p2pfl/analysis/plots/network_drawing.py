@@ -50,7 +50,7 @@ def draw_network(
     Args:
         values: One value per node, shown as its color. Nodes with NaN are white.
         volume: The traffic by (sender, receiver), shown as the edge width.
-        names: The node labels. Defaults to the node indices.
+        names: The node labels. Defaults to the topology's labels or the node indices.
         coordinates: The node positions, with shape [nodes, 2].
         scale: The relative node size. 1 suits three networks side by side on a page.
         color_limits: The limits of the color scale. Defaults to the minimum and maximum of `values`.
@@ -103,7 +103,7 @@ def draw_network(
         nodes.set_cmap(nodes.get_cmap().with_extremes(bad="white"))
     if topology.nodes <= _MAX_LABELED_NODES * scale:
         shades = None if values is None else nodes.norm(np.asarray(values, dtype=np.float64))
-        node_labels = _strip_common_prefix(names or [str(node) for node in range(topology.nodes)])
+        node_labels = _strip_common_prefix(names or topology.labels or [str(node) for node in range(topology.nodes)])
         if max(map(len, node_labels)) <= 2 and size >= _MIN_LABELED_NODE_SIZE:
             _label_inside_nodes(axes, coordinates, node_labels, shades, size)
         else:

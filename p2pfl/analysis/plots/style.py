@@ -183,13 +183,14 @@ def line_styles(labels: Iterable[str]) -> dict[str, dict[str, Any]]:
     return {label: line(index) for index, label in enumerate(dict.fromkeys(labels))}
 
 
-def save(figure: Figure, path: Path) -> Path:
+def save(figure: Figure, path: Path | str) -> Path:
     """Save a figure in the format given by the path's suffix, with byte-for-byte reproducible output.
 
     Raises:
         UsageError: If the format is not supported.
         DataError: If the file cannot be written.
     """
+    path = Path(path)
     file_format = path.suffix.removeprefix(".").lower()
     if file_format not in FORMATS:
         raise UsageError(

@@ -50,6 +50,7 @@ def plot_run(run: Measured, curve: "pd.DataFrame") -> list[CaptionedFigure]:
     elif curve["train_loss"].notna().any():
         figure = curves.plot_curves({topology_label(run): curve}, "train_loss", costs)
         figures.append(CaptionedFigure("loss", "The mean training loss. The run has no test scores.", figure))
+    figures += custom_metrics.plot_own_accuracy({topology_label(run): curve})
     figures += suboptimality.plot_suboptimality({topology_label(run): curve})
     try:
         figure = curves.consensus(curve, ["rounds"], consensus.predicted_distance_for_run(run, curve))

@@ -1,8 +1,9 @@
 """`p2pfl simulate`: simulates a network of peers on this machine, configured by a recipe file or by flags."""
 
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 import typer
@@ -31,6 +32,7 @@ from p2pfl.cli.output.printing import (
     print_prose,
     progress_bars,
 )
+from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.printable import pluralize, shell_join, shell_quote
 from p2pfl.recipe.auto import is_auto, suggest_auto
@@ -56,6 +58,7 @@ p2pfl simulate --engine scalars --topology torus --peers 1000000
 p2pfl simulate --engines"""
 
 _MAX_PROGRESS_LINES = 20  # maximum number of progress lines when the output is not a terminal
+_MAX_CLIENTS_SHOWN = 20  # with more clients, only summary.json has each one's score
 _MIN_BAR_WIDTH = 10  # minimum width of the progress bar in characters; metrics fill the remaining space
 _MAX_TEXT_WIDTH = 107  # maximum width of a progress line in characters, excluding the bar
 
@@ -324,6 +327,8 @@ def _print_results(console: Console, summary: SimulationSummary, hint: str = "")
     if summary["accuracy"] or summary["loss"]:
         console.print(table)
         console.print()
+    if 0 < len(own := summary.get("own_test", {}).get("by_peer", {})) <= _MAX_CLIENTS_SHOWN:
+        _print_own_scores(console, own)
     if hint:
         print_prose(console, hint)
     if summary.get("personalization"):
@@ -334,6 +339,19 @@ def _print_results(console: Console, summary: SimulationSummary, hint: str = "")
         print_line(console, f"  p2pfl simulate --resume --out {shell_quote(summary['folder'])}")
     for command in ("analyze", "page"):
         print_line(console, f"  p2pfl {command} {shell_quote(summary['folder'])}")
+
+
+def _print_own_scores(console: Console, by_peer: Mapping[str, Mapping[str, Any]]) -> None:
+    rows = [
+        (
+            name,
+            f"{own['samples']:,}",
+            f"{own['loss']:.4g}" if own["accuracy"] is None else format_percent(own["accuracy"]),
+        )
+        for name, own in by_peer.items()
+    ]
+    print_table(console, ("client", number_column("own test samples"), number_column("score on them")), rows, keys=1)
+    console.print()
 
 
 def _statistics_lines(summary: SimulationSummary) -> list[str]:

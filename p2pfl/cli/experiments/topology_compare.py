@@ -129,8 +129,8 @@ def command(
     if data is not None or "clients" in provided:
         if parameters or model_mb or plot or width is not None or dtype != "float32":
             raise UsageError(
-                "--parameters, --dtype, --model-mb, --width and --plot cannot be combined with --data. Remove these "
-                "options, or remove --data."
+                "--parameters, --dtype, --model-mb, --width and --plot cannot be combined with --data or --clients. "
+                "Remove these options. To plot a designed graph, save it with p2pfl topology save."
             )
         provided |= {
             **({"data": data} if data is not None else {}),

@@ -53,7 +53,7 @@ def command(
         raise TopologyError(f"topology {name} changes every round, but a file has one graph. Use it by its name.")
     graph = schedule.at(0)
     try:
-        atomic_files.write(file, topology_to_toml(graph, names).encode())
+        atomic_files.write(file, topology_to_toml(graph.with_labels(names, file.stem), names).encode())
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror}. Choose another file.") from error
     degree, skew = int(graph.degrees.max()), skew if given.keys() & {"data", "clients"} else None

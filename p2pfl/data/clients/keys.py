@@ -39,7 +39,7 @@ def select_fields(source: Any, hidden: Collection[str], target: str) -> Any:
     Raises:
         DataError: The samples lack the key `target`.
     """
-    if not (hidden or target) or not (fields := _sample_fields(source)):
+    if not (hidden or target) or not (fields := sample_fields(source)):
         return source
     if target and target not in fields:
         raise DataError(f"the samples have no key {target!r}. Choose the target from: {format_names(fields)}.")
@@ -55,7 +55,7 @@ def take_key(source: Any, key: str) -> tuple[Any, Sequence[Any] | None]:
         return {name: values for name, values in source.items() if name != key}, source[key]
     if isinstance(source, tuple) and key in getattr(source[0], "columns", ()):
         return (source[0].drop(columns=key), *source[1:]), source[0][key]
-    if key in _sample_fields(source):
+    if key in sample_fields(source):
         is_columnar = hasattr(source, "column_names")  # a Hugging Face dataset, which need not decode its images
         return source, list(source[key]) if is_columnar else [source[index][key] for index in range(len(source))]
     values = getattr(source, key, None)
@@ -136,7 +136,7 @@ def _to_names(keys: Any) -> list[str]:
     ]
 
 
-def _sample_fields(source: Any) -> list[str]:
+def sample_fields(source: Any) -> list[str]:
     """Return the keys of a dataset's first sample, or nothing if the samples are not dicts."""
     has_samples = hasattr(source, "__len__") and not isinstance(source, tuple | Mapping) and not hasattr(source, "ndim")
     first = source[0] if has_samples and hasattr(source, "__getitem__") and len(source) else None

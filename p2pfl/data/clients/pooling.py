@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import ConcatDataset
 
 from p2pfl.data.clients.forms import Client, ClientData
+from p2pfl.data.clients.keys import sample_fields
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
@@ -20,6 +21,7 @@ from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
 from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.errors import DataError
+from p2pfl.printable import format_names
 from p2pfl.specs.matching import unify_spellings
 
 
@@ -34,7 +36,16 @@ def pool_datasets(clients: Sequence[Client], test: Any, name: str) -> ClientData
     tests, (*test_parts, common_test) = _concatenate([*(client.test for client in clients), test], [*owners, "test"])
     names = tuple(client.name for client in clients)
     own = tuple(test_parts) if any(map(len, test_parts)) else ()
-    return ClientData(to_data(train, tests, name), names, parts, own, None if test is None else common_test)
+    data = to_data(train, tests, name)
+    if (
+        isinstance(data.train, LazyExamples)
+        and not data.train.is_standard
+        and (keys := sample_fields(clients[0].train))
+    ):
+        data.train.reason += (
+            f" (the keys are {format_names(keys)}; name the target with target=, and hide keys with ignore=)"
+        )
+    return ClientData(data, names, parts, own, None if test is None else common_test)
 
 
 def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_auto: bool) -> ClientData:

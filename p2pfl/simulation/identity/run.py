@@ -36,6 +36,7 @@ from p2pfl.specs import plugins, split_names, split_path
 Identity: TypeAlias = dict[str, str]  # digests by setting or argument
 FILE, GRAPH, OBJECT, UNKNOWN = "file:", "graph:", "object:", "unknown:"
 WEIGHTS = "weights"  # the entry for the weights of a module, whose architecture is the entry "model"
+GRAPH_FILE = "graph_file"  # the label of a sweep's run that has the name of its topology file
 _COMPARED_ROUNDS = 4  # rounds that identify a topology that is resampled every round
 
 

@@ -27,7 +27,7 @@ class OwnTestEvaluator:
     def per_peer(self, vectors: torch.Tensor, peers: Sequence[int]) -> dict[str, PeerFloats]:
         """Return the `columns` of metrics.csv, with NaN for peers that are not in `peers` or have no test samples."""
         scores = self._scores(vectors, peers)
-        rows = [list(scores[name].values()) if name in scores else [None, None] for name in self._problem.names]
+        rows = [[scores.get(name, {}).get(key) for key in ("accuracy", "loss")] for name in self._problem.names]
         return dict(zip(self.columns, np.array(rows, dtype=np.float64).T, strict=True))
 
     def summarize(self, vectors: torch.Tensor, peers: Sequence[int]) -> dict[str, Any]:
@@ -45,7 +45,7 @@ class OwnTestEvaluator:
             for name in filter(tests.__contains__, rows):
                 self._learner.load(vectors[rows[name]])
                 result = self._learner.evaluate_on(tests[name])
-                scores[name] = {"accuracy": result.accuracy, "loss": result.loss}
+                scores[name] = {"accuracy": result.accuracy, "loss": result.loss, "samples": len(tests[name])}
         return scores
 
     @cached_property

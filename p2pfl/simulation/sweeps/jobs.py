@@ -18,7 +18,7 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_func
 from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
 from p2pfl.simulation.identity.files import hash_parts
-from p2pfl.simulation.identity.run import GRAPH, UNKNOWN, Identity, identify, is_stored
+from p2pfl.simulation.identity.run import GRAPH, GRAPH_FILE, UNKNOWN, Identity, identify, is_stored
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.state import checkpoints
 from p2pfl.specs import plugins
@@ -89,7 +89,7 @@ def create_job(
     key = hash_parts([recipe.fingerprint, *inputs]) if inputs else recipe.fingerprint
     folder = (out if recipe.averages_models else out / BASELINES_DIR) / f"{slug}-{key[:HASH_CHARS]}"
     settings = recipe_to_settings(recipe) if is_auto(recipe.model) else msgspec.structs.asdict(recipe)
-    labels = {**labels, **({"topology": topology.stem} if identity.get("topology", "").startswith(GRAPH) else {})}
+    labels = {**labels, **({GRAPH_FILE: topology.stem} if identity.get("topology", "").startswith(GRAPH) else {})}
     return SweepJob(settings, str(folder), None, key, identity, labels, dict(objects))
 
 
@@ -112,6 +112,9 @@ def load_finished_result(job: SweepJob) -> Row | None:
     summary = RunFolder(Path(job.folder)).summary_or_empty()
     if not summary or summary.get("stopped") or job.unidentified or not _has_same_inputs(job, summary):
         return None
+    if summary.get("labels", {}) != job.labels:
+        with suppress(OSError):  # the analysis then shows the earlier labels
+            RunFolder(Path(job.folder)).write_summary(summary := add_identity(job, summary))
     return {"folder": job.folder, "error": None, "summary": summary}
 
 

@@ -1,8 +1,9 @@
 """Expands the arguments of `sweep`, which may include Python objects, into one job per combination."""
 
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,10 @@ from p2pfl.graphs.topology import Topology
 from p2pfl.recipe.from_settings import build_run_recipe, convert_types, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.size_limits import check_grid_size
-from p2pfl.recipe.toml import Sweep, read_sweep
+from p2pfl.recipe.toml import Sweep, normalize_axis, read_sweep
 from p2pfl.recipe.topology_files import as_topology, with_peer_count
 from p2pfl.recipe.topology_writing import portable_topology, save_topology
-from p2pfl.recipe.user_code.loading import register_custom_functions, unload_modified_files
+from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions, unload_modified_files
 from p2pfl.recipe.user_code.objects import readable_name
 from p2pfl.simulation.baselines import BASELINE_NAMES
 from p2pfl.simulation.identity.run import UNKNOWN, identify_object, short_digest
@@ -70,7 +71,7 @@ class Plan:
             chosen = dict(zip(self.axes, labels, strict=True))
             values = {**self.sweep.base, **self.fixed, **{key: self.axes[key][label] for key, label in chosen.items()}}
             objects = {key: value for key, value in values.items() if _is_object(key, value)}
-            names = {key: chosen[key] for key in objects if key in chosen}
+            names = {key: label for key, label in chosen.items() if key in objects or label != values[key]}
             settings = with_peer_count({key: value for key, value in values.items() if key not in objects})
             try:
                 recipe, references = build_run_recipe(settings), self.sweep.references
@@ -105,19 +106,19 @@ def build_plan(
     start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
     common = {key: value for key, value in common.items() if value is not None and key not in grid}
     fixed = {key: value for key, value in common.items() if _is_object(key, value)}
-    labeled = {key: axis for key, values in grid.items() if (axis := _label_objects(key, values))}
     everything = {**start.base, **start.grid, **common, **grid}
-    has_names = "clients" in everything or "column" in str(everything.get("split"))
-    settings, plain_grid = (
-        _save_topologies({key: value for key, value in part.items() if key not in {**fixed, **labeled}}, out, has_names)
-        for part in (common, grid)
+    save = partial(
+        _save_topology, out=out, has_names="clients" in everything or "column" in str(everything.get("split"))
     )
-    plain_grid = {
-        key: [*values.values()] if isinstance(values, Mapping) else values for key, values in plain_grid.items()
-    }
+    settings = {key: save(value) if key == "topology" else value for key, value in common.items() if key not in fixed}
     if not isinstance(base, Sweep):
         start, settings = Sweep(register_custom_functions(settings)), {}
-    sweep = start.with_overrides(settings, plain_grid)
+    labeled = {key: axis for key, values in grid.items() if (axis := _labeled_axis(key, values, save))}
+    plain = {key: values for key, values in grid.items() if key not in labeled}
+    if "topology" in plain:
+        graphs = plain["topology"]
+        plain["topology"] = [*map(save, graphs)] if isinstance(graphs, list | tuple) else save(graphs)
+    sweep = start.with_overrides(settings, plain)
     axes = {key: {value: value for value in values} for key, values in sweep.grid.items() if key not in fixed} | labeled
     axes = {key: axes[key] for key in (*(key for key in axes if key not in grid), *grid)}
     check_grid_size(axes)
@@ -132,17 +133,20 @@ def _is_object(key: str, value: Any) -> bool:
     return key in _OBJECT_ARGUMENTS and not isinstance(value, str | Path) and not is_list_of_names
 
 
-def _label_objects(key: str, values: Any) -> dict[str, Any]:
-    """Return the values of an axis by label if any of them is an object, and otherwise nothing.
+def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) -> dict[str, Any]:
+    """Return the values of an axis by label if it is a dict or has objects, and otherwise nothing.
 
-    The keys of a dict are the labels. Otherwise, a function has its name, and another object its type and digest.
+    The keys of a dict are the labels. In a list, a function has its name, and another object its type and digest.
     """
+    if isinstance(values, Mapping) and (key in _OBJECT_ARGUMENTS or key in PLUGIN_SETTINGS):
+        given = {str(label): save_topology(item) if key == "topology" else item for label, item in values.items()}
+        return {
+            label: item if _is_object(key, item) else normalize_axis(key, [item])[0] for label, item in given.items()
+        }
     is_list = isinstance(values, list) or (isinstance(values, tuple) and key not in ("train", "test"))
-    items = list(values.values()) if isinstance(values, Mapping) else list(values) if is_list else [values]
-    if key not in _OBJECT_ARGUMENTS or not any(_is_object(key, item) for item in items):
+    items = values if is_list else [values]
+    if not any(_is_object(key, item) for item in items):
         return {}
-    if isinstance(values, Mapping):
-        return {str(label): item for label, item in values.items()}
     labeled: dict[str, Any] = {}
     for item in items:
         label = readable_name(item) if _is_object(key, item) else str(item)
@@ -153,31 +157,22 @@ def _label_objects(key: str, values: Any) -> dict[str, Any]:
     return labeled
 
 
-def _save_topologies(settings: Mapping[str, Any], out: Path, has_names: bool) -> dict[str, Any]:
-    """Save topology objects as files in the sweep's folder, and return settings that refer to those files.
+def _save_topology(topology: Any, out: Path, has_names: bool) -> Any:
+    """Save a graph as a file in the sweep's folder, and return the setting that refers to it.
 
     Args:
-        has_names: Whether the peers may have names, so that the files need the names of the nodes.
+        has_names: Whether the peers may have names, so that the file needs the names of the nodes.
     """
-
-    def to_spec(topology: Any, name: str = "") -> Any:
-        if callable(topology):
-            return topology
-        topology = as_topology(topology)
-        if isinstance(topology, Schedule) and topology.static:
-            topology = topology.at(0)
-        if not isinstance(topology, Topology):
-            return portable_topology(topology) if isinstance(topology, Schedule) else topology
-        topology = topology.with_labels(topology.labels if has_names else (), name)
-        try:
-            return str(save_topology(out / TOPOLOGIES_DIR, topology, topology.labels))
-        except OSError as error:
-            raise UsageError(
-                f"cannot write to the folder {out}: {error.strerror}. Choose another output folder."
-            ) from error
-
-    if (value := settings.get("topology")) is None:
-        return dict(settings)
-    if isinstance(value, Mapping):
-        return {**settings, "topology": [to_spec(item, str(name)) for name, item in value.items()]}
-    return {**settings, "topology": list(map(to_spec, value)) if isinstance(value, list | tuple) else to_spec(value)}
+    if callable(topology):
+        return topology
+    topology = as_topology(topology)
+    if isinstance(topology, Schedule) and topology.static:
+        topology = topology.at(0)
+    if not isinstance(topology, Topology):
+        return portable_topology(topology) if isinstance(topology, Schedule) else topology
+    try:
+        return str(save_topology(out / TOPOLOGIES_DIR, topology, topology.labels if has_names else ()))
+    except OSError as error:
+        raise UsageError(
+            f"cannot write to the folder {out}: {error.strerror}. Choose another output folder."
+        ) from error
