@@ -67,6 +67,9 @@ def to_data(train: Data | Any, test: Any = None, name: str = "own", *, needs_cla
     """
     if isinstance(train, Data):
         return train if test is None else replace(train, test=to_data(train.train, test, train.name).test)
+    if is_array_pair(train) and is_array_pair(test) and all(hasattr(pair[0], "columns") for pair in (train, test)):
+        is_reordered = {*train[0].columns} == {*test[0].columns} and train[0].columns.is_unique
+        test = (test[0][train[0].columns], test[1]) if is_reordered else test
     sources = {"train": train} if test is None else {"train": train, "test": test}
     scans = [_scan(role, source, needs_classes) for role, source in sources.items()]
     data = _standard_data(name, scans[0], scans[-1]) or _lazy_data(name, scans[0], scans[-1])

@@ -136,20 +136,13 @@ def simulate(
         full_recipe = _with_saved_choices(full_recipe, _read_saved_recipe(folder))
     given = {"train": train, "test": test, "clients": clients, "schedule": schedule, **arguments}
     objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
-    identity = identify(full_recipe, objects)
     problem = _resolve_with_objects(full_recipe, objects, folder if resume else None)
     metric_functions = (
         *load_custom_metrics(full_recipe.metrics),
         *load_custom_metrics(None if isinstance(metrics, str) else metrics),
     )
-    problem = replace(problem, metrics=metric_functions, scheduler=schedule, identity=identity)
-    if schedule is not None and (
-        full_recipe.optimizer_config.optimizer.own is None or full_recipe.lr_schedule != "constant"
-    ):
-        raise UsageError(
-            "schedule= needs a function as optimizer=, such as torch.optim.Adam, and cannot be combined with "
-            "lr_schedule=."
-        )
+    problem = replace(problem, metrics=metric_functions, scheduler=schedule, identity=identify(full_recipe, objects))
+    _check_scheduler(problem)
     if say is not None:
         _report_setup(full_recipe, problem, say)
     options = SimulationOptions(
@@ -240,6 +233,15 @@ def _resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], resumed: P
     names = ("model", "train", "test", "clients", "loss", "topology")
     legacy, legacy_column = (resumed is not None and is_legacy_run(resumed, name) for name in ("split", "clients"))
     return resolve(recipe, **{name: objects.get(name) for name in names}, legacy=legacy, legacy_column=legacy_column)
+
+
+def _check_scheduler(problem: Problem) -> None:
+    recipe = problem.recipe
+    if problem.scheduler and (recipe.optimizer_config.optimizer.own is None or recipe.lr_schedule != "constant"):
+        raise UsageError(
+            "schedule= needs a function as optimizer=, such as torch.optim.Adam, and cannot be combined with "
+            "lr_schedule=."
+        )
 
 
 def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None]) -> None:

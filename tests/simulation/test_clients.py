@@ -58,6 +58,7 @@ FORMS = {
         "train": WHOLE,
         "clients": by_name(lambda rows: torch.isin(torch.arange(ROWS), torch.tensor(rows))),
     },
+    "masks of numbers": lambda: {"train": WHOLE, "clients": by_name(lambda r: np.isin(range(ROWS), r).astype(int))},
     "objects": lambda: {"clients": [p2pfl.Client(name, Subset(WHOLE, rows)) for name, rows in PARTS.items()]},
     "function": lambda: {"train": WHOLE, "clients": lambda labels: PARTS if labels.tolist() == Y.tolist() else None},
     "function of the dataset": lambda: {"train": WHOLE, "clients": lambda train: by_name(lambda r: Subset(train, r))},
@@ -136,6 +137,41 @@ def test_own_test_scores_are_those_of_the_returned_models(tmp_path, as_indices):
     assert "on own data" in run._repr_html_()
 
 
+HELD_OUT = {name: (PARTS[name], TESTS[name]) for name in PARTS}
+
+
+@pytest.mark.parametrize(
+    ("clients", "source"),
+    [
+        (HELD_OUT, X),
+        (lambda labels: HELD_OUT, X),
+        ({name: [Subset(WHOLE, rows) for rows in pair] for name, pair in HELD_OUT.items()}, X),
+        (lambda labels, test_labels: HELD_OUT, -X),
+        ({name: (range(ROWS), TESTS[name]) for name in PARTS}, -X),
+    ],
+)
+def test_own_test_indices_select_from_the_intended_set(clients, source):
+    run = alone(train=WHOLE, test=(-X, Y), clients=clients)
+    assert all(torch.equal(run.problem.own_tests[name].inputs, source[rows]) for name, rows in TESTS.items())
+    assert torch.equal(run.problem.test.inputs, -X)
+
+
+def test_pairs_of_one_dimensional_inputs_are_not_indices():
+    run = p2pfl.simulate(clients=[(torch.arange(9), Y[:9])] * 2, model="logistic", rounds=1)
+    assert run.problem.examples(1).inputs.flatten().tolist() == [*range(9)]
+
+
+def test_test_frames_are_matched_by_column_name():
+    frame = pd.DataFrame({"a": [1.0, 2], "b": [3.0, 4]})
+    run = p2pfl.simulate(clients=[((frame, Y[:2]), (frame[["b", "a"]], Y[:2]))], model="logistic", rounds=1)
+    assert run.problem.test.inputs.tolist() == frame.to_numpy().tolist()
+
+
+def test_positions_in_a_file_are_rejected(tmp_path):
+    with pytest.raises(RecipeError, match=naming("shuffles", "column")):
+        p2pfl.simulate(data=write_sites_table(tmp_path / "rows.csv"), clients=[[0, 1], [2, 3]], **TABLE)
+
+
 def test_common_test_set_is_kept_apart_from_own_tests():
     clients = [p2pfl.Client("a", (X[:9], Y[:9]), (X[9:12], Y[9:12])), p2pfl.Client("b", (X[12:20], Y[12:20]))]
     run = alone(clients=clients, test=(X[40:], Y[40:]))
@@ -171,9 +207,10 @@ def test_unnamed_column_split_says_which_peer_has_which_site(tmp_path):
     assert any(mentions(text, f"{run.problem.counts.argmax()} has corfe", "--clients site") for text in said)
 
 
-def test_graph_with_misspelled_node_is_rejected():
+@pytest.mark.parametrize("nodes", [["north", "east", "sauth"], ["a", "b", "sauth"]])
+def test_graph_with_other_names_is_rejected(nodes):
     with pytest.raises(TopologyError, match=naming("sauth", "south")):
-        p2pfl.simulate(train=WHOLE, clients=PARTS, model=linear, topology=nx.path_graph(["north", "east", "sauth"]))
+        p2pfl.simulate(train=WHOLE, clients=PARTS, model=linear, topology=nx.path_graph(nodes))
 
 
 def test_files_keep_their_rows_and_share_one_encoding(tmp_path):
@@ -244,6 +281,7 @@ def test_resume_rejects_other_indices(tmp_path):
         ({"train": WHOLE, "clients": [0, 0, 1]}, DataError, ("3 entries", "60")),
         ({"train": WHOLE, "split": PARTS}, UsageError, ("clients=",)),
         ({"train": [WHOLE, WHOLE]}, DataError, ("clients=",)),
+        ({"clients": [{"train": WHOLE, "val": WHOLE}]}, DataError, ("'val'", "'test'")),
         ({"clients": WHOLE}, DataError, ("single TensorDataset",)),
         ({"clients": {"a": (X, Y), "b": (X[:, :5], Y)}}, DataError, ("[5] at client b",)),
         ({"clients": {"a": (X, Y[:5])}}, DataError, ("client a", "5 targets")),

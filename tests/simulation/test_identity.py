@@ -1,5 +1,6 @@
 """Tests that a sweep reuses a run exactly if its inputs are unchanged, and that the analysis agrees."""
 
+import argparse
 import json
 import os
 import sys
@@ -24,6 +25,7 @@ from p2pfl.recipe.user_code.loading import unload_modified_files
 from p2pfl.simulation.identity.run import UNKNOWN, identify_object
 from p2pfl.simulation.sweeps.plan import build_plan
 from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
+from p2pfl.specs import plugins
 from tests.support.clients import PARTS, ROWS, X, Y
 from tests.support.messages import mentions
 
@@ -32,9 +34,16 @@ OWN = {"train": (X, Y), "test": (X, Y), "rounds": 1, "steps": 1}
 MODEL = """
 import numpy, torch
 from layers import width
+SIZES = []
+def register(function):
+    SIZES.append(function)
+@register
+def size():
+    return {registered}
+register({called})
 def net():  # version {comment}
     from nets import head
-    numpy.loadtxt("start.txt"), numpy.loadtxt(f"scale{{1}}.dat")
+    numpy.loadtxt("start.txt"), numpy.loadtxt(f"scale{{1}}.dat"), numpy.loadtxt(f"sites/site{{1}}/{{2}}")
     return torch.nn.Linear(width(), head.OUTPUTS + {model})
 def unused():
     return {unused}
@@ -45,6 +54,7 @@ FILES = {
     "nets/head.py": ("OUTPUTS = 2 + {}\n", True),
     "start.txt": ("{}\n", True),
     "scale1.dat": ("{}\n", True),
+    "sites/site1/2": ("{}\n", True),
     "rows.csv": ("a,b\n1,{}\n", True),
     "columns.toml": ("# {}\n", True),
     "latency.csv": ("from,to,latency_s\n*,*,{}\n", True),
@@ -57,6 +67,8 @@ FILES = {
 IS_INPUT = {name: is_input for name, (_, is_input) in FILES.items()}
 IS_INPUT |= {
     "model": True,
+    "registered": True,
+    "called": True,
     "lr": True,
     "edge": True,
     "indices": True,
@@ -78,7 +90,7 @@ def job_folder(versions, stamps):
     texts = {name: text.format(versions[name]) for name, (text, _) in FILES.items()}
     for name, text in (texts | {"model.py": MODEL.format(**versions)}).items():
         if not (path := Path(name)).exists() or path.read_text() != text:
-            path.parent.mkdir(exist_ok=True)
+            path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
             os.utime(path, (stamp := next(stamps), stamp))
     graph, factor = nx.cycle_graph(9), versions["closure"]
@@ -202,6 +214,31 @@ def test_results_keep_earlier_rows_until_their_input_changes(tmp_path):
     assert reused(base, {"lr": [0.5]}, out=out, say=said.append) == 0
     assert mentions(said[0], "latency", "3 earlier runs")
     assert len(pd.read_csv(out / "results.csv")) == len(plots.compare(out).table) == 1
+
+
+def test_changed_object_outdates_runs_that_are_not_requested_again(tmp_path):
+    for seed, scale in enumerate((1, 2)):
+        reused(OWN | {"train": (scale * X, Y)}, {"seed": [seed]}, model="logistic", peers=2, out=tmp_path)
+    assert pd.read_csv(tmp_path / "results.csv")["seed"].tolist() == [1]
+
+
+def test_further_closure_keeps_the_earlier_row(tmp_path, monkeypatch):
+    for hops in (1, 2):
+        monkeypatch.setattr(plugins, "_passed_as_objects", set())  # as in a new process
+        reused(TINY, {"topology": [lambda n, hops=hops: nx.circulant_graph(n, [1, hops])]}, out=tmp_path)
+    assert pd.read_csv(tmp_path / "results.csv")["topology"].nunique() == len(plots.compare(tmp_path).table) == 2
+
+
+def test_function_depends_only_on_the_arguments_that_it_reads():
+    def digest(code, **arguments):
+        return identify_object(eval(code, {"args": argparse.Namespace(**arguments)}))
+
+    assert (
+        digest("lambda: args.k", k=1, shard=1)
+        == digest("lambda: args.k", k=1, shard=2)
+        != digest("lambda: args.k", k=2)
+    )
+    assert digest("lambda: print(args)", shard=1) != digest("lambda: print(args)", shard=2)
 
 
 def test_incompatible_combination_is_a_failed_row(tmp_path):

@@ -59,6 +59,12 @@ def test_absent_peers_keep_their_models_and_count_as_missing_neighbors(engine, s
     torch.testing.assert_close(run.vectors, vectors, rtol=0, atol=1e-12)
 
 
+@pytest.mark.exhaustive
+def test_auto_chooses_settings_that_allow_participation():
+    run = p2pfl.simulate(data="digits", model="auto", peers=4, rounds=2, participation=0.5)
+    assert (run.metrics["steps"] > 0).sum() == 2 * 2
+
+
 def test_participants_depend_only_on_the_seed():
     def steps(**settings):
         return p2pfl.simulate(**SETTINGS, participation=0.3, **settings).metrics["steps"].tolist()

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
-from torch.utils.data import Subset
 
 from p2pfl.data.examples import Data
 from p2pfl.data.partition import Indices
@@ -27,8 +27,8 @@ class Client:
         name: The name of the peer in results, plots, link files and topology files.
         train: The training data: a Dataset, a DataLoader, an (inputs, targets) pair, the path of a file or folder, or
             indices into the training set of the run.
-        test: The client's own test data in the same form, or None. Indices select from the test set of the run, or from
-            its training set if it has no test set.
+        test: The client's own test data in the same form, or None. Indices select from the training set if no client
+            trains on them, and otherwise from the test set.
     """
 
     name: str
@@ -110,41 +110,25 @@ def is_flat(values: Any) -> bool:
     return getattr(values, "ndim", None) == 1
 
 
-def to_indices(value: Any, sources: Sequence[object], size: int, owner: str) -> Indices | None:
-    """Return the sorted sample indices that a list, a mask or a Subset of one of `sources` selects, or else None.
-
-    Args:
-        size: The number of samples to select from.
-        owner: The owner of the indices in error messages, such as "the training data of client a".
-
-    Raises:
-        DataError: An index is not a whole number from 0 to `size` - 1.
-    """
-    if isinstance(value, Subset) and any(value.dataset is source for source in sources):
-        value = value.indices
-    if not is_flat(value):
-        return None
-    numbers = np.array(sorted(value)) if isinstance(value, set | frozenset) else np.asarray(value)
-    if numbers.dtype == np.bool_ and len(numbers) == size:
-        return np.flatnonzero(numbers)
-    is_valid = np.isin(numbers, np.arange(size)) if numbers.dtype.kind in "iuf" else np.zeros(len(numbers), np.bool_)
-    if not is_valid.all():
-        raise DataError(
-            f"{owner} contains {numbers[~is_valid][0].item()!r}, which is not an index into the {size:,} samples. Use "
-            f"whole numbers from 0 to {size - 1}, or a mask with one entry per sample."
-        )
-    return np.sort(numbers.astype(np.int64))
-
-
 def _train_and_test(item: Any) -> tuple[Any, Any]:
     """Split a client's entry into its training data and its test data, which may be None."""
-    if isinstance(item, Mapping) and "train" in item:
-        return item["train"], item.get("test")
+    if isinstance(item, Mapping) and "train" in (entries := {str(key).lower(): item[key] for key in item}):
+        if unknown := sorted(entries.keys() - {"train", "test"}):
+            raise DataError(f"a client has the entry {unknown[0]!r}. Use only 'train' and 'test'.")
+        return entries["train"], entries.get("test")
     if not isinstance(item, tuple | list) or len(item) != 2 or (is_flat(item) and not all(map(is_path, item))):
         return item, None
-    are_arrays = all(hasattr(part, "ndim") for part in item) and not all(map(is_flat, item))
-    are_samples = isinstance(item, list) and all(isinstance(part, tuple | dict) for part in item)
-    return (item, None) if are_arrays or are_samples else (item[0], item[1])
+    first, second = item
+    if hasattr(first, "ndim") and hasattr(second, "ndim"):  # inputs and targets, unless both are distinct indices
+        are_indices = all(map(is_flat, item)) and all(_are_distinct_indices(np.asarray(part)) for part in item)
+        return (first, second) if are_indices else (item, None)
+    are_samples = isinstance(first, Mapping) or (isinstance(first, tuple) and np.ndim(first[-1]) == 0)
+    return (item, None) if isinstance(item, list) and are_samples else (first, second)
+
+
+def _are_distinct_indices(values: npt.NDArray[Any]) -> bool:
+    is_whole = values.dtype.kind in "iuf" and not (values % 1).any()
+    return values.dtype.kind == "b" or (is_whole and len(np.unique(values)) == len(values))
 
 
 def _file_names(paths: Sequence[Any]) -> list[str]:

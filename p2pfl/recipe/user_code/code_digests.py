@@ -1,4 +1,4 @@
-"""Hashes a function's bytecode to detect changes, so that finished runs are repeated only when necessary."""
+"""Hashes a function's bytecode as releases up to 0.2.1 did, whose sweeps named their runs by that hash."""
 
 import functools
 import hashlib

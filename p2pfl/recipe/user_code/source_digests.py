@@ -56,11 +56,15 @@ def hash_function_source(function: Callable[..., Any]) -> str:
     return hashlib.blake2b("\n".join(sorted(statements)).encode(), digest_size=16).hexdigest() if statements else ""
 
 
-def dependency_statements(file: str, name: str, folders: Sequence[Path] = ()) -> Iterator[tuple[str, ast.stmt]]:
+def dependency_statements(
+    file: str, name: str, folders: Sequence[Path] = (), *, with_effects: bool = False
+) -> Iterator[tuple[str, ast.stmt]]:
     """Yield each top-level statement that the definition of `name` in `file` depends on, with its file.
 
     Args:
         folders: Where to look for imported modules, besides the folder of the importing file.
+        with_effects: Whether to also follow everything else that runs when the files are imported, such as a decorator
+            that adds a model to a registry.
     """
     pending, seen = [(file, name)], {(file, name)}
     modules: dict[str, Sequence[tuple[set[str], ast.stmt]]] = {}
@@ -70,7 +74,8 @@ def dependency_statements(file: str, name: str, folders: Sequence[Path] = ()) ->
         if file not in modules:
             modules[file] = _statements_with_names(file)
         for index, (bound, statement) in enumerate(modules[file]):
-            if (name != _ALL_NAMES and not {name, _ALL_NAMES} & bound) or (file, index) in yielded:
+            is_used = name == _ALL_NAMES or {name, _ALL_NAMES} & bound or (with_effects and _has_effects(statement))
+            if not is_used or (file, index) in yielded:
                 continue
             yielded.add((file, index))
             yield file, statement
@@ -80,6 +85,14 @@ def dependency_statements(file: str, name: str, folders: Sequence[Path] = ()) ->
                     dependencies += _resolve_import(Path(file), node, folders)
             pending += [dependency for dependency in dict.fromkeys(dependencies) if dependency not in seen]
             seen.update(dependencies)
+
+
+def _has_effects(statement: ast.stmt) -> bool:
+    """Return whether importing a module runs a statement, other than to define a function."""
+    if isinstance(statement, ast.FunctionDef):
+        return bool(statement.decorator_list)
+    is_main_guard = isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'"
+    return not is_main_guard and not _is_bare_constant(statement)
 
 
 def _parse_statements(file: str) -> Sequence[ast.stmt]:

@@ -7,18 +7,21 @@ import importlib
 import importlib.util
 import os
 import sys
+from argparse import Namespace
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path, PurePath
-from types import CodeType, FunctionType, MappingProxyType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
 from p2pfl.recipe.user_code.source_digests import canonical_form, dependency_statements
-from p2pfl.simulation.identity.files import FileHasher, hash_parts
+from p2pfl.simulation.identity.files import MAX_READ_BYTES, FileHasher, hash_parts
 from p2pfl.specs.plugins import is_library_file
 
 _DYNAMIC_CODE = {"import_module", "__import__", "exec", "spec_from_file_location", "run_path"}
@@ -30,25 +33,20 @@ class Unidentifiable(Exception):
 
 
 def hash_source(file: str, name: str, files: FileHasher) -> str:
-    """Return a hash of the statements that a top-level name depends on, in its file and in the user's other modules.
+    """Return a hash of a top-level name's file, of the user's modules that it imports, and of the files they name.
 
-    Comments, formatting and other statements do not count. Files that the statements name do.
+    Comments, formatting, unused functions and the code under `if __name__ == "__main__"` do not count.
     """
     folders = [Path(entry or ".") for entry in sys.path if not is_library_file(f"{Path(entry).absolute()}/")]
-    parts = set()
-    for source, statement in dependency_statements(file, name, folders):
+    modules: dict[Path, dict[tuple[int, int], str]] = defaultdict(dict)  # the statements' hashes by their position
+    for source, statement in dependency_statements(file, name, folders, with_effects=True):
         files.folders[Path(source).absolute().parent] = None
         nodes = list(ast.walk(statement))
         names = {getattr(node, "id", None) or getattr(node, "attr", "") for node in nodes}
-        parts.add(
-            hash_parts(
-                [
-                    canonical_form(statement),
-                    *_outside_inputs(names, (getattr(node, "value", None) for node in nodes), files),
-                ]
-            )
-        )
-    return hash_parts(sorted(parts))
+        outside = _outside_inputs(names, (getattr(node, "value", None) for node in nodes), files)
+        position = statement.lineno, statement.col_offset
+        modules[Path(source).resolve()][position] = hash_parts([canonical_form(statement), *outside])
+    return hash_parts(sorted(hash_parts(map(each.get, sorted(each))) for each in modules.values()))
 
 
 class ObjectHasher:
@@ -65,6 +63,8 @@ class ObjectHasher:
             return repr(str(value)) + self._files.named(str(value))
         if value is None or type(value) in (bool, int, float, complex, type(...)):
             return repr(value)
+        if type(value) is tuple:  # a dataset may have millions, which are not worth remembering
+            return hash_parts(["tuple", *map(self, value)])
         if id(value) not in self._known:
             self._known[id(value)] = "cycle", value
             self._known[id(value)] = hash_parts([type(value).__name__, *self._parts(value)]), value
@@ -77,35 +77,28 @@ class ObjectHasher:
             raw = value.detach().cpu().resolve_conj().reshape(-1).contiguous().view(torch.uint8).numpy()
             content = self._reads_tensors and hashlib.sha256(raw.data).hexdigest()
             return value.dtype, value.shape, value.requires_grad, content
+        if isinstance(value, np.memmap) and value.nbytes > MAX_READ_BYTES:
+            raise Unidentifiable("it contains a memory-mapped array that is too large to read")
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:
-            return (
-                value.dtype,
-                value.shape,
-                hashlib.sha256(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data).hexdigest(),
-            )
+            raw = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
+            return value.dtype, value.shape, hashlib.sha256(raw.data).hexdigest()
         if type(value) in (dict, MappingProxyType):
             return [(key if isinstance(key, str) else self(key), self(item)) for key, item in value.items()]
-        if type(value) in (list, tuple, set, frozenset):
+        if type(value) in (list, set, frozenset):
             return sorted(map(self, value)) if isinstance(value, set | frozenset) else map(self, value)
         if isinstance(value, CodeType):
-            return (
-                value.co_code.hex(),
-                value.co_names,
-                value.co_varnames,
-                [self(c) if not isinstance(c, str) else c for c in value.co_consts],
-            )
+            constants = [each if isinstance(each, str) else self(each) for each in value.co_consts]
+            return value.co_code.hex(), value.co_names, value.co_varnames, constants
         return map(self, self._contents(value))
 
     def _contents(self, value: Any) -> list[Any]:
         """Return the objects that make up a module, class, function or instance."""
         if isinstance(value, ModuleType):
-            return [_public(vars(value))] if _is_users(value) else [{value.__name__: None}]
+            return [_public(vars(value))] if _is_users(value) else [_name(value.__name__)]
         if isinstance(value, type):
             is_users = _is_users(sys.modules.get(value.__module__))
             return (
-                [value.__bases__, _public(vars(value))]
-                if is_users
-                else [{f"{value.__module__}.{value.__qualname__}": None}]
+                [value.__bases__, _public(vars(value))] if is_users else [_name(value.__module__, value.__qualname__)]
             )
         if isinstance(value, FunctionType):
             return self._function_contents(value)
@@ -120,7 +113,7 @@ class ObjectHasher:
         except Exception as error:  # pickling runs the user's code
             raise Unidentifiable(f"it contains a {type(value).__name__}, whose state cannot be read") from error
         if isinstance(reduced, str):
-            return [{reduced: None}]
+            return [_name(reduced)]
         make, arguments, state, *items = (*reduced, None)
         if isinstance(state, dict):  # a cached value depends on whether it was used
             state = {k: v for k, v in state.items() if not isinstance(getattr(type(value), str(k), 0), cached_property)}
@@ -132,7 +125,7 @@ class ObjectHasher:
         if file and is_library_file(file):
             name = function.__qualname__
             return [
-                {f"{function.__module__}.{name}": None},
+                _name(function.__module__, name),
                 cells if "<locals>" in name else getattr(function, "__wrapped__", None),
             ]
         if file:
@@ -140,13 +133,26 @@ class ObjectHasher:
         codes = list(_code_objects(function.__code__))
         names = {name for code in codes for name in code.co_names}
         used = {}
-        for step in (step for code in codes for step in dis.get_instructions(code)):
+        steps = [step for code in codes for step in dis.get_instructions(code)]
+        # Of a global that the function only takes attributes from, only those attributes count.
+        whole = {
+            step.argval
+            for step, after in pairwise(steps)
+            if after.opname not in ("LOAD_ATTR", "LOAD_METHOD") and step.opname == "LOAD_GLOBAL"
+        }
+        for step in steps:
             if step.opname in ("LOAD_GLOBAL", "LOAD_NAME") and step.argval in function.__globals__:
-                used[step.argval] = _narrow(function.__globals__[step.argval], names)
+                value = function.__globals__[step.argval]
+                used[step.argval] = value if step.argval in whole else _narrow(value, names)
             elif step.opname == "IMPORT_NAME":
                 used[f"import {step.argval}"] = _narrow(_import_users(step.argval, function.__globals__), names)
         outside = _outside_inputs(names, (constant for code in codes for constant in code.co_consts), self._files)
-        return [function.__code__, function.__defaults__, function.__kwdefaults__, cells, used, dict.fromkeys(outside)]
+        return [function.__code__, function.__defaults__, function.__kwdefaults__, cells, used, _name(*outside)]
+
+
+def _name(*parts: object) -> bytes:
+    """Return text in a form that `ObjectHasher` does not take for a file name."""
+    return repr(parts).encode()
 
 
 def _outside_inputs(names: set[str], constants: Iterable[object], files: FileHasher) -> list[str]:
@@ -154,13 +160,16 @@ def _outside_inputs(names: set[str], constants: Iterable[object], files: FileHas
     if dynamic := sorted(names & _DYNAMIC_CODE):
         raise Unidentifiable(f"its code calls {dynamic[0]}, which can load any other code")
     texts = [constant for constant in constants if isinstance(constant, str)]
-    variables = [hash_parts([text, os.environ.get(text)]) for text in texts if names & _ENVIRONMENT]
-    return [*(files.named(text, is_code=True) for text in texts), *variables]
+    values = [os.environ.get(text, "") for text in texts if names & _ENVIRONMENT]
+    return [hash_parts(values), *(files.named(text, is_code=True) for text in (*texts, *values))]
 
 
 def _narrow(value: object, names: set[str], depth: int = 4) -> object:
-    """Reduce a module of the user's to the attributes with the given names. Other values are returned unchanged."""
-    if not isinstance(value, ModuleType) or not _is_users(value) or "getattr" in names:
+    """Reduce a user's module or parsed arguments to the given attributes. Other values are returned unchanged."""
+    has_attributes = (
+        _is_users(value) if isinstance(value, ModuleType) else isinstance(value, Namespace | SimpleNamespace)
+    )
+    if not has_attributes or names & {"getattr", "__dict__"}:
         return value
     return {
         name: _narrow(item, names, depth - 1) for name, item in sorted(vars(value).items()) if name in names and depth

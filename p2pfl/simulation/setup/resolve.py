@@ -152,13 +152,7 @@ def resolve(
         if layout.frozen and dry_run.modifies_frozen:
             recipe, layout = msgspec.structs.replace(recipe, share="*"), layout.whole or layout
     select_shared_tensors(layout, recipe.share, recipe.buffers)
-    own_tests = {
-        name: data.test.subset(torch.from_numpy(part))
-        for name, part in zip(names, divided.test_parts, strict=False)
-        if len(part)
-    }
-    if divided.common_test is not None:
-        data = replace(data, test=data.test.subset(torch.from_numpy(divided.common_test)))
+    data, own_tests = _separate_own_tests(replace(divided, data=data))
     objective = _exact_objective(recipe, data, parts) if loss is None else None
     return Problem(
         recipe,
@@ -198,6 +192,15 @@ def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -
     return recipe, ClientData(data, tuple(map(str, range(len(parts)))), parts)
 
 
+def _separate_own_tests(clients: ClientData) -> tuple[Data, dict[str, Examples]]:
+    """Return the dataset with only the common test set, and the test samples of each client that has its own."""
+    data, parts = clients.data, zip(clients.names, clients.test_parts, strict=False)
+    own_tests = {name: data.test.subset(torch.from_numpy(part)) for name, part in parts if len(part)}
+    if clients.common_test is not None:
+        data = replace(data, test=data.test.subset(torch.from_numpy(clients.common_test)))
+    return data, own_tests
+
+
 def _check_arguments(
     recipe: Recipe, model: object, train: DatasetLike | None, test: DatasetLike | None, *, has_clients: bool
 ) -> None:
@@ -222,6 +225,7 @@ def _complete_from_data(recipe: Recipe, data: Data, *, has_model: bool) -> tuple
         profile = None if has_model else data_profile(data)
         settings = resolve_auto(recipe_to_settings(recipe), profile, recipe.peers)
         is_encoded = bool(data.train.origin) and data.preparation.get("kind") in ("table", "text")
+        settings |= {"exact_average": recipe.exact_average} if recipe.participation < 1 else {}  # it needs all peers
         recipe = build_run_recipe({**settings, "auto_encoding": is_encoded and not recipe.privacy})
     recipe = msgspec.structs.replace(recipe, validation=validation_fraction(data.train, recipe.validation, recipe))
     data = replace(data, train=with_stream_length(data.train, recipe.peers * recipe.steps * recipe.batch_size))

@@ -16,12 +16,11 @@ from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.printable import format_names
 from p2pfl.protocol.rounds.placement import relabel_nodes
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.recipe.topology_files import TopologyLike, load_schedule
+from p2pfl.recipe.topology_files import TopologyLike, list_files, load_schedule
 from p2pfl.recipe.user_code.loading import register_custom_functions
 from p2pfl.simulation.setup.data_split import count_classes, labels_of
 from p2pfl.specs import parse_name
 from p2pfl.specs.matching import respell
-from p2pfl.types import is_index
 
 
 def client_inputs(spec: str, data: Data, parts: Sequence[Indices], names: Sequence[str]) -> dict[str, Any]:
@@ -76,10 +75,10 @@ def schedule_of(recipe: Recipe, data: Data, parts: Sequence[Indices], names: Seq
 def with_nodes_named(schedule: Schedule, names: Sequence[str]) -> Schedule:
     """Reorder a graph's nodes so that each client is on the node of its name.
 
-    A graph whose nodes are numbered, or have nothing in common with the names, keeps its order.
+    A bundled graph keeps its order if its names differ. So does any graph if it or the clients are only numbered.
 
     Raises:
-        TopologyError: Only some of the nodes have the name of a client.
+        TopologyError: The nodes and the clients have different names.
     """
     position = {name: index for index, name in enumerate(names)}
 
@@ -88,7 +87,7 @@ def with_nodes_named(schedule: Schedule, names: Sequence[str]) -> Schedule:
         unknown, absent = [label for label in labels if label not in position], sorted(position.keys() - {*labels})
         if not unknown and not absent:
             return relabel_nodes(topology, tuple(position[label] for label in labels))
-        if len(unknown) < len(labels) and not all(map(is_index, labels)):
+        if not (_are_numbers(labels) or _are_numbers(names) or topology.name in list_files()):
             raise TopologyError(
                 f"the nodes of topology {topology.name!r} do not match the clients. Nodes without a client: "
                 f"{format_names(unknown) or 'none'}. Clients without a node: {format_names(absent) or 'none'}."
@@ -97,6 +96,11 @@ def with_nodes_named(schedule: Schedule, names: Sequence[str]) -> Schedule:
 
     reorder(schedule.at(0))
     return replace(schedule, draw=lambda round: reorder(schedule.at(round)), origin=None)
+
+
+def _are_numbers(names: Sequence[str]) -> bool:
+    """Return whether names only count from 0 or from 1."""
+    return any({*names} == {*map(str, range(start, start + len(names)))} for start in (0, 1))
 
 
 def topology_spec(recipe: Recipe, schedule: Schedule, *, is_given: bool) -> str:

@@ -10,15 +10,18 @@ from pathlib import Path, PureWindowsPath
 import msgspec
 
 from p2pfl.errors import P2pflError
+from p2pfl.graphs.named import is_generator_spec
 from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.from_settings import convert_types
+from p2pfl.recipe.read_options import option_entries
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.identity.run import is_stored
+from p2pfl.simulation.identity.run import WEIGHTS
 from p2pfl.simulation.setup.data_split import client_key
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.simulation.sweeps.jobs import HASH_CHARS, SweepJob, add_identity
 from p2pfl.simulation.sweeps.plan import Cell
 from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
+from p2pfl.specs.matching import find_name
 from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_RECORD_FILE, SWEEP_RESULTS_FILE
 from p2pfl.telemetry.csv_text import read_records
 from p2pfl.telemetry.run_folder.folder import RunFolder
@@ -35,7 +38,7 @@ def recorded_folders(out: Path) -> Iterator[Path]:
 
 def find_earlier_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], None]) -> list[Cell]:
     """Return the cells with each job in the folder where an earlier release has started it, if one has."""
-    _record_released_runs(out)
+    _record_released_runs(out, say)
     records = {folder: record for folder in recorded_folders(out) if (record := read_record(folder))}
     adopted = {record.key: folder for folder, record in records.items() if record.is_adopted and record.key}
     summaries = (RunFolder(folder) for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/"))
@@ -44,13 +47,13 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], Non
         for run in summaries
         if not (run.path in records and records[run.path].key) and run.has_events and _is_released(run)
     }
-    digest, unchecked = cache(hash_path), {}
+    digest = cache(hash_path)
+    unchecked: dict[str, list[str]] = {}  # the settings whose files were not checked, by run
 
     def locate(job: SweepJob) -> SweepJob:
         if released and job.key not in adopted and not job.objects:
             recipe = convert_types(job.settings, Recipe)
-            # Those releases trained on the column that the split is by, so their results are wrong.
-            if not client_key(recipe) and (folder := released.get(released_hash(recipe, digest)[:HASH_CHARS])):
+            if not _misused_column(recipe) and (folder := released.get(released_hash(recipe, digest)[:HASH_CHARS])):
                 adopted[job.key] = folder
                 _adopt(job, folder, records.get(folder) or SweepRecord("", {}))
         if job.key not in adopted:
@@ -59,6 +62,11 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], Non
         return msgspec.structs.replace(job, folder=str(adopted[job.key]))
 
     located = [replace(c, job=locate(c.job), baselines={k: locate(v) for k, v in c.baselines.items()}) for c in cells]
+    unchecked |= {
+        str(folder): []
+        for folder, record in records.items()
+        if not (record.key or record.is_outdated or folder in adopted.values())
+    }
     if unchecked:
         files = sorted({f"the {key} file" for keys in unchecked.values() for key in keys})
         gaps = format_names([*files, "modules or files that your code loads from other folders"], conjunction="or")
@@ -73,17 +81,17 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], No
     """Mark the recorded runs that used another version of one of the cells' inputs, and say which input has changed."""
     current = {Path(cell.job.folder) for cell in cells}
     by_settings = {_settings_key(cell.settings): cell.job.identity for cell in cells}
-    stored = {
+    digests = {
         (key, cell.settings.get(key)): digest
         for cell in cells
         for key, digest in cell.job.identity.items()
-        if is_stored(digest)
+        if key != WEIGHTS  # a module is usually created anew for each call
     }
     changed: list[list[str]] = []
     for folder in set(recorded_folders(out)) - current:
         if (record := read_record(folder)) and record.settings and not record.is_outdated:
             identity = by_settings.get(_settings_key(record.settings))
-            now = {key: stored.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
+            now = {key: digests.get((key, record.settings.get(key)), old) for key, old in record.identity.items()}
             if identity is not None or now != record.identity:
                 changed.append([key for key, new in (identity or now).items() if new != record.identity.get(key)])
                 write_record(folder, msgspec.structs.replace(record, is_outdated=True))
@@ -112,13 +120,31 @@ def _adopt(job: SweepJob, folder: Path, record: SweepRecord) -> None:
             RunFolder(folder).write_summary(add_identity(job, summary))
 
 
-def _record_released_runs(out: Path) -> None:
+def _misused_column(recipe: Recipe) -> bool:
+    """Return whether earlier releases used the column of a split as an input, or ignored it for a graph's nodes."""
+    is_ignored = find_name(key := client_key(recipe), option_entries(recipe.ignore)) is not None
+    return bool(key) and not (is_ignored and is_generator_spec(recipe.topology))
+
+
+def _record_released_runs(out: Path, say: Callable[[str], None]) -> None:
     """Write a record for each row that an earlier release has put in results.csv, so that the row is kept."""
+    wrong_runs = 0
     with suppress(OSError, csv.Error):
         for index, row in enumerate(read_records((out / SWEEP_RESULTS_FILE).read_bytes())):
             folder = out / PureWindowsPath(row.get("folder") or "").name  # splits at both kinds of slashes
             with suppress(OSError, P2pflError):
                 if folder != out and not (folder / SWEEP_RECORD_FILE).exists():
-                    settings = msgspec.structs.asdict(convert_types(RunFolder(folder).read_settings(), Recipe))
-                    settings |= {key: row[key] for key in _RESOLVED_SETTINGS if key in row} | {"workers": 0}
-                    write_record(folder, SweepRecord("", settings, time=index, error=row.get("error") or None))
+                    recipe = convert_types(RunFolder(folder).read_settings(), Recipe)
+                    typed = {key: row[key] for key in _RESOLVED_SETTINGS if key in row}
+                    settings, is_wrong = (
+                        msgspec.structs.asdict(recipe) | typed | {"workers": 0},
+                        _misused_column(recipe),
+                    )
+                    wrong_runs += is_wrong
+                    record = SweepRecord("", settings, time=index, error=row.get("error") or None, is_outdated=is_wrong)
+                    write_record(folder, record)
+    if wrong_runs:
+        say(
+            f"note: leaving out {pluralize(wrong_runs, 'run')} of an earlier release, which used the column of the "
+            "split as an input, or put the sites on the wrong nodes. The folders are kept."
+        )

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 import msgspec
@@ -138,23 +139,35 @@ def _labeled_axis(key: str, values: Any, save_topology: Callable[[Any], Any]) ->
 
     The keys of a dict are the labels. In a list, a function has its name, and another object its type and digest.
     """
-    if isinstance(values, Mapping) and (key in _OBJECT_ARGUMENTS or key in PLUGIN_SETTINGS):
-        given = {str(label): save_topology(item) if key == "topology" else item for label, item in values.items()}
-        return {
-            label: item if _is_object(key, item) else normalize_axis(key, [item])[0] for label, item in given.items()
-        }
+    if key not in (*_OBJECT_ARGUMENTS, *PLUGIN_SETTINGS):
+        return {}
     is_list = isinstance(values, list) or (isinstance(values, tuple) and key not in ("train", "test"))
-    items = values if is_list else [values]
-    if not any(_is_object(key, item) for item in items):
+    items = list(values.values()) if isinstance(values, Mapping) else values if is_list else [values]
+    if not isinstance(values, Mapping) and not any(_is_object(key, item) or _is_anonymous(item) for item in items):
         return {}
     labeled: dict[str, Any] = {}
-    for item in items:
-        label = readable_name(item) if _is_object(key, item) else str(item)
-        is_named = not _is_object(key, item) or getattr(item, "__qualname__", "").isidentifier()
-        if not is_named and not (digest := identify_object(item, weights=key != "model")).startswith(UNKNOWN):
-            label += f" {short_digest(digest)}"
-        labeled[unused_name(label, labeled)] = item
+    for index, item in enumerate(items):
+        value = item
+        if not _is_object(key, item):
+            [value] = normalize_axis(key, [save_topology(item) if key == "topology" else item])
+        if isinstance(values, Mapping):
+            label = str(list(values)[index])
+        else:
+            label = _object_label(key, item) if _is_object(key, item) or _is_anonymous(item) else value
+        labeled[unused_name(label, labeled)] = value
     return labeled
+
+
+def _is_anonymous(value: object) -> bool:
+    """Return whether a value is a lambda, a closure or a partial function, whose name does not identify it."""
+    return isinstance(value, partial) or (isinstance(value, FunctionType) and not value.__qualname__.isidentifier())
+
+
+def _object_label(key: str, value: object) -> str:
+    if getattr(value, "__qualname__", "").isidentifier():
+        return readable_name(value)
+    digest = identify_object(value, weights=key != "model")
+    return readable_name(value) if digest.startswith(UNKNOWN) else f"{readable_name(value)} {short_digest(digest)}"
 
 
 def _save_topology(topology: Any, out: Path, has_names: bool) -> Any:

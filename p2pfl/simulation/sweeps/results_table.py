@@ -112,14 +112,15 @@ class ResultsTable:
         try:
             lock.acquire(wait=True)
             ended = self._read_ended()
+            self._add_baselines(ended)
             rows = [(cell.settings, cell.job.folder) for cell in self._cells if Path(cell.job.folder) in ended]
             earlier = [
                 (record.settings, str(folder))
                 for folder, (record, *_) in sorted(ended.items(), key=lambda item: item[1].record.time)
                 if record.settings and not record.is_outdated and str(folder) not in self._settings
             ]
-            varied = _varied_keys([settings for settings, _ in (*earlier, *rows)]) if earlier else []
-            axes = [*dict.fromkeys((*self._earlier_axes * bool(earlier), *self._axes, *varied))]
+            varied = _varied_keys([settings for settings, _ in (*earlier, *rows)])
+            axes = [*dict.fromkeys((*self._earlier_axes, *self._axes, *varied) if earlier else self._axes)]
             atomic_files.write(path, dataframe_to_csv(self._frame([*earlier, *rows], axes, ended)).encode())
         except OSError as error:
             raise UsageError(f"cannot write {path}: {error.strerror}. Choose another output folder.") from error
@@ -128,7 +129,7 @@ class ResultsTable:
         return self._frame(rows, self._axes, ended)
 
     def _read_ended(self) -> dict[Path, _Ended]:
-        """Return the record and the summary of every run that has ended, after adding the scores of its baselines."""
+        """Return the record and the summary of every run that has ended."""
         for folder in recorded_folders(self._out):
             with suppress(OSError):  # another shard is repeating the run
                 stamp = (folder / SWEEP_RECORD_FILE).stat().st_mtime_ns
@@ -136,7 +137,12 @@ class ResultsTable:
                 if not is_known and (record := read_record(folder)):
                     summary = {} if record.error else RunFolder(folder).summary_or_empty()
                     self._ended[folder] = _Ended(record, summary, stamp)
-        ended = {folder: each for folder, each in self._ended.items() if each.record.error or each.summary}
+        return {
+            path: each for path, each in self._ended.items() if each.record.error or each.summary
+        } | self._unrecorded
+
+    def _add_baselines(self, ended: Mapping[Path, _Ended]) -> None:
+        """Add the scores of finished baselines to the summaries of their runs, also on disk."""
         for cell in self._cells:
             folders = (Path(job.folder) for job in (cell.job, *cell.baselines.values()))
             summary, *baselines = (ended[folder].summary if folder in ended else {} for folder in folders)
@@ -148,7 +154,6 @@ class ResultsTable:
                 summary |= {**baseline_scores(summary, finished), "references": summary.get("references", {}) | paths}
                 with suppress(OSError):  # the scores are also in results.csv
                     RunFolder(Path(cell.job.folder)).write_summary(summary)
-        return ended | self._unrecorded
 
     def _frame(
         self, rows: Sequence[tuple[Mapping[str, Any], str]], axes: Sequence[str], ended: Mapping[Path, _Ended]
