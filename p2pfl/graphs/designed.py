@@ -9,7 +9,6 @@ from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Floats, Ints, Topology
 
 _MAX_NODES = 5000  # each step solves an assignment problem on a dense [nodes, nodes] matrix
-_PASSES = 3  # the first pass adds the permutations, and each later pass replaces them one by one
 _WEIGHT_DIGITS = 4  # short weights let a recipe list the edges of a larger graph
 _SAMPLED_ROUNDS = 20  # rounds that `neighborhood_skew` averages if the topology is resampled every round
 
@@ -20,7 +19,7 @@ def stl_fw(label_counts: npt.ArrayLike, k: int = 10, balance: float = 0.1, seed:
     The mixing matrix W is a convex combination of the identity and k permutations. It is therefore doubly stochastic,
     and a peer sends and receives at most k models. The Frank-Wolfe method minimizes ‖(W − J) Π‖² + balance ‖W − J‖²,
     where Π contains the peers' label proportions and J is the exact average. Unlike the paper, every step optimizes all
-    weights again, and two further passes replace the permutations one by one.
+    weights again.
 
     Args:
         label_counts: Number of training samples per peer and class, with shape [peers, classes].
@@ -42,10 +41,8 @@ def stl_fw(label_counts: npt.ArrayLike, k: int = 10, balance: float = 0.1, seed:
     # The best graph may consist of separate groups that each have all labels. A fixed cycle then connects them.
     for fixed in ([np.arange(nodes)], [np.arange(nodes), _random_cycle(nodes, rng)]):
         sources = [*fixed]
-        for _ in range(_PASSES):
-            for position in range(len(fixed), min(k + 1, nodes)):
-                others = sources[:position] + sources[position + 1 :]
-                sources[position : position + 1] = [_best_permutation(proportions, others, balance, rng)]
+        while len(sources) < min(k + 1, nodes):
+            sources.append(_best_permutation(proportions, sources, balance, rng))
         weights = _best_weights(proportions, sources, balance).round(_WEIGHT_DIGITS)
         weights[weights.argmax()] += 1 - weights.sum()
         matrix = _combine(sources, weights).round(_WEIGHT_DIGITS)

@@ -15,7 +15,8 @@ from p2pfl.analysis.study import study
 from p2pfl.schedules import stl_fw
 
 DESIGNED = "stl-fw:k=10"
-SETTINGS = {"data": "mnist10k", "model": "mlp:hidden=32", "peers": 100, "rounds": 100, "validation": 0.1}
+SETTINGS = {"data": "mnist10k", "model": "mlp:hidden=32", "peers": 100, "validation": 0.1}
+BUDGETS = {"epoch": {"rounds": 100}, "step": {"rounds": 300, "steps": 1}}  # an epoch has three steps
 GRID = {"topology": [DESIGNED, "complete", "random-regular:k=10"], "lr": [0.2, 0.4, 0.8, 1.6], "seed": [*range(5)]}
 
 
@@ -43,7 +44,13 @@ def main(folder):
     start = time.perf_counter()
     stl_fw(counts, k=10)
     print(f"designing a graph for 1,000 peers: {time.perf_counter() - start:.1f} s", flush=True)
-    p2pfl.sweep(SETTINGS, GRID, clients=two_classes, evaluate_every=SETTINGS["rounds"], out=folder)
+    for name, budget in BUDGETS.items():
+        compare(f"{folder}/{name}", SETTINGS | budget)
+
+
+def compare(folder, settings):
+    print(settings, flush=True)
+    p2pfl.sweep(settings, GRID, clients=two_classes, evaluate_every=settings["rounds"], out=folder)
     groups = {group.label: group for group in study(find_runs([folder]), best="lr").groups}
     for label, group in groups.items():
         accuracies = group.ended_with("accuracy")
