@@ -35,7 +35,9 @@ def divide_by_indices(
     """
     names, size = tuple(client.name for client in clients), len(data.train)
     parts = tuple(_to_indices(client.train, size, f"the training data of client {client.name}") for client in clients)
-    selections = {f"the test data of client {c.name}": [] if c.test is None else c.test for c in clients}
+    selections: dict[str, Any] = {
+        f"the test data of client {client.name}": [] if client.test is None else client.test for client in clients
+    }
     if other := [owner for owner, each in selections.items() if not is_selection(each, (train, test))]:
         raise DataError(f"{other[0]} must be indices or a Subset, as its training data is.")
     if subsets := [each for each in selections.values() if isinstance(each, Subset)]:

@@ -114,7 +114,8 @@ class ObjectHasher:
             raise Unidentifiable(f"it contains a {type(value).__name__}, whose state cannot be read") from error
         if isinstance(reduced, str):
             return [_name(reduced)]
-        make, arguments, state, *items = (*reduced, None)
+        padded: tuple[Any, ...] = (*reduced, None)
+        make, arguments, state, *items = padded
         if isinstance(state, dict):  # a cached value depends on whether it was used
             state = {k: v for k, v in state.items() if not isinstance(getattr(type(value), str(k), 0), cached_property)}
         return [make, arguments, state, *(list(each) for each in items[:2] if each is not None)]

@@ -157,7 +157,7 @@ def _divide_by_function(source: _Source) -> ClientData:
             f"default, or name it one of: {', '.join(providers)}."
         )
     arguments = {name: providers[name]() for name in parameters if name in providers}
-    given = create_from_spec("clients", spec, {}, **arguments)
+    given: Any = create_from_spec("clients", spec, {}, **arguments)
     if not arguments.keys() & {"labels", "train"}:
         return _divide(source, given)
     if _are_keys(given):

@@ -97,10 +97,11 @@ def resolve(
         RecipeError: Settings conflict, or the algorithm does not support the topology.
         DataError, ModelError, TopologyError: The dataset, model or topology is invalid.
     """
-    _check_arguments(recipe, model, train, test, has_clients=clients is not None or bool(recipe.clients))
+    has_clients = clients is not None or bool(recipe.clients)
+    _check_arguments(recipe, model, train, test, has_clients=has_clients)
     loss = _resolve_loss(recipe, loss)
     custom_schedule = None if topology is None else load_schedule(topology)
-    if clients is not None or recipe.clients:
+    if has_clients:
         recipe, divided = resolve_clients(recipe, clients, train, test)
         recipe, data = _complete_from_data(recipe, divided.data, has_model=model is not None)
     else:
@@ -122,10 +123,6 @@ def resolve(
         raise RecipeError(incompatibility)
     if recipe.algorithm == "pooled":
         parts, schedule = (partition.union_of_partitions(parts),), Schedule.from_topology(Topology("pooled", 1, ()))
-    if model is None and train is not None and recipe.model == OWN:
-        raise RecipeError(
-            "the recipe's model was passed as a Python object, which a recipe cannot store. Pass it again with model=."
-        )
     recipe = _with_resolved_model(recipe, data, model)
     is_custom = model is not None or loss is not None or is_function_reference(recipe.model)
     build = _make_model_builder(recipe, data, model)
@@ -213,6 +210,10 @@ def _check_arguments(
         raise RecipeError("test= was passed without train=. Pass both, or select a dataset by name with data=.")
     if model is not None:
         check_is_model(model)
+    elif recipe.model == OWN and (train is not None or has_clients):
+        raise RecipeError(
+            "the recipe's model was passed as a Python object, which a recipe cannot store. Pass it again with model=."
+        )
     replaced = {"model": model is not None, "data": train is not None}
     check_simulation_size(
         {key: value for key, value in msgspec.structs.asdict(recipe).items() if not replaced.get(key)}
