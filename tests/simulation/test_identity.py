@@ -22,7 +22,7 @@ from p2pfl import plots
 from p2pfl.errors import UsageError
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import unload_modified_files
-from p2pfl.simulation.identity.run import UNKNOWN, identify_object
+from p2pfl.simulation.identity.run import UNKNOWN, identify, identify_object
 from p2pfl.simulation.sweeps.plan import build_plan
 from p2pfl.simulation.sweeps.released_names import hash_path, released_hash
 from p2pfl.specs import plugins
@@ -156,6 +156,12 @@ def test_objects_are_identified_by_content():
     assert digests == [identify_object(make()) for make in makers]
     assert len({*digests}) == len(makers)
     assert not any(digest.startswith(UNKNOWN) for digest in digests)
+
+
+def test_source_beyond_the_statement_limit_is_not_identified(tmp_path, monkeypatch):
+    (tmp_path / "long.py").write_text("A = 1\nB = 2\ndef make(shape, outputs): return A + B\n")
+    monkeypatch.setattr("p2pfl.simulation.identity.code.MAX_STATEMENTS", 3)
+    assert identify(Recipe(model=f"{tmp_path}/long.py:make"), {})["model"].startswith(UNKNOWN)
 
 
 def test_unidentifiable_input_is_rerun_with_the_reason(tmp_path):

@@ -15,7 +15,7 @@ from typing import Any
 from p2pfl.specs import plugins
 
 _ALL_NAMES = "*"  # matches every name in a module
-_MAX_STATEMENTS = 5000  # maximum number of user statements to hash
+MAX_STATEMENTS = 5000  # maximum number of user statements to hash
 _FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _SCOPE_NODES = (*_FUNCTION_NODES, ast.ClassDef, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _NAMED_NODES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.ExceptHandler)
@@ -69,7 +69,7 @@ def dependency_statements(
     pending, seen = [(file, name)], {(file, name)}
     modules: dict[str, Sequence[tuple[set[str], ast.stmt]]] = {}
     yielded: set[tuple[str, int]] = set()
-    while pending and len(yielded) < _MAX_STATEMENTS:
+    while pending and len(yielded) < MAX_STATEMENTS:
         file, name = pending.pop()
         if file not in modules:
             modules[file] = _statements_with_names(file)

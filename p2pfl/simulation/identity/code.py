@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from p2pfl.recipe.user_code.source_digests import canonical_form, dependency_statements
+from p2pfl.recipe.user_code.source_digests import MAX_STATEMENTS, canonical_form, dependency_statements
 from p2pfl.simulation.identity.files import MAX_READ_BYTES, FileHasher, hash_parts
 from p2pfl.specs.plugins import is_library_file
 
@@ -46,6 +46,8 @@ def hash_source(file: str, name: str, files: FileHasher) -> str:
         outside = _outside_inputs(names, (getattr(node, "value", None) for node in nodes), files)
         position = statement.lineno, statement.col_offset
         modules[Path(source).resolve()][position] = hash_parts([canonical_form(statement), *outside])
+    if not 0 < sum(map(len, modules.values())) < MAX_STATEMENTS:
+        raise Unidentifiable(f"its source code cannot be read, or has {MAX_STATEMENTS:,} top-level statements or more")
     return hash_parts(sorted(hash_parts(map(each.get, sorted(each))) for each in modules.values()))
 
 
