@@ -158,6 +158,12 @@ def test_objects_are_identified_by_content():
     assert not any(digest.startswith(UNKNOWN) for digest in digests)
 
 
+def test_function_that_imports_p2pfl_is_identified(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(Path(p2pfl.__file__).parents[1])
+    (tmp_path / "uses.py").write_text("import p2pfl\ndef make(shape, outputs): return p2pfl\n")
+    assert identify(Recipe(model=f"{tmp_path}/uses.py:make"), {})["model"].startswith("file:")
+
+
 def test_source_beyond_the_statement_limit_is_not_identified(tmp_path, monkeypatch):
     (tmp_path / "long.py").write_text("A = 1\nB = 2\ndef make(shape, outputs): return A + B\n")
     monkeypatch.setattr("p2pfl.simulation.identity.code.MAX_STATEMENTS", 3)

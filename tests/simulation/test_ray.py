@@ -34,7 +34,7 @@ from p2pfl.simulation.setup.engine_interface import (
 )
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.resolve import resolve
-from p2pfl.simulation.sweeps.jobs import Row, create_job, run_remote_job
+from p2pfl.simulation.sweeps.jobs import Row, create_job, run_job, run_remote_job
 from p2pfl.simulation.sweeps.on_ray import run_on_ray
 from tests.support.clients import PARTS, ROWS, X, Y, trained_rows
 from tests.support.fake_ray import InProcessRayEngine
@@ -435,12 +435,11 @@ def test_sweep_ships_user_code_to_cluster(address: str, user_file: str, tmp_path
     jobs = [create_job(recipe, tmp_path) for recipe in recipes]
     rows: dict[str, Row] = {}
     sent = [ValueWithCode(job, job.settings) for job in jobs]
-    expected = [p2pfl.simulate(recipe).summary["accuracy"] for recipe in recipes]
     Path(user_file).unlink()  # other machines do not have the file
     run_on_ray(sent, run_remote_job, address, lambda _, row: rows.update({row["folder"]: row}))
-    for job, accuracy in zip(jobs, expected, strict=True):
+    for job in jobs:
         assert rows[job.folder]["error"] is None
-        assert rows[job.folder]["summary"]["accuracy"] == pytest.approx(accuracy)
+        assert rows[job.folder]["summary"]["accuracy"] == run_job(job)["summary"]["accuracy"]
     assert {row["summary"]["topology"] for row in rows.values()} == {"ring", "star"}
 
 

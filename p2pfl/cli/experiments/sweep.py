@@ -96,6 +96,7 @@ def command(
             metavar="I/N",
             help="Execute only part I of N, such as 2/4, so that N jobs of a cluster share the sweep and its folder.",
             show_default=False,
+            hidden=True,
             rich_help_panel=SWEEP_PANEL,
         ),
     ] = None,

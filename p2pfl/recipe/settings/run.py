@@ -160,7 +160,7 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             "these, a key of the data such as writer_id, or a function such as mine.py:partition.",
             DATA,
             (*SIMULATION_COMMANDS, "topology compare"),
-            shown=("simulate", "sweep", "topology compare"),
+            shown=("topology compare",),
             listed=True,
             metavar="FILES|KEY",
             since="0.2.1",

@@ -39,15 +39,18 @@ def hash_source(file: str, name: str, files: FileHasher) -> str:
     """
     folders = [Path(entry or ".") for entry in sys.path if not is_library_file(f"{Path(entry).absolute()}/")]
     modules: dict[Path, dict[tuple[int, int], str]] = defaultdict(dict)  # the statements' hashes by their position
-    for source, statement in dependency_statements(file, name, folders, with_effects=True):
+    statements = list(dependency_statements(file, name, folders, with_effects=True))
+    if not 0 < len(statements) < MAX_STATEMENTS:
+        raise Unidentifiable(f"its source code cannot be read, or has {MAX_STATEMENTS:,} top-level statements or more")
+    for source, statement in statements:
+        if is_library_file(source):  # p2pfl itself, if it is installed from a checkout
+            continue
         files.folders[Path(source).absolute().parent] = None
         nodes = list(ast.walk(statement))
         names = {getattr(node, "id", None) or getattr(node, "attr", "") for node in nodes}
         outside = _outside_inputs(names, (getattr(node, "value", None) for node in nodes), files)
         position = statement.lineno, statement.col_offset
         modules[Path(source).resolve()][position] = hash_parts([canonical_form(statement), *outside])
-    if not 0 < sum(map(len, modules.values())) < MAX_STATEMENTS:
-        raise Unidentifiable(f"its source code cannot be read, or has {MAX_STATEMENTS:,} top-level statements or more")
     return hash_parts(sorted(hash_parts(map(each.get, sorted(each))) for each in modules.values()))
 
 
