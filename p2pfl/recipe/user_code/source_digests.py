@@ -189,7 +189,8 @@ def _resolve_import(
     resolved = []
     for module, name in targets:
         path = Path(*module.split(".")) if module else Path()
-        for folder in (*_search_folders(file, getattr(node, "level", 0)), *folders):
+        further = () if path.parts[:1] == ("p2pfl",) else folders  # a checkout of p2pfl is not the user's code
+        for folder in (*_search_folders(file, getattr(node, "level", 0)), *further):
             files = [folder / path / "__init__.py", *([(folder / path).with_suffix(".py")] if module else [])]
             resolved += [(str(candidate), name) for candidate in files if candidate.is_file()]
     return resolved

@@ -43,8 +43,6 @@ def hash_source(file: str, name: str, files: FileHasher) -> str:
     if not 0 < len(statements) < MAX_STATEMENTS:
         raise Unidentifiable(f"its source code cannot be read, or has {MAX_STATEMENTS:,} top-level statements or more")
     for source, statement in statements:
-        if is_library_file(source):  # p2pfl itself, if it is installed from a checkout
-            continue
         files.folders[Path(source).absolute().parent] = None
         nodes = list(ast.walk(statement))
         names = {getattr(node, "id", None) or getattr(node, "attr", "") for node in nodes}
