@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.analysis.loading.interface import Measured, members, schedule_of
+from p2pfl.analysis.time_axis import axis_columns, latest_metrics
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
 from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import DataError, UsageError
@@ -122,6 +123,12 @@ def curves(run: Measured) -> "pd.DataFrame":
       averaged model, if a simulation computed them.
     - `own_accuracy`: The mean accuracy on the clients' own test data. Only runs with such data have this column.
     - `peers`: The number of peers that finished the round.
+    - `trained_at_s`, `evaluated_at_s`: The time by which the peers had on average finished as many rounds or
+      evaluations as this row. It is simulated time if the run has any, and otherwise wall-clock time.
+    - `latest_train_loss`: The mean of each peer's latest training loss at `trained_at_s`.
+    - `latest_accuracy`, `latest_accuracy_worst`, `latest_accuracy_p5`, `latest_own_accuracy`, `latest_test_loss`: The
+      same for the test metrics at `evaluated_at_s`. Until every peer has been evaluated once, `latest_accuracy` counts
+      the missing peers as 0, and the other columns are NaN.
 
     Raises:
         DataError: If the run completed no round.
@@ -153,7 +160,7 @@ def curves(run: Measured) -> "pd.DataFrame":
     if curve["consensus_distance"].isna().all() and run.summary.get("consensus_distance") is not None:
         # In a live run, all models are available together only once, after the peers have saved their final models.
         curve.loc[curve.index[-1], "consensus_distance"] = run.summary["consensus_distance"]
-    return curve.join(_averaged_model_metrics(run, curve.index))
+    return curve.join(_averaged_model_metrics(run, curve.index)).join(latest_metrics(rows))
 
 
 def _cumulative_by_peer(rows: "pd.DataFrame", column: str) -> "pd.DataFrame":
@@ -206,7 +213,8 @@ def cost_to_target(curve: "pd.DataFrame", target: float, column: str = "accuracy
     """Return the rounds, steps, bytes and time needed until a metric first reached a target value.
 
     The costs are interpolated linearly between the last evaluation below the target and the first one at or above it.
-    If the very first evaluation reaches the target, its costs are returned.
+    If the very first evaluation reaches the target, its costs are returned. The time is that at which the peers' latest
+    models reached the target, whichever rounds they were in.
 
     Args:
         curve: The per-round metrics from `curves`.
@@ -225,21 +233,22 @@ def cost_to_target(curve: "pd.DataFrame", target: float, column: str = "accuracy
         raise UsageError(
             f"the target {target:g} is out of range. Use a fraction above 0 and at most 1, such as 0.9 for 90 %."
         )
-    measured = curve.dropna(subset=[column])
-    values = measured[column].to_numpy()
+    return {cost: _first_crossing(curve, *axis_columns(curve, cost, column), target) for cost in COSTS}
+
+
+def _first_crossing(curve: "pd.DataFrame", cost: str, metric: str, target: float) -> float | None:
+    measured = curve.dropna(subset=[metric])
+    values = measured[metric].to_numpy()
     reached = np.flatnonzero(values >= target)
     if not len(reached):
-        return dict.fromkeys(COSTS)
+        return None
     after = int(reached[0])
     before = max(after - 1, 0)
     rise = values[after] - values[before]
     fraction = (target - values[before]) / rise if rise > 0 else 1.0
-    costs: dict[str, float | None] = {}
-    for name in COSTS:
-        low, high = float(measured[name].iloc[before]), float(measured[name].iloc[after])
-        cost = high if fraction == 1 else low + fraction * (high - low)
-        costs[name] = None if np.isnan(cost) else float(cost)
-    return costs
+    low, high = float(measured[cost].iloc[before]), float(measured[cost].iloc[after])
+    crossing = high if fraction == 1 else low + fraction * (high - low)
+    return None if np.isnan(crossing) else float(crossing)
 
 
 def volume(run: Measured) -> Volume:

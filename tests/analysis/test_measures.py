@@ -1,7 +1,5 @@
 """Tests for run metrics, their theoretical predictions, and statistics over a few seeds."""
 
-from types import SimpleNamespace
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -33,31 +31,12 @@ from p2pfl.graphs import named
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.weighting import apply_mixing_method
-from p2pfl.recipe.recipe import Recipe
 from tests.support.messages import mentions, naming
-from tests.support.synthetic_runs import PARAMETERS, SHARE_BYTES, synthetic_run
+from tests.support.synthetic_runs import PARAMETERS, PARTITION_HEADER, SHARE_BYTES, stub_run, synthetic_run
 
 RING_16_FLOOR = 1.47208  # noise floor of a ring of 16 peers for unit noise
 
 
-def stub_run(rows: list[dict[str, object]], **overrides: object) -> SimpleNamespace:
-    """Return a stub run with these metric rows. Columns that the rows omit are empty."""
-    columns = ("steps", "wall_time_s", "simulated_time_s", "train_loss", "test_loss", "test_accuracy")
-    columns += ("consensus_distance", "neighbor_distance", "bytes_sent")
-    metrics = pd.DataFrame([dict.fromkeys(columns, np.nan) | {"bytes_sent": 0, "steps": 0} | row for row in rows])
-    attributes = {
-        "recipe": Recipe(),
-        "summary": {"accuracy": {"mean": 0.5, "worst": 0.5}},
-        "metrics": metrics,
-        "edges": pd.DataFrame(columns=["round", "from", "to", "bytes"]),
-        "partition": pd.DataFrame(
-            [(name, "a", 1) for name in dict.fromkeys(metrics["peer"])], columns=_PARTITION_COLUMNS
-        ),
-    }
-    return SimpleNamespace(**attributes | overrides)
-
-
-_PARTITION_COLUMNS = ["peer", "label", "count"]
 TWO_ROUNDS = [
     {"round": 0, "peer": "b", "steps": 10, "bytes_sent": 100, "wall_time_s": 1.0, "test_accuracy": 0.4},
     {"round": 0, "peer": "a", "steps": 20, "bytes_sent": 300, "wall_time_s": 2.0, "test_accuracy": 0.6},
@@ -110,7 +89,7 @@ def test_run_without_rounds_is_rejected() -> None:
 
 
 def test_peers_are_ordered_by_seat() -> None:
-    partition = pd.DataFrame([("b", "x", 1), ("a", "x", 1)], columns=_PARTITION_COLUMNS)
+    partition = pd.DataFrame([("b", "x", 1), ("a", "x", 1)], columns=PARTITION_HEADER)
     assert members(stub_run(TWO_ROUNDS, partition=partition)) == ("b", "a")
     assert final_accuracy(stub_run(TWO_ROUNDS, partition=partition)).index.tolist() == ["b", "a"]
     assert members(synthetic_run(peers=12, rounds=1))[-2:] == ("10", "11")
@@ -206,7 +185,7 @@ def test_references_include_only_recorded_baseline_accuracies() -> None:
 
 
 def test_label_heterogeneity_of_disjoint_labels() -> None:
-    split = pd.DataFrame([("a", "x", 10), ("b", "y", 10), ("a", "y", 0)], columns=_PARTITION_COLUMNS)
+    split = pd.DataFrame([("a", "x", 10), ("b", "y", 10), ("a", "y", 0)], columns=PARTITION_HEADER)
     heterogeneity = label_heterogeneity(stub_run(TWO_ROUNDS, partition=split))
     assert heterogeneity is not None
     assert (heterogeneity.total_variation, heterogeneity.effective_classes, heterogeneity.gini) == pytest.approx(

@@ -5,6 +5,7 @@ The runs have the same tables and files as real runs.
 
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.recipe.recipe import Recipe, to_toml
 
 SHARE_BYTES = 1000  # size of one model share in bytes
+PARTITION_HEADER = ["peer", "label", "count"]
 PARAMETERS = 5
 
 
@@ -121,3 +123,20 @@ def write_run_files(run: SyntheticRun, folder: Path) -> Path:
     for name in ("metrics", "edges", "partition", "rounds"):
         getattr(run, name).to_csv(folder / f"{name}.csv", index=False)
     return folder
+
+
+def stub_run(rows: list[dict[str, object]], **overrides: object) -> SimpleNamespace:
+    """Return a stub run with these metric rows. Columns that the rows omit are empty."""
+    columns = ("steps", "wall_time_s", "simulated_time_s", "train_loss", "test_loss", "test_accuracy")
+    columns += ("consensus_distance", "neighbor_distance", "bytes_sent")
+    metrics = pd.DataFrame([dict.fromkeys(columns, np.nan) | {"bytes_sent": 0, "steps": 0} | row for row in rows])
+    attributes = {
+        "recipe": Recipe(),
+        "summary": {"accuracy": {"mean": 0.5, "worst": 0.5}},
+        "metrics": metrics,
+        "edges": pd.DataFrame(columns=["round", "from", "to", "bytes"]),
+        "partition": pd.DataFrame(
+            [(name, "a", 1) for name in dict.fromkeys(metrics["peer"])], columns=PARTITION_HEADER
+        ),
+    }
+    return SimpleNamespace(**attributes | overrides)

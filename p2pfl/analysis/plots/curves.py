@@ -23,6 +23,7 @@ from p2pfl.analysis.plots.style import REFERENCES, first_of_row, line, line_styl
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
+from p2pfl.analysis.time_axis import axis_columns
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 
@@ -180,13 +181,14 @@ def _draw_curves(
     _, unit = _METRIC_AXES.get(column, (column, 1))
     opacity = _BAND_OPACITY if len(means) <= _MAX_FULL_OPACITY_BANDS else _BAND_OPACITY / 2  # lighter if many overlap
     for index, (name, curve) in enumerate(means.items()):
-        x, y = curve[cost] / COST_AXES[cost][1], curve[column] / unit
+        x_column, y_column = axis_columns(curve, cost, column)
+        x, y = curve[x_column] / COST_AXES[cost][1], curve[y_column] / unit
         marker_step = max(1, len(curve) // _MARKERS_PER_LINE)
         first_marker = index * max(1, marker_step // len(means)) % marker_step
         line_style = {**lines[name], "markevery": (first_marker, marker_step)}
         panel.plot(x, y, label=name, **line_style)
         if stds is not None and name in stds:
-            spread = (stds[name][column].reindex(curve.index) / unit).fillna(0)
+            spread = (stds[name][y_column].reindex(curve.index) / unit).fillna(0)
             low, high = y - spread, y + spread
             if column in _LOG_SCALE_METRICS:  # about ± std if the std is small, and never negative
                 low, high = y * np.exp(-spread / y), y * np.exp(spread / y)
@@ -222,12 +224,12 @@ def plot_peer_accuracy(
         columns = {"accuracy"}
     marker_step = max(1, len(evaluated) // _MARKERS_PER_LINE)
     for panel, cost in zip(axes, costs, strict=True):
-        x = evaluated[cost] / COST_AXES[cost][1]
         for column, (label, style_index) in _SINGLE_RUN_LINES.items():
             if column in columns:
+                x_column, y_column = axis_columns(evaluated, cost, column)
                 panel.plot(
-                    x,
-                    100 * evaluated[column],
+                    evaluated[x_column] / COST_AXES[cost][1],
+                    100 * evaluated[y_column],
                     label=label,
                     markevery=(style_index % marker_step, marker_step),
                     **line(style_index),

@@ -5,6 +5,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pfl.analysis.time_axis import axis_columns
+
 if TYPE_CHECKING:
     import pandas as pd
 
@@ -68,7 +70,7 @@ def constant_round_costs(curves: Iterable["pd.DataFrame"], costs: Sequence[str])
     curve_list = list(curves)
     rounds = np.concatenate([curve["rounds"] for curve in curve_list])
     for cost in costs:
-        cumulative = np.concatenate([curve[cost] for curve in curve_list])
+        cumulative = np.concatenate([curve[axis_columns(curve, cost, "train_loss")[0]] for curve in curve_list])
         per_round = np.mean([curve[cost].iloc[-1] / curve["rounds"].iloc[-1] for curve in curve_list])
         if cost != "rounds" and np.nanmax(np.abs(cumulative - per_round * rounds)) <= _LINEARITY_TOLERANCE * np.nanmax(
             cumulative

@@ -1,0 +1,80 @@
+"""Dates the peers' metrics by the clock, because peers that do not wait for each other are in different rounds."""
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def latest_metrics(rows: "pd.DataFrame") -> "pd.DataFrame":
+    """Return the metrics of the peers' latest models at one moment per round. See `measures.curves` for the columns.
+
+    Args:
+        rows: The rows of metrics.csv, one per peer and round.
+    """
+    import pandas as pd
+
+    rows = rows.sort_values("round", kind="stable")
+    times = rows["simulated_time_s"]
+    if times.isna().all():
+        times = rows.groupby("peer")["wall_time_s"].cumsum()
+    rows = rows.assign(time=times).dropna(subset=["time"]).sort_values("time", kind="stable")
+    is_evaluated = rows["test_accuracy"].notna() | rows["test_loss"].notna()
+    accuracy, is_known = _latest(rows[is_evaluated], "test_accuracy")
+    complete = accuracy[is_known.all(axis=1)]
+    columns = {
+        "trained_at_s": _moments(rows),
+        "evaluated_at_s": _moments(rows[is_evaluated]),
+        "latest_accuracy": accuracy.mean(axis=1).where(accuracy.where(is_known).notna().any(axis=1)),
+        "latest_accuracy_worst": complete.min(axis=1),
+        "latest_accuracy_p5": complete.quantile(0.05, axis=1) if len(complete) else pd.Series(),
+        "latest_test_loss": _mean_if_known(rows[is_evaluated], "test_loss"),
+        "latest_train_loss": _mean_if_known(rows, "train_loss"),
+    }
+    if "own_test_accuracy" in rows:
+        columns["latest_own_accuracy"] = _mean_if_known(rows[is_evaluated], "own_test_accuracy")
+    return pd.DataFrame(columns, dtype=float).rename_axis("round")
+
+
+def axis_columns(curve: "pd.DataFrame", cost: str, metric: str) -> tuple[str, str]:
+    """Return the names of the two columns of a curve that show a metric against a cost."""
+    is_simulated = "simulated_s" in curve and curve["simulated_s"].notna().any()
+    latest = f"latest_{metric}"
+    if cost != ("simulated_s" if is_simulated else "wall_s") or latest not in curve or curve[latest].isna().all():
+        return cost, metric
+    return "trained_at_s" if metric == "train_loss" else "evaluated_at_s", latest
+
+
+def _moments(rows: "pd.DataFrame") -> "pd.Series[float]":
+    """Return for each round the time at which the peers had recorded as many rows as exist up to that round."""
+    counts = rows.groupby("round").size().cumsum()
+    return rows["time"].iloc[counts.to_numpy() - 1].set_axis(counts.index)
+
+
+def _latest(rows: "pd.DataFrame", column: str) -> "tuple[pd.DataFrame, pd.DataFrame]":
+    """Return each peer's latest value at the `_moments`, with shape [rounds, peers], and where that value is known.
+
+    The value is NaN before a peer joins and after it leaves. It is unknown, and 0, until a founder's first row.
+    """
+    import pandas as pd
+
+    rounds = rows["round"].to_numpy()
+    index = pd.Index(np.unique(rounds), name="round")
+    peers, names = pd.factorize(rows["peer"])
+    moment = index.get_indexer(pd.Index(np.sort(rounds)))  # the first moment at which each row exists
+    latest_row = np.full((len(index), len(names)), -1)
+    np.maximum.at(latest_row, (moment, peers), np.arange(len(rows)))
+    latest_row = np.maximum.accumulate(latest_row, axis=0)
+    is_founder, stays = (np.isin(np.arange(len(names)), peers[np.isin(rounds, end)]) for end in (index[:1], index[-1:]))
+    is_last_row = latest_row == latest_row[-1:]
+    has_left = ~stays & (np.cumsum(is_last_row, axis=0) > 1)
+    values = np.where((latest_row < 0) | has_left, np.nan, rows[column].to_numpy(dtype=float)[latest_row])
+    is_unknown = is_founder & (latest_row < 0)
+    return pd.DataFrame(np.where(is_unknown, 0.0, values), index), pd.DataFrame(~is_unknown, index)
+
+
+def _mean_if_known(rows: "pd.DataFrame", column: str) -> "pd.Series[float]":
+    values, is_known = _latest(rows, column)
+    return values.mean(axis=1)[is_known.all(axis=1)]
