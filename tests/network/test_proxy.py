@@ -5,13 +5,14 @@ import base64
 import socket
 import ssl
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 
 from p2pfl.errors import Unreachable
-from p2pfl.network.addresses import sockets
+from p2pfl.network.addresses import proxy_logins, sockets
 from p2pfl.network.addresses.host_port import split_address
-from p2pfl.network.addresses.proxy import Proxy, configured_proxy
+from p2pfl.network.addresses.proxy import Proxy, ProxyError, configured_proxy
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signal_link import LinkPath
 from p2pfl.trust.network_key import KeyRing, NetworkKey
@@ -26,6 +27,7 @@ def clean_environment(monkeypatch):
     for name in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(sockets, "_works_through_proxy", {})
+    monkeypatch.setattr(proxy_logins, "_logins", {})
     monkeypatch.setattr(sockets, "_ip_by_name", {"far.invalid": "", "lab.example": "127.0.0.1"})
 
     async def connect_on_loopback(address, interface, connect=sockets._connect_directly):
@@ -49,7 +51,11 @@ async def proxy(monkeypatch, target, response=b"HTTP/1.1 200 OK\r\n\r\n"):
 
     async def handle(reader, writer):
         handlers.append(asyncio.current_task())
-        requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
+        try:
+            requests.append((await reader.readuntil(b"\r\n\r\n")).decode())
+        except asyncio.IncompleteReadError:
+            writer.close()
+            return
         writer.write(response)
         far_reader, far_writer = await asyncio.open_connection(*split_address(target))
         await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
@@ -142,6 +148,24 @@ def test_proxy_is_named_as_the_cause_without_its_password(monkeypatch, response,
                     await ward.transport.connect(FAR_ADDRESS)
             assert failure.value.reason == "proxy"
             assert "s3cr" not in str(failure.value)
+
+    run(scenario())
+
+
+def test_rejected_password_is_sent_three_times_in_half_an_hour(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(proxy_logins, "time", clock)
+
+    async def scenario():
+        async with members() as start:
+            hub = await start()
+            async with proxy(monkeypatch, hub.address, b"HTTP/1.1 407 No\r\n\r\n") as requests:
+                for clock.now in range(0, 1800, 150):
+                    attempts = (sockets.open_socket(f"far.invalid:{port}") for port in range(440, 446))
+                    for error in await asyncio.gather(*attempts, return_exceptions=True):
+                        assert isinstance(error, ProxyError)
+                        assert "password" in str(error)
+            assert len(requests) == 3
 
     run(scenario())
 

@@ -26,6 +26,10 @@ class ProxyError(OSError):
     """The error raised when a connection through the proxy fails. The message states the cause and the fix."""
 
 
+class LoginRejected(ProxyError):
+    """The error raised when the proxy asks for a password, or rejects the one that was sent."""
+
+
 @dataclass(frozen=True)
 class Proxy:
     """An HTTP proxy. Its text form omits the password.
@@ -83,24 +87,26 @@ class Proxy:
         if status is None:
             raise ProxyError(f"{self} is not an HTTP proxy. Correct HTTPS_PROXY.")
         if not status[1].startswith(b"2"):
-            raise ProxyError(self._explain_status(int(status[1]), port))
+            raise self._status_error(int(status[1]), port)
 
-    def _explain_status(self, status: int, port: int) -> str:
+    def _status_error(self, status: int, port: int) -> ProxyError:
         if status in (401, 407):
             problem = "rejected the user name or password" if self.login else "requires a password"
-            return (
+            return LoginRejected(
                 f"the proxy {self} {problem}. Set HTTPS_PROXY=http://USER:PASSWORD@{self} (only Basic authentication "
                 "is supported)."
             )
         if status >= 500:
-            return (
+            return ProxyError(
                 f"the proxy {self} cannot reach this address (HTTP status {status}). Check the address, and that the "
                 "member there is running."
             )
         fix = "Ask"
         if port != 443:
             fix = "Many proxies allow only port 443. Open that port to the member and --announce it there, or ask"
-        return f"the proxy {self} refused the connection (HTTP status {status}). {fix} your administrator to allow it."
+        return ProxyError(
+            f"the proxy {self} refused the connection (HTTP status {status}). {fix} your administrator to allow it."
+        )
 
 
 def configured_proxy() -> Proxy | None:

@@ -18,6 +18,7 @@ from aiohappyeyeballs import AddrInfoType, start_connection
 
 from p2pfl.network.addresses.host_port import split_address
 from p2pfl.network.addresses.proxy import Proxy, ProxyError, configured_proxy
+from p2pfl.network.addresses.proxy_logins import open_tunnel
 from p2pfl.network.addresses.source_binding import bound_socket_factory, is_lan_host, is_on_local_subnet
 
 PROXY_EXTRA_S = 2.0  # time to add to a connection timeout if a proxy is configured, since two routes may be tried
@@ -114,7 +115,7 @@ async def _connect_through(proxy: Proxy, address: str, interface: str | None) ->
     try:
         async with asyncio.timeout(_PROXY_TIMEOUT_S):
             sock = await _connect_directly(proxy.address, interface)
-            await proxy.open_tunnel(sock, address)
+            await open_tunnel(proxy, sock, address)
             return sock
     except BaseException as error:
         if sock is not None:
