@@ -26,10 +26,13 @@ class ProgressUpdate(msgspec.Struct, frozen=True, tag=7):
     Attributes:
         round: The sender's current round.
         finished: Whether the sender has completed the last round of the run.
+        delayed: Whether the sender has waited unusually long for other peers in this round, so that its next models
+            will be late.
     """
 
     round: Count
     finished: bool = False
+    delayed: bool = False
 
 
 class ModelOffer(msgspec.Struct, frozen=True, tag=8):

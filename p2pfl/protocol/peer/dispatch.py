@@ -121,10 +121,10 @@ def _handle_peer_message(
             return lifecycle.handle_snapshot_request(peer, message)
         case MembershipUpdate(members):
             return merge_member_records(components, members, link, now)
-        case ProgressUpdate(round, finished):
+        case ProgressUpdate(round, finished, delayed):
             components.progress.record_round(peer, round)
             if lifecycle.rounds is not None:
-                lifecycle.rounds.on_peer_round(peer, round)
+                lifecycle.rounds.on_peer_round(peer, round, is_delayed=delayed)
             if finished and (effects := lifecycle.handle_member_finished(peer, round)):
                 return effects
             if lifecycle.state == "lobby" and components.lobby.running is None:

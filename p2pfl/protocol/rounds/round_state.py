@@ -44,6 +44,7 @@ class RoundState:
     gathering_since: float = 0.0
     mixing_since: float = 0.0
     has_reduced_steps: bool = False
+    has_announced_delay: bool = False
     offers: dict[PeerId, ModelOffer] = field(default_factory=dict)  # accepted offers, downloading or downloaded
     fetch_attempts: dict[PeerId, int] = field(default_factory=dict)
     received: dict[PeerId, Vector] = field(default_factory=dict)

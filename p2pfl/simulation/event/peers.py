@@ -62,6 +62,7 @@ from p2pfl.protocol.rounds.secure import SecureSums, SimulatedMasks
 from p2pfl.protocol.rounds.synchronous.kinds import create_synchronous_round
 from p2pfl.protocol.rounds.synchronous.overlap_round import with_displayed_round
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
+from p2pfl.protocol.rounds.synchronous.waiting import DELAY_NOTICE_FRACTION
 from p2pfl.protocol.starting.joining import is_snapshot_recent
 from p2pfl.recipe.protocol_rules import build_protocol_rules
 from p2pfl.simulation.event.deferred import DeferredWork
@@ -139,7 +140,7 @@ class SimulatedPeerGroup:
         self.return_round: dict[PeerId, float] = {}
         self._peers_per_round: Counter[int] = Counter()  # number of peers that are in, or waiting for, each round
         self._last_arrival_s: dict[tuple[int, int], float] = {}  # arrival time of the latest message on each edge
-        self._min_wait_s = min(recipe.min_deadline_s, recipe.max_wait_s)
+        self._min_wait_s = DELAY_NOTICE_FRACTION * min(recipe.min_deadline_s, recipe.max_wait_s)
         schedule = problem.schedule
         self._offers_imply_status = recipe.algorithm == "alone" or (schedule.static and not schedule.at(0).directed)
         self.completed_rounds = round
@@ -395,8 +396,8 @@ class SimulatedPeerGroup:
             case ModelOffer():
                 if not peer.has_started and is_snapshot_recent(message, peer.round):
                     self._fetch(peer, Fetch(sender, (), message))
-            case ProgressUpdate(round):
-                peer.rounds.on_peer_round(sender, round)
+            case ProgressUpdate(round, delayed=delayed):
+                peer.rounds.on_peer_round(sender, round, is_delayed=delayed)
                 self.execute_effects(peer, peer.rounds.advance(now))
             case UnmaskRequest() if isinstance(peer.rounds, SynchronousRound):
                 self.execute_effects(peer, peer.rounds.on_unmasking_request(sender, message))

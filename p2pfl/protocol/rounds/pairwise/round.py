@@ -315,8 +315,8 @@ class PairwiseRounds:
 
     # Connections and joining peers
 
-    def on_peer_round(self, peer: PeerId, round: int) -> None:
-        """Record the round that a peer reports to be in."""
+    def on_peer_round(self, peer: PeerId, round: int, *, is_delayed: bool = False) -> None:
+        """Record the round that a peer reports to be in. Delays do not matter, because no peer waits for a round."""
         self._peer_rounds[peer] = round
 
     def on_disconnected(self, peer: PeerId) -> None:

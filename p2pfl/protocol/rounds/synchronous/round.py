@@ -145,6 +145,7 @@ class SynchronousRound:
     def _end_round(self, finished_round: RoundState) -> None:
         """Clean up after a finished round, and determine the peers to notify of the next round."""
         self._incoming.record_finished_round(finished_round)
+        self._wait_policy.record_finished_round(finished_round)
         for peer in finished_round.sources:
             self._served.mark_passed(peer, finished_round.number)  # the peer has offered its share or has timed out
         self.peers_to_notify = self._neighborhood.peers_to_notify(
@@ -234,17 +235,20 @@ class SynchronousRound:
         self._incoming.record_withheld(peer, round)
         return [] if self._current is None else [*self._incoming.skip_withheld(self._current), *self.advance(now)]
 
-    def on_peer_round(self, peer: PeerId, round: int) -> None:
-        """Record the round that a peer reports to be in.
+    def on_peer_round(self, peer: PeerId, round: int, *, is_delayed: bool = False) -> None:
+        """Record the round that a peer reports to be in, and whether other peers hold it up there.
 
         The report implies that the peer has already sent all its offers for earlier rounds.
         """
         self._known_rounds.record_round(peer, round)
         self._mark_passed(peer, round)
+        if is_delayed:
+            self._wait_policy.record_delay(peer, round)
 
     def on_disconnected(self, peer: PeerId) -> None:
         """Discard the round, offers and requests of a disconnected peer, which resends them when it reconnects."""
         self._known_rounds.forget(peer)
+        self._wait_policy.forget(peer)
         self._incoming.forget(peer)
         self._snapshots.forget(peer)
 
@@ -411,9 +415,11 @@ class SynchronousRound:
         if current is None:
             return effects
         if current.phase == "waiting":
-            return effects + self._start_training(current, now)
-        if current.phase != "gathering" or not self._wait_policy.should_stop_waiting(current, now):
+            return effects + (self._start_training(current, now) or self._wait_policy.announce_delay(current, now))
+        if current.phase != "gathering":
             return effects
+        if not self._wait_policy.should_stop_waiting(current, now):
+            return effects + self._wait_policy.announce_delay(current, now)
         current.disconnected_peers |= self._context.finished_peers()  # their models are not missing
         effects += self._incoming.abandon_missing(current)
         missing = [peer for peer in current.sources if peer not in current.received]
@@ -445,7 +451,7 @@ class SynchronousRound:
         )
 
     def next_deadline(self) -> float | None:
-        """Return the time at which the current round stops waiting, or None if it is not waiting."""
+        """Return the time at which `advance` must be called next, or None if the round is not waiting."""
         return None if self._current is None else self._wait_policy.next_deadline(self._current)
 
     # Events of other kinds of exchange, which a plain round ignores

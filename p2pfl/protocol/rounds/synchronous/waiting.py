@@ -1,5 +1,11 @@
-"""Decides when a round starts training, when it stops waiting for model shares, and which round comes next."""
+"""Decides when a round starts training, when it stops waiting for model shares, and which round comes next.
 
+A peer that waits until its deadline starts the next round late, and would miss the deadlines of its other neighbors.
+Halfway to the deadline, it therefore announces the delay, and those neighbors wait longer for its next share.
+"""
+
+from p2pfl.protocol.messages import ProgressUpdate
+from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.known_rounds import KnownRounds
 from p2pfl.protocol.rounds.neighborhood import Neighborhood
@@ -8,6 +14,8 @@ from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD, ServedShares
 from p2pfl.protocol.rounds.synchronous.pace import choose_next_round
 from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.types import PeerId
+
+DELAY_NOTICE_FRACTION = 0.5  # fraction of a timeout after which a waiting peer announces its delay
 
 
 class WaitPolicy:
@@ -27,6 +35,7 @@ class WaitPolicy:
         self._times = times
         self._known_rounds = known_rounds
         self._left_behind: set[PeerId] = set()  # peers that timed out and are not waited for until they catch up
+        self._delayed_in: dict[PeerId, int] = {}  # round in which each peer has announced a delay
 
     # Lagging peers
 
@@ -46,7 +55,8 @@ class WaitPolicy:
 
     def _catch_up_deadline(self, current: RoundState) -> float:
         """Return the time at which this peer stops waiting for lagging peers and starts training."""
-        return current.start_time + self._times.catch_up_timeout_s()
+        is_delayed = not self._delayed_in.keys().isdisjoint(self.lagging_peers(current))
+        return current.start_time + self._extended_s(self._times.catch_up_timeout_s(), is_delayed)
 
     def record_peer_round(self, peer: PeerId, round: int, local_round: int) -> None:
         """Record a peer's round, and resume waiting for that peer if it has caught up."""
@@ -69,10 +79,11 @@ class WaitPolicy:
         return not self._awaited_peers(current) or now >= self._deadline(current)
 
     def next_deadline(self, current: RoundState) -> float | None:
-        """Return the deadline for lagging peers or missing model shares, or None if the round is not waiting."""
-        if current.phase == "waiting":
-            return self._catch_up_deadline(current)
-        return self._deadline(current) if current.phase == "gathering" else None
+        """Return the time to stop waiting or to announce a delay, or None if the round is not waiting."""
+        if current.phase not in ("waiting", "gathering"):
+            return None
+        deadline = self._catch_up_deadline(current) if current.phase == "waiting" else self._deadline(current)
+        return deadline if current.has_announced_delay else min(deadline, self._announcement_time(current))
 
     def _awaited_peers(self, current: RoundState) -> list[PeerId]:
         """Return the neighbors whose model share may still arrive in time and is still useful."""
@@ -99,6 +110,11 @@ class WaitPolicy:
         return has_no_share and self._known_rounds.claimed_round(peer) > current.number
 
     def _deadline(self, current: RoundState) -> float:
+        delayed = {peer for peer, round in self._delayed_in.items() if round < current.number}
+        is_delayed = bool(delayed) and not delayed.isdisjoint(self._awaited_peers(current))
+        return current.start_time + self._extended_s(self._timeout_s(current), is_delayed)
+
+    def _timeout_s(self, current: RoundState) -> float:
         reachable = self._context.reachable
         participant_count = 1 + sum(reachable(peer) for peer in current.sources)
         moved_on_count = sum(reachable(peer) and self._has_passed_round(current, peer) for peer in current.sources)
@@ -106,7 +122,48 @@ class WaitPolicy:
             *current.arrivals_s,
             *[0.0] * moved_on_count,
         ]  # these peers finished the round before it started here
-        return current.start_time + self._times.round_timeout_s(arrivals_s, participant_count, current.sources)
+        return self._times.round_timeout_s(arrivals_s, participant_count, current.sources)
+
+    # Delays
+
+    def announce_delay(self, current: RoundState, now: float) -> list[Effect]:
+        """Tell the peers that will wait for this peer about its delay, once per round and when it is due."""
+        if current.has_announced_delay or now < self._announcement_time(current):
+            return []
+        current.has_announced_delay = True
+        rounds = range(current.number, current.number + MAX_ROUNDS_AHEAD + 1)
+        neighbors = (self._neighborhood.neighbors_at(current.view, round) for round in rounds)
+        peers = dict.fromkeys(peer for each in neighbors for peer in (*each.sources, *each.targets))
+        notice = ProgressUpdate(current.number, delayed=True)
+        return [effect for peer in peers for effect in self._context.send(peer, notice)]
+
+    def _announcement_time(self, current: RoundState) -> float:
+        timeout_s = self._times.catch_up_timeout_s()  # the round's own timeout is very long if most shares are late
+        if current.phase == "gathering":
+            timeout_s = min(timeout_s, self._timeout_s(current))
+        return current.start_time + DELAY_NOTICE_FRACTION * timeout_s
+
+    def record_delay(self, peer: PeerId, round: int) -> None:
+        """Record a peer's announcement that other peers hold it up in a round."""
+        self._delayed_in[peer] = round
+
+    def record_finished_round(self, finished_round: RoundState) -> None:
+        """Forget the delays that a finished round has waited for, and those that are too old to matter."""
+        number = finished_round.number
+        self._delayed_in = {
+            peer: round
+            for peer, round in self._delayed_in.items()
+            if round >= (number if peer in finished_round.sources else number - 2 * MAX_ROUNDS_AHEAD)
+        }
+
+    def forget(self, peer: PeerId) -> None:
+        """Discard the announced delay of a disconnected peer."""
+        self._delayed_in.pop(peer, None)
+
+    def _extended_s(self, timeout_s: float, is_delayed: bool) -> float:
+        """Add time for a delayed peer's own timeout. The amount is fixed, which limits what a false claim costs."""
+        rules = self._context.rules
+        return max(timeout_s, min((1 + rules.patience) * timeout_s, rules.max_wait_s)) if is_delayed else timeout_s
 
     # Choosing the next round
 
