@@ -24,9 +24,10 @@ async def probe_inbound(address: str, credentials: Sequence[TlsCredentials]) -> 
     for candidate in credentials:
         transport = lan_transport(None, None, candidate, forwards=False, user_addresses=(address,))
         with suppress(NetworkError, TimeoutError):
-            async with transport.serve(handlers), asyncio.timeout(_TIMEOUT_S):
+            async with transport.serve(handlers), asyncio.timeout(None) as timer:
                 assert transport.paths is not None  # the transport is encrypted
                 link = await transport.paths.connect_to_forwarder(address)
+                timer.reschedule(asyncio.get_running_loop().time() + _TIMEOUT_S)
                 while link.probed_address is None:  # noqa: ASYNC110  # the link has no event for the report
                     await asyncio.sleep(_POLL_INTERVAL_S)
                 return transport.paths.reachability

@@ -2,7 +2,6 @@
 
 import asyncio
 import email.utils
-import ipaddress
 import socket
 import ssl
 from collections.abc import Collection, Sequence
@@ -14,13 +13,15 @@ from typing import Literal
 import msgspec
 
 from p2pfl.doctor.findings import Finding, note, problem
+from p2pfl.doctor.transfer import PACKET_SIZE_FIX, Direction, check_transfers, find_failing_directions
 from p2pfl.errors import Unreachable
 from p2pfl.live.access.reported_status import ReportedLink
-from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
+from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure, look_up
 from p2pfl.network.addresses.host_port import parse_host, split_address
 from p2pfl.network.addresses.port_probe import PortState, firewall_instructions, probe_tcp_port
 from p2pfl.network.addresses.proxy import ProxyError
-from p2pfl.network.addresses.sockets import open_socket, proxy_for
+from p2pfl.network.addresses.setup_times import extra_time_s
+from p2pfl.network.addresses.sockets import open_socket, proxy_for, setup_time_s
 from p2pfl.network.addresses.source_binding import is_lan_host, is_on_local_subnet
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.http.connect_errors import NOT_A_PEER
@@ -29,7 +30,6 @@ from p2pfl.network.http.transport import fetch_status
 from p2pfl.network.paths.reachability import Reachability
 from p2pfl.printable import pluralize, shell_quote
 
-_DNS_TIMEOUT_S = 5.0
 _STATUS_TIMEOUT_S = 2.5
 _MAX_HEADER_BYTES = 1 << 14
 # Smaller clock offsets are not reported, since only the policies and approvals of data owners expire by the clock.
@@ -64,6 +64,7 @@ class PeerProbeResult:
         insecure: Whether the peer answered without TLS.
         why: Explanation of the failure if `member` is False.
         clock_off_s: Seconds by which the peer's clock is ahead of the local clock, or None if unknown.
+        failed_transfers: The directions in which a large transfer with a member has failed.
     """
 
     address: str
@@ -75,6 +76,7 @@ class PeerProbeResult:
     why: str = ""
     clock_off_s: float | None = None
     status: MemberStatus = MemberStatus()  # the class is frozen
+    failed_transfers: tuple[Direction, ...] = ()
 
 
 async def probe_peers(
@@ -126,19 +128,16 @@ async def probe_peer(
         status = MemberStatus()
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             status = msgspec.json.decode(document, type=MemberStatus)
+        failed = await find_failing_directions(address, attempt)
         offset_s = await _measure_clock_offset_s(address, attempt)
-        return PeerProbeResult(address, peer, tag, tcp, True, attempt is None, clock_off_s=offset_s, status=status)
+        return PeerProbeResult(address, peer, tag, tcp, True, attempt is None, "", offset_s, status, failed)
     return PeerProbeResult(address, peer, tag, tcp, why=explanation)
 
 
 async def _check_host_name(host: str) -> str:
     """Return the reason why a host name cannot be resolved, or "" if it resolves or is an IP address."""
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return ""
     try:
-        async with asyncio.timeout(_DNS_TIMEOUT_S):
-            await asyncio.get_running_loop().getaddrinfo(host, None)
+        await look_up(host, 0)
     except (OSError, UnicodeError) as error:
         return explain_dns_failure(host, error if isinstance(error, socket.gaierror) else None)
     return ""
@@ -155,7 +154,7 @@ async def _measure_clock_offset_s(address: str, credentials: TlsCredentials | No
     request = f"GET /v1/status HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
     for tag, context in tls_options:
         try:
-            async with asyncio.timeout(_STATUS_TIMEOUT_S):
+            async with asyncio.timeout(_STATUS_TIMEOUT_S + 2 * extra_time_s(setup_time_s(address))):
                 sock = await open_socket(address)
                 reader, writer = await asyncio.open_connection(
                     sock=sock, ssl=context, server_hostname=tag, limit=_MAX_HEADER_BYTES
@@ -205,6 +204,7 @@ def check_reachability(
         reached = next((probe for probe in peer_results if probe.member), None)
         if reached is not None:
             findings += _check_clock_offset(reached)
+            findings += (item for each in peer_results for item in check_transfers(each.address, each.failed_transfers))
             if not reached.peer and parse_host(reached.address) in local_addresses:
                 text = (
                     "this address is from --peer or an invitation, but it belongs to this machine, so connections to "
@@ -251,6 +251,12 @@ def check_reachability(
             first_step = "check the port and start the peer" if seed_prefix else "restart the peer"
             fix = f"{first_step}. If it is already running, allow TCP port {port} in that machine's firewall."
             findings.append(problem("nobody listens", best.address, text, fix))
+        elif best.why == "no answer":
+            text = (
+                "the port is open, but the TLS handshake or the first request stalls. Either the peer is frozen, or "
+                "the path drops large packets."
+            )
+            findings.append(problem("stalled", best.address, text, f"if the peer is running, {PACKET_SIZE_FIX}"))
         elif best.why == OTHER_PROGRAM:
             text = (
                 f"{seed_prefix or 'a peer announced this address, '}but a program other than p2pfl is listening on "

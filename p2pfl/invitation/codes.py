@@ -123,6 +123,11 @@ class InvitationCode:
         """The ticket that leads to the invitation. It is sent unencrypted, so it must not depend on the words."""
         return hashlib.sha256(f"p2pfl invitation {self.number}{self.ticket_digits}".encode()).hexdigest()[:32]
 
+    @property
+    def hint(self) -> str:
+        """A short hash of the ticket, by which a machine with the line recognizes the invitation on its LAN."""
+        return hashlib.sha256(self.ticket.encode()).hexdigest()[:3]
+
 
 def generate_code(used_numbers: Collection[int] = (), is_group: bool = False) -> InvitationCode:
     """Generate a cryptographically random invitation code, avoiding the numbers in `used_numbers`."""

@@ -3,6 +3,7 @@
 import asyncio
 import re
 import ssl
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 
@@ -11,7 +12,8 @@ from p2pfl.invitation.channel import INVITATION_PORTS, InvitationCertificate, In
 from p2pfl.invitation.codes import InvitationCode
 from p2pfl.network.addresses.host_port import join_address, split_address, validate_seed_addresses
 from p2pfl.network.addresses.proxy import ProxyError, configured_proxy
-from p2pfl.network.addresses.sockets import open_socket, proxy_in_use
+from p2pfl.network.addresses.setup_times import extra_time_s
+from p2pfl.network.addresses.sockets import open_socket, proxy_in_use, setup_time_s
 from p2pfl.network.addresses.source_binding import resolve_for_interface
 from p2pfl.network.discovery.candidates import PeerCandidate, ignore
 from p2pfl.network.discovery.mdns import MdnsDiscovery
@@ -20,8 +22,9 @@ from p2pfl.network.http.connect_errors import is_unknown_key_error
 from p2pfl.network.paths.tickets import open_with_ticket
 
 _MAX_ADDRESSES = 8  # maximum number of addresses tried per invitation
-_CONNECT_TIMEOUT_S = 3.0  # connection timeout per address
-_REMOTE_TIMEOUT_S = 8.0  # the same through a proxy or a member, who first has to reach the inviter
+_ANSWER_TIMEOUT_S = 3.0  # time allowed for an invitation to answer on an open connection
+_REMOTE_TIMEOUT_S = 20.0  # the same through a member, which first has to reach the inviter
+_LAN_SEARCH_S = 2.0  # time allowed to discover an invitation whose address has failed
 _EXTRA_WAIT_S = 0.5  # time to wait for further responses after the first one
 _DISCOVERY_TIMEOUT_S = 5.0  # time allowed to discover a specific invitation
 
@@ -74,14 +77,14 @@ async def connect_to_invitation(
         given |= dict.fromkeys(_candidate_addresses(peer, interface), peer)
     given = given or dict.fromkeys(await _discover_addresses(code.number, interface), "")
     errors: list[Exception] = []
-    for address in list(given)[:_MAX_ADDRESSES]:
+    async for address in _addresses_to_try(list(given), code, interface):
         try:
             channel, remote_number = await _connect(address, interface, code.ticket if code.ticket_digits else "")
         except (OSError, EOFError, ProtocolError) as error:  # OSError includes TimeoutError
             errors.append(error)
             continue
         if remote_number == code.number:
-            return channel, address, given[address]
+            return channel, address, given.get(address, "")
         await channel.close()
     if errors and isinstance(errors[0], ProxyError):
         advice = f"The connection failed because of the proxy: {errors[0]}"
@@ -102,6 +105,20 @@ async def connect_to_invitation(
         f"no invitation with number {code.number}{code.ticket_digits} responded at {' or '.join(given)}. The code has "
         f"not been used. {advice}"
     )
+
+
+async def _addresses_to_try(given: list[str], code: InvitationCode, interface: str | None) -> AsyncIterator[str]:
+    """Yield the given addresses, and for a line also those of the invitations with its number on this LAN.
+
+    Many routers do not loop a connection to their public address back into their own LAN (hairpin NAT). Only an
+    invitation that announces the code's hint is tried, so that strangers do not learn the ticket.
+    """
+    for address in given[:_MAX_ADDRESSES]:
+        yield address
+    if code.ticket_digits:
+        nearby = await _discover_invitations(code.number, interface, _LAN_SEARCH_S, code.hint)
+        for address in [a for each in nearby if each.number == code.number for a in each.addresses][:_MAX_ADDRESSES]:
+            yield address
 
 
 async def _discover_addresses(number: int, interface: str | None) -> tuple[str, ...]:
@@ -128,12 +145,14 @@ async def _discover_addresses(number: int, interface: str | None) -> tuple[str, 
     return matches[0].addresses
 
 
-async def _discover_invitations(number: int | None, interface: str | None, wait_s: float) -> list[OpenInvitation]:
+async def _discover_invitations(
+    number: int | None, interface: str | None, wait_s: float, hint: str = ""
+) -> list[OpenInvitation]:
     """Discover invitations by mDNS until one matches `number` (any if None), then wait briefly for others."""
     match_event = asyncio.Event()
 
     def on_candidate(candidate: PeerCandidate) -> None:
-        if number is None or candidate.network == str(number):
+        if number is None or (candidate.network == str(number) and candidate.peer.startswith(hint)):
             match_event.set()
 
     async with MdnsDiscovery(
@@ -143,7 +162,7 @@ async def _discover_invitations(number: int | None, interface: str | None, wait_
             async with asyncio.timeout(wait_s):
                 await match_event.wait()
                 await asyncio.sleep(_EXTRA_WAIT_S)
-        candidates = discovery.candidates()
+        candidates = [entry for entry in discovery.candidates() if entry.peer.startswith(hint)]
     numbered = [entry for entry in candidates if re.fullmatch("[1-9][0-9]?", entry.network)]
     return sorted(
         (OpenInvitation(int(entry.network), entry.addresses) for entry in numbered), key=lambda entry: entry.number
@@ -172,13 +191,14 @@ async def _connect(address: str, interface: str | None, ticket: str = "") -> tup
     """Connect to an invitation and return the connection and the invitation number. See `receive` for the errors."""
     certificate = InvitationCertificate()
     ((name, context),) = certificate.credentials().client_contexts()
-    is_remote = ticket or configured_proxy() is not None
-    async with asyncio.timeout(_REMOTE_TIMEOUT_S if is_remote else _CONNECT_TIMEOUT_S), AsyncExitStack() as on_failure:
+    async with asyncio.timeout(None) as timer, AsyncExitStack() as on_failure:
         try:
             if ticket:
                 connection = await open_with_ticket(address, ticket, interface)
             else:
                 connection = await open_socket(address, interface, is_user_address=True)
+            timeout_s = (_REMOTE_TIMEOUT_S if ticket else _ANSWER_TIMEOUT_S) + extra_time_s(setup_time_s(address))
+            timer.reschedule(asyncio.get_running_loop().time() + timeout_s)
             reader, writer = await asyncio.open_connection(sock=connection, ssl=context, server_hostname=name)
         except ssl.SSLError as error:
             if (proxy := proxy_in_use(address)) is None or is_unknown_key_error(error):

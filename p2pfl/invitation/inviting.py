@@ -229,7 +229,8 @@ class Invitation:
                 tickets.standing[long_code.ticket] = lambda sock: guests.adopt(sock, "")
                 await stack.enter_async_context(self._create_acceptor(code, ended, tickets).open(listeners.values()))
                 announced_addresses = tuple(join_address(host.partition("%")[0], port) for host in hosts)
-                await discovery.announce(Announcement(secrets.token_hex(8), str(code.number), announced_addresses))
+                label = (long_code.hint + secrets.token_hex(8))[:16]
+                await discovery.announce(Announcement(label, str(code.number), announced_addresses))
                 self.expires_at = time.time() + self._lifetime_s
                 opened.set_result((loop, ended))
                 with suppress(TimeoutError):

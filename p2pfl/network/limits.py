@@ -5,13 +5,14 @@ from dataclasses import dataclass
 from ipaddress import IPv6Address, ip_address
 
 _MAX_TRACKED_SENDERS = 4096  # maximum number of senders tracked, so that many addresses cannot exhaust memory
+_CONTROL_HEARTBEAT_FACTOR = 6
 
 
 @dataclass(frozen=True)
 class TransportLimits:
     """The limits and timeouts that a transport applies to remote peers.
 
-    The defaults suit peers on a LAN, including a slow or busy one.
+    The limits for opening a connection grow on a path that is measured to be slow (see `addresses.setup_times`).
 
     Attributes:
         max_message_bytes: Maximum size of a control message in bytes. A higher value lets remote peers use more memory.
@@ -27,7 +28,8 @@ class TransportLimits:
         min_bytes_per_s: Average speed below which a transfer is aborted.
         retired_key_grace_s: Time after which connections that use a retired key are closed. Members receive the new key
             over them.
-        heartbeat_s: Ping interval on control connections. A connection is lost if no reply arrives within half of it.
+        heartbeat_s: Silence after which a forwarder link is pinged. It is lost if no reply arrives within half of that
+            time. Control connections get several times as long, because the failure detector watches them.
         max_connections: Maximum number of connections, each of which uses a file descriptor. Increase it for larger
             networks.
         max_connections_per_host: Maximum number of unauthenticated connections from one host. A higher value lets more
@@ -66,6 +68,10 @@ class TransportLimits:
     max_uploads: int = 64
     max_uploads_per_peer: int = 8
     max_requests_per_s: float = 200.0
+
+    def heartbeat_for(self, is_control: bool) -> float:
+        """Return the heartbeat interval of a control connection or of a forwarder link."""
+        return self.heartbeat_s * (_CONTROL_HEARTBEAT_FACTOR if is_control else 1)
 
 
 class SlotLimiter:

@@ -366,6 +366,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("peers", type=int)
     parser.add_argument("--processes", type=int, default=2, help="processes, besides that of the suspended peer")
+    parser.add_argument("--busy", type=int, default=0, help="other processes that keep a core busy")
     parser.add_argument("--mdns", action="store_true", help="find peers by mDNS instead of one address")
     parser.add_argument("--earlier", metavar="COMMIT", help="run every second peer with this release")
     parser.add_argument("--topology", default="ring")
@@ -380,6 +381,9 @@ def main() -> int:
         workers = Workers(cleanup)
         launch_peers(workers, options, Path(folder), victim)
         unstarted = workers.samples()
+        for _ in range(options.busy):
+            busy = cleanup.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
+            cleanup.callback(busy.kill)
         has_trained = measure_start(workers, options, unstarted) and measure_rounds(workers, options)
         if has_trained:
             measure_idle(workers, options, unstarted)

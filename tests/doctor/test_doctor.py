@@ -499,3 +499,24 @@ def test_nat_and_proxy_are_named_across_sites() -> None:
             found = codes([Finding(**finding) for finding in report["findings"]])
             assert [code for code in found if "port" not in code] == expected  # two runs share each host's ports
             assert PROXY_PASSWORD not in json.dumps(report)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.namespaces
+@pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
+def test_direction_in_which_large_packets_are_lost_is_named() -> None:
+    token = create_network("home").key.token
+    with internet() as net, ThreadPoolExecutor(2) as pool:
+        hub, runs = net.public_host(443), {}
+        start_member(hub, token, 443)
+        for direction, side in (("to", "oifname"), ("from", "iifname")):
+            site = net.site()
+            for host in (hub, site.host):
+                host.run("ip", "link", "set", "eth0", "gso_max_size", "1400", "gso_max_segs", "1")
+            chain = f'type filter hook forward priority -10; {side} "wan" meta length > 1400 drop;'
+            site.router.run("nft", f"table ip hole {{ chain through {{ {chain} }}; }}")
+            runs[direction] = pool.submit(run_doctor, site.host, "--peer", f"{hub.address}:443", seconds=0.1)
+        for direction, run in runs.items():
+            [problem] = [finding for finding in run.result()[1]["findings"] if finding["level"] == "problem"]
+            assert problem["code"] == "large packets"
+            assert f"KiB {direction} this peer" in problem["text"]

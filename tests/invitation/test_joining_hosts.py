@@ -193,3 +193,16 @@ def test_line_appears_when_member_starts_after_invitation(first: Live, second: L
         doctor = first.command("doctor", "doctor", "--peer", f"{hub.public_address}:443", "--json", host=hub.host)
         assert doctor.wait_for_exit() == 0
         assert "announced address" in [finding["code"] for finding in json.loads("\n".join(doctor.out))["findings"]]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.skipif(internet_blocker() is not None, reason=str(internet_blocker()))
+def test_line_works_on_the_lan_of_the_inviter_without_hairpin_nat(first: Live, second: Live) -> None:
+    with internet() as net:
+        site = net.site(2, forwarded_ports={443: 7470})
+        public = f"{site.public_address}:443"
+        invite = first.command("invite", "network", "invite", "--announce", public, host=site.host)
+        first.wait_until("the line is shown", lambda: invite.output_contains(f"@{public}"))
+        line = next(word for word in " ".join(invite.out).split() if word.endswith(f"@{public}"))
+        joined = second.command("bob", "network", "join", line, host=site.hosts[1])
+        assert joined.wait_for_exit() == 0, joined.output_tail()

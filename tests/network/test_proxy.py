@@ -10,13 +10,14 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.errors import Unreachable
-from p2pfl.network.addresses import proxy_logins, sockets
-from p2pfl.network.addresses.host_port import split_address
+from p2pfl.network.addresses import proxy_logins, setup_times, sockets
+from p2pfl.network.addresses.host_port import indirect_address, split_address
 from p2pfl.network.addresses.proxy import Proxy, ProxyError, configured_proxy
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signal_link import LinkPath
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 from tests.support.members import members, until
+from tests.support.skipping_clock import run_with_simulated_clock
 from tests.support.transports import credentials, random_bytes, run
 
 FAR_ADDRESS = "far.invalid:443"  # only the proxy knows this name
@@ -28,18 +29,19 @@ def clean_environment(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(sockets, "_works_through_proxy", {})
     monkeypatch.setattr(proxy_logins, "_logins", {})
+    monkeypatch.setattr(setup_times, "_seconds", {False: {}, True: {}})
     monkeypatch.setattr(sockets, "_ip_by_name", {"far.invalid": "", "lab.example": "127.0.0.1"})
 
-    async def connect_on_loopback(address, interface, connect=sockets._connect_directly):
+    async def connect_on_loopback(address, *arguments, connect=sockets.connect_directly):
         if not address.startswith("127."):
             raise OSError("no route")
-        return await connect(address, interface)
+        return await connect(address, *arguments)
 
-    monkeypatch.setattr(sockets, "_connect_directly", connect_on_loopback)
+    monkeypatch.setattr(sockets, "connect_directly", connect_on_loopback)
 
 
 @asynccontextmanager
-async def proxy(monkeypatch, target, response=b"HTTP/1.1 200 OK\r\n\r\n"):
+async def proxy(monkeypatch, target, response=b"HTTP/1.1 200 OK\r\n\r\n", delay_s=0):
     """Run a proxy that joins every client to `target`, and yield the requests that it receives."""
     requests, handlers = [], []
 
@@ -56,6 +58,7 @@ async def proxy(monkeypatch, target, response=b"HTTP/1.1 200 OK\r\n\r\n"):
         except asyncio.IncompleteReadError:
             writer.close()
             return
+        await asyncio.sleep(delay_s)
         writer.write(response)
         far_reader, far_writer = await asyncio.open_connection(*split_address(target))
         await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
@@ -122,6 +125,72 @@ def test_peer_behind_a_proxy_connects_and_calls_back_through_it(monkeypatch):
             assert base64.b64encode(b"ward:s3cr@t").decode() in requests[0]
 
     run(scenario())
+
+
+@pytest.mark.waits(20)
+def test_peer_behind_a_slow_proxy_is_called_back_and_forwarded(monkeypatch):
+    async def scenario():
+        async with members() as start:
+            hub, ward, clinic, data = await start(), await start(), await start(is_hidden=True), random_bytes(1000)
+            await clinic.link_to(hub)
+            async with proxy(monkeypatch, hub.address, delay_s=5):  # longer than every limit for a LAN
+                ward.readers.append(asyncio.create_task(ward.accept(await ward.transport.connect(FAR_ADDRESS))))
+                await until(lambda: ward.paths.path_to(hub.id) == LinkPath("called back"))
+                inward, outward = (
+                    one.transport.connect(indirect_address(other.id)) for one, other in ((clinic, ward), (ward, clinic))
+                )
+                results = await asyncio.gather(hub.download(ward, data), inward, outward)
+                assert [results[0], *(link.authenticated_peer for link in results[1:])] == [data, ward.id, clinic.id]
+                for member in (ward, clinic, hub):
+                    await member.stop()
+
+    run(scenario())
+
+
+def test_slow_name_lookup_does_not_count_against_the_limits_of_a_connection(monkeypatch):
+    async def scenario():
+        async with members() as start:
+            hub, loop = await start(), asyncio.get_running_loop()
+            ward = await start(limits=TransportLimits(connect_s=0.1, handshake_s=0.1))
+
+            async def resolve(host, port, **_):
+                await asyncio.sleep(0.3)
+                return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
+
+            monkeypatch.setattr(loop, "getaddrinfo", resolve)
+            assert (await ward.transport.connect(f"127.hub.invalid:{hub.transport.port}")).authenticated_peer == hub.id
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("proxy_s", "refuses", "direct_s", "expected"),
+    [
+        (0.1, True, 999, (3.1, "403")),
+        (9, True, 999, (9, "403")),
+        (999, False, 0.1, (1.6, "direct")),
+        (15, False, 999, (15, "proxy")),
+    ],
+    ids=["refusal", "slow refusal", "silent proxy", "slow proxy"],
+)
+def test_neither_route_holds_up_the_other(monkeypatch, proxy_s, refuses, direct_s, expected):
+    async def through(*_):
+        await asyncio.sleep(proxy_s)
+        if refuses:
+            raise ProxyError("403")
+        return "proxy"
+
+    async def scenario():
+        try:
+            outcome = await sockets.open_socket(FAR_ADDRESS)
+        except ProxyError as error:
+            outcome = str(error)
+        return round(asyncio.get_running_loop().time(), 3), outcome
+
+    monkeypatch.setenv("HTTPS_PROXY", "proxy.invalid:3128")
+    monkeypatch.setattr(sockets, "_connect_through", through)
+    monkeypatch.setattr(sockets, "connect_directly", lambda *_: asyncio.sleep(direct_s, "direct"))
+    assert run_with_simulated_clock(scenario()) == expected
 
 
 @pytest.mark.parametrize(

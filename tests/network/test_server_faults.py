@@ -303,7 +303,7 @@ def test_silent_control_connection_is_detected_by_heartbeat(wire: ConnectionFact
     """The remote end neither responds nor resets the connection."""
 
     async def scenario() -> None:
-        limits = TransportLimits(heartbeat_s=0.2)
+        limits = TransportLimits(heartbeat_s=0.04)
         async with hosts(wire.http(limits), 1) as (host,), wire.client(host) as raw:
             await raw.send(UPGRADE + b"\r\n")
             assert b" 101 " in await raw.read_header()

@@ -48,7 +48,7 @@ R = TypeVar("R", bound=Request[Any])
 A = TypeVar("A")
 
 FORWARDER_SEAT = "forwarder"  # marks a node whose announced addresses lead to a member that only forwards
-_FORWARDING_DELAY_S = 6.0  # additional time allowed for a first connection that needs a forwarder
+_FORWARDING_DELAY_S = 15.0  # additional time while a first connection is being opened, maybe through a slow proxy
 
 
 class GridNode:

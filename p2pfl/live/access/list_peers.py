@@ -7,6 +7,7 @@ cannot see their names.
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import Unreachable
@@ -25,7 +26,7 @@ NOT_A_PEER = "not a p2pfl peer"
 
 _MAX_CONCURRENT_QUERIES = 32  # maximum number of concurrent status queries
 _ADDRESS_TIMEOUT_S = 1.5  # timeout for one address
-_PEER_TIMEOUT_S = 4.0  # timeout for all addresses of one peer
+_PEER_TIMEOUT_S = 4.0  # time after which no further address of a peer is tried
 _ALIAS_LENGTH = 26  # length of the alias that replaces a peer id in an encrypted network
 
 
@@ -245,39 +246,35 @@ async def _try_addresses(
 
     fallback = None
     async with context.slots:
-        try:
-            async with asyncio.timeout(_PEER_TIMEOUT_S):
-                for address in addresses:
-                    try:
-                        status = parse_status(
-                            await fetch_status(address, _ADDRESS_TIMEOUT_S, credentials, context.interface)
-                        )
-                    except Unreachable as error:
-                        status = None
-                        if error.reason == UNKNOWN_NAME:
-                            return ListedPeer("", "", addresses, "", "", None, UNKNOWN_NAME, False)
-                        if not str(error).endswith(NOT_A_PEER):
-                            continue
-                    if status is None:
-                        fallback = ListedPeer("", "", addresses, "", "", None, NOT_A_PEER, False)
-                    # An address such as 172.17.0.1 leads to a different host on every machine, so the peer that answers
-                    # may not be the announced one.
-                    elif is_expected(status.id):
-                        return ListedPeer(
-                            status.name,
-                            status.id,
-                            addresses,
-                            status.network,
-                            status.model,
-                            status.round,
-                            status.state,
-                            True,
-                            credentials is not None,
-                            status.attacks,
-                            status.isolated,
-                            status.version,
-                            status.links,
-                        )
-        except TimeoutError:
-            pass
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _PEER_TIMEOUT_S
+        for address in takewhile(lambda _: loop.time() < deadline, addresses):
+            try:
+                status = parse_status(await fetch_status(address, _ADDRESS_TIMEOUT_S, credentials, context.interface))
+            except Unreachable as error:
+                status = None
+                if error.reason == UNKNOWN_NAME:
+                    return ListedPeer("", "", addresses, "", "", None, UNKNOWN_NAME, False)
+                if not str(error).endswith(NOT_A_PEER):
+                    continue
+            if status is None:
+                fallback = ListedPeer("", "", addresses, "", "", None, NOT_A_PEER, False)
+            # An address such as 172.17.0.1 leads to a different host on every machine, so the peer that answers
+            # may not be the announced one.
+            elif is_expected(status.id):
+                return ListedPeer(
+                    status.name,
+                    status.id,
+                    addresses,
+                    status.network,
+                    status.model,
+                    status.round,
+                    status.state,
+                    True,
+                    credentials is not None,
+                    status.attacks,
+                    status.isolated,
+                    status.version,
+                    status.links,
+                )
     return fallback

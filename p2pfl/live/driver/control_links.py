@@ -18,6 +18,7 @@ from p2pfl.network.addresses.host_port import join_address, parse_host, split_ad
 from p2pfl.network.addresses.origins import AddressOrigins
 from p2pfl.network.addresses.port_probe import probe_tcp_port
 from p2pfl.network.addresses.seed_addresses import SeedFailureReporter
+from p2pfl.network.addresses.setup_times import extra_time_s
 from p2pfl.network.http.websockets import CLOSED_BY_REMOTE
 from p2pfl.network.paths.dialing import MAX_ADDRESSES, connect_to_any, connect_to_peer
 from p2pfl.network.paths.finder import is_outdated, paths_of
@@ -28,6 +29,7 @@ from p2pfl.protocol.participant import DialFailed, Event, LinkId, LinkLost, Link
 from p2pfl.types import PeerId
 
 _HELLO_TIMEOUT_S = 5.0  # time allowed for the hello message before the connection is closed
+_MEMBER_PATIENCE = 3  # factor for an authenticated peer, which is more likely busy than hostile
 _HELLO_WAIT_STEPS = 5  # the hello timeout is split into this many waits, so that a suspended process loses only one
 _MAX_UNREACHABLE = 1024  # maximum number of addresses and peers remembered as reported unreachable
 _MAX_RATE_LIMITERS = 1024  # maximum number of peers whose rate limiter is retained
@@ -304,10 +306,11 @@ class ControlLinks:
 
     async def _read_hello(self, link_id: LinkId, connection: _ControlLink, bucket: "_TokenBucket") -> bool:
         """Read and dispatch the first message of a connection, and return whether it arrived before the timeout."""
+        timeout_s = _HELLO_TIMEOUT_S * (_MEMBER_PATIENCE if connection.link.authenticated_peer else 1)
         first = asyncio.create_task(self._read_message(link_id, connection, bucket))
         try:
             for _ in range(_HELLO_WAIT_STEPS):
-                done, _ = await asyncio.wait({first}, timeout=_HELLO_TIMEOUT_S / _HELLO_WAIT_STEPS)
+                done, _ = await asyncio.wait({first}, timeout=(timeout_s + extra_time_s()) / _HELLO_WAIT_STEPS)
                 if done:
                     first.result()
                     return True

@@ -1,37 +1,27 @@
 """Resolves host names and explains DNS resolution failures."""
 
+import asyncio
 import socket
-from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
-from aiohttp import ThreadedResolver
-from aiohttp.abc import ResolveResult
+from aiohappyeyeballs import AddrInfoType
 
 UNKNOWN_NAME: Final = "unknown name"
+_LOOKUP_TIMEOUT_S = 12.0  # resolvers wait 5 s for each DNS server, so the third one may still answer
 
 
-class TrackingResolver(ThreadedResolver):
-    """A DNS resolver that uses the system's name lookup and tracks the lookups in progress.
-
-    Attributes:
-        pending: Number of unfinished lookups for each host name.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.pending: Counter[str] = Counter()
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
-    ) -> list[ResolveResult]:
-        """Resolve a host name to its addresses, or raise `OSError` if the lookup fails."""
-        self.pending[host] += 1
-        try:
-            return await super().resolve(host, port, family)
-        finally:
-            self.pending[host] -= 1
-            if not self.pending[host]:
-                del self.pending[host]
+async def look_up(host: str, port: int) -> Sequence[AddrInfoType]:
+    """Return the TCP addresses of a host name or IP address, or raise `socket.gaierror`."""
+    try:  # an IP address needs no lookup, and therefore no thread
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        pass
+    try:
+        async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
+            return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except TimeoutError:
+        raise socket.gaierror(socket.EAI_AGAIN, "no DNS server responds") from None
 
 
 def explain_dns_failure(host: str, error: OSError | None) -> str:

@@ -5,12 +5,13 @@ import socket
 from contextlib import suppress
 from typing import Literal, TypeAlias
 
+from p2pfl.network.addresses.dns import look_up
 from p2pfl.network.addresses.host_port import split_address
+from p2pfl.network.addresses.setup_times import extra_time_s
+from p2pfl.network.addresses.sockets import CONNECT_S, setup_time_s
 from p2pfl.network.addresses.source_binding import bound_socket_factory
 
 PortState: TypeAlias = Literal["open", "closed", "silent"]
-
-_CONNECT_TIMEOUT_S = 1.5
 
 
 async def probe_tcp_port(address: str, interface: str | None = None) -> PortState:
@@ -27,8 +28,9 @@ async def probe_tcp_port(address: str, interface: str | None = None) -> PortStat
     loop = asyncio.get_running_loop()
     state: PortState = "silent"
     with suppress(OSError, TimeoutError):
-        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-            for address_info in await loop.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM):
+        found = await look_up(*split_address(address))
+        async with asyncio.timeout(CONNECT_S + extra_time_s(setup_time_s(address))):
+            for address_info in found:
                 try:
                     with create_socket(address_info) as probe:
                         probe.setblocking(False)

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
+from p2pfl.network.addresses.setup_times import extra_time_s, sleep_and_record_lag
 from p2pfl.network.http.connection_loss import abort
 from p2pfl.network.http.handshake_slots import HandshakeSlots
 from p2pfl.network.http.tls import TlsCredentials, authenticated_peer_id
@@ -249,7 +250,7 @@ class ConnectionAcceptor:
         slot, first_byte, task = None, b"", asyncio.current_task()
         alerting_context = _AlertingContext(self._credentials.server_context, sock)
         try:
-            async with asyncio.timeout(self._limits.idle_s):
+            async with asyncio.timeout(self._limits.idle_s + extra_time_s()):
                 first_byte = await _peek(sock, 1)
                 if first_byte[0] != _TLS_HANDSHAKE_BYTE:
                     self._reject(sock, host, "no TLS", _TLS_REQUIRED_ALERT)
@@ -262,13 +263,13 @@ class ConnectionAcceptor:
                     if not self._tickets.redeem(ticket, sock):
                         self._reject(sock, host, "unknown ticket")
                     return
-            async with asyncio.timeout(self._limits.handshake_s):
+            async with asyncio.timeout(self._limits.handshake_s + extra_time_s()):
                 slot = await self._handshakes.acquire(site_key(host), lambda: self._cancel_handshake(task, host))
             await loop.connect_accepted_socket(
                 lambda: handover,
                 sock,
                 ssl=cast(ssl.SSLContext, alerting_context),
-                ssl_handshake_timeout=self._limits.handshake_s,
+                ssl_handshake_timeout=self._limits.handshake_s + extra_time_s(),
                 ssl_shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
             )
         except TimeoutError:
@@ -335,9 +336,10 @@ class ConnectionAcceptor:
         """Close idle connections and the connections of banned peers, checking at least once per second."""
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(min(1.0, self._limits.idle_s / 4))
+            await sleep_and_record_lag(min(1.0, self._limits.idle_s / 4))
+            idle_s = self._limits.idle_s + extra_time_s()
             for protocol, connection in list(self.connections.items()):
-                max_idle_s = self._limits.keep_s if connection.is_kept_open else self._limits.idle_s
+                max_idle_s = self._limits.keep_s if connection.is_kept_open else idle_s
                 if connection.transport.is_closing():
                     if connection.is_marked_for_removal:
                         del self.connections[protocol]

@@ -10,21 +10,24 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
-from ipaddress import ip_address
 from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import aiohttp
 from aiohttp.client import ClientTimeout
 from aiohttp.client_proto import ResponseHandler
 
 from p2pfl.errors import FetchError, Unreachable
-from p2pfl.network.addresses.dns import TrackingResolver
-from p2pfl.network.addresses.host_port import indirect_peer, join_address, parse_host, split_address
-from p2pfl.network.addresses.proxy import configured_proxy
-from p2pfl.network.addresses.sockets import PROXY_EXTRA_S, open_socket, prefer_direct_route, proxy_for, proxy_in_use
-from p2pfl.network.addresses.source_binding import bound_socket_factory
+from p2pfl.network.addresses.host_port import indirect_peer, join_address, split_address
+from p2pfl.network.addresses.setup_times import extra_time_s
+from p2pfl.network.addresses.sockets import (
+    CONNECT_S,
+    connect_directly,
+    open_socket,
+    prefer_direct_route,
+    proxy_in_use,
+)
 from p2pfl.network.http.connect_errors import (
     NOT_A_PEER,
     WrongPeerError,
@@ -42,7 +45,8 @@ from p2pfl.seeds import derive_seed
 from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
 
-_MAX_STATUS_BYTES = 1 << 16
+MAX_STATUS_BYTES = 1 << 16
+_PADDING_BYTES = 4096  # per header
 _BODY_PATH_PREFIX = "/v1/body/"
 _RETRY_STATUSES = (429, 503)  # HTTP status codes after which a download is retried
 _MIN_WAIT_S, _MAX_WAIT_S = 0.2, 8.0  # bounds of the delay between two attempts
@@ -51,6 +55,24 @@ _OpenStream: TypeAlias = Callable[[PeerId], Awaitable[socket.socket]]
 
 # ID of the peer that must answer the current task's request, or "" to accept any peer.
 _expected_peer: ContextVar[PeerId] = ContextVar("owner", default="")
+
+
+# A weak reference, because connections keep a copy of the context, and the timer refers to the task and its buffer.
+_request_timer: ContextVar[ref[asyncio.Timeout]] = ContextVar("timer")
+
+
+@asynccontextmanager
+async def _request_timeout(seconds: float) -> AsyncIterator[None]:
+    """Limit the time of the requests in the block, apart from opening a connection, which has limits of its own.
+
+    If the connection was slow to open, the limit grows, because the handshake and the request cross the same path.
+    """
+    async with asyncio.timeout(seconds) as timer:
+        token = _request_timer.set(ref(timer))
+        try:
+            yield
+        finally:
+            _request_timer.reset(token)
 
 
 class _VerifyingConnector(aiohttp.TCPConnector):
@@ -68,8 +90,7 @@ class _VerifyingConnector(aiohttp.TCPConnector):
         handshake_s: float | None = None,
         **settings: Any,
     ) -> None:
-        self.resolver = TrackingResolver()
-        super().__init__(resolver=self.resolver, socket_factory=bound_socket_factory(interface), limit=0, **settings)
+        super().__init__(limit=0, **settings)
         self._credentials = credentials
         self._interface = interface
         self._user_addresses = user_addresses
@@ -81,21 +102,28 @@ class _VerifyingConnector(aiohttp.TCPConnector):
         self, req: aiohttp.ClientRequest, traces: list[Any], timeout: ClientTimeout
     ) -> ResponseHandler:
         address = join_address(req.url.host or "", req.url.port or 0)
-        peer, is_user_address = indirect_peer(address), address in self._user_addresses
-        if not isinstance(req.ssl, ssl.SSLContext) or not (
-            peer or _has_ip_host(address) or await proxy_for(address, is_user_address)
-        ):  # aiohttp explains failures of name resolution, but has only one timeout for TCP and TLS together
-            return await super()._create_connection(req, traces, timeout)
+        loop, timer = asyncio.get_running_loop(), _request_timer.get()()
+        assert timer is not None  # every request has a timer
+        start_time, deadline = loop.time(), timer.when() or 0.0
+        timer.reschedule(None)
         try:
-            if peer and self._open_stream is not None:
-                sock = await self._open_stream(peer)
-            else:
-                async with asyncio.timeout(timeout.sock_connect and timeout.sock_connect + _proxy_extra_s()):
-                    sock = await open_socket(address, self._interface, is_user_address=is_user_address)
-            async with asyncio.timeout(self._handshake_s):
+            try:
+                sock = await self._open_socket(address, req, timeout.sock_connect or CONNECT_S)
+            finally:
+                extra_s = extra_time_s(loop.time() - start_time)
+                timer.reschedule(deadline + loop.time() - start_time + extra_s)
+            async with asyncio.timeout(self._handshake_s and self._handshake_s + extra_s):
                 return await self._start_tls(sock, req, address)
         except OSError as error:  # includes TimeoutError and ssl.SSLError
             raise aiohttp.ClientConnectorError(req.connection_key, error) from error
+
+    async def _open_socket(self, address: str, req: aiohttp.ClientRequest, connect_s: float) -> socket.socket:
+        if not isinstance(req.ssl, ssl.SSLContext):  # unencrypted traffic never passes a proxy or another member
+            return await connect_directly(address, self._interface, connect_s)
+        if (peer := indirect_peer(address)) and self._open_stream is not None:
+            return await self._open_stream(peer)
+        is_user_address = address in self._user_addresses
+        return await open_socket(address, self._interface, is_user_address=is_user_address, connect_s=connect_s)
 
     async def _start_tls(self, sock: socket.socket, req: aiohttp.ClientRequest, address: str) -> ResponseHandler:
         """Perform the TLS handshake on a connected socket, or raise `ProxyError` if the proxy interferes with it."""
@@ -154,9 +182,7 @@ class PeerHttpClient:
         credentials: TlsCredentials | None,
         link_session: aiohttp.ClientSession,
         session: aiohttp.ClientSession,
-        resolver: TrackingResolver,
     ) -> None:
-        self._resolver = resolver
         self._link_session = link_session
         self._limits = limits
         self._credentials = credentials
@@ -181,16 +207,14 @@ class PeerHttpClient:
                 options.url(address, path),
                 max_msg_size=limits.max_message_bytes + 1,  # aiohttp also rejects messages of exactly the limit
                 compress=0,
-                heartbeat=limits.heartbeat_s,
+                heartbeat=limits.heartbeat_for(path == "control"),
                 **{"headers": signals, **options.settings},
             )
             return websocket
 
-        extra_s = 3 * limits.indirect_connect_s if is_indirect else _proxy_extra_s()
-        extra_s += limits.handshake_s if credentials is not None and _has_ip_host(address) else 0.0
         async with (
-            translate_connection_errors(address, credentials is not None, self._resolver),
-            asyncio.timeout(limits.connect_s + extra_s),
+            translate_connection_errors(address, credentials is not None),
+            _request_timeout(limits.connect_s + (limits.handshake_s if credentials is not None else 0.0)),
         ):
             websocket = await _request_with_key_fallback(credentials, open_websocket)
         host = "" if is_indirect else split_address(address)[0]
@@ -210,7 +234,7 @@ class PeerHttpClient:
         path = f"body/{quote(token, safe='')}"
         busy = False  # whether the remote peer has asked for a later retry
         try:
-            async with asyncio.timeout(self._limits.stall_s + len(into) / self._limits.min_bytes_per_s):
+            async with _request_timeout(self._limits.stall_s + len(into) / self._limits.min_bytes_per_s):
                 attempt = 0
                 while True:
                     wait_s = await _request_with_key_fallback(
@@ -276,7 +300,7 @@ async def open_client(
     timeout = ClientTimeout(total=None, sock_connect=limits.connect_s, sock_read=limits.stall_s)
     async with AsyncExitStack() as stack:
 
-        async def open_session() -> tuple[aiohttp.ClientSession, TrackingResolver]:
+        async def open_session() -> aiohttp.ClientSession:
             connector = _VerifyingConnector(
                 credentials, interface, user_addresses, open_stream, limits.handshake_s, keepalive_timeout=keep_s
             )
@@ -284,40 +308,37 @@ async def open_client(
             session = aiohttp.ClientSession(
                 auto_decompress=False, connector=connector, cookie_jar=aiohttp.DummyCookieJar(), timeout=timeout
             )
-            return await stack.enter_async_context(session), connector.resolver
+            return await stack.enter_async_context(session)
 
-        (link_session, resolver), (session, _) = await open_session(), await open_session()
-        yield PeerHttpClient(limits, credentials, link_session, session, resolver)
-
-
-def _has_ip_host(address: str) -> bool:
-    try:
-        return bool(ip_address(parse_host(address)))
-    except ValueError:
-        return False
-
-
-def _proxy_extra_s() -> float:
-    return 0.0 if configured_proxy() is None else PROXY_EXTRA_S
+        yield PeerHttpClient(limits, credentials, await open_session(), await open_session())
 
 
 async def fetch_status(
-    address: str, timeout_s: float = 2.0, credentials: TlsCredentials | None = None, interface: str | None = None
+    address: str,
+    timeout_s: float = 2.0,
+    credentials: TlsCredentials | None = None,
+    interface: str | None = None,
+    *,
+    send_bytes: int = 0,
+    receive_bytes: int = 0,
 ) -> bytes:
     """Fetch the status of the peer at an address, as a JSON document of at most 64 KiB.
 
     Args:
         address: Address of the peer, as host:port.
-        timeout_s: Timeout for the entire request.
+        timeout_s: Timeout for the TCP connection, and again for the request. Both grow on a slow path.
         credentials: TLS credentials, or None for plain HTTP.
         interface: Name or address of the network interface to use, or None for all interfaces.
+        send_bytes: Padding to add to the request, in order to test the path.
+        receive_bytes: Size to which the peer pads its response. Earlier releases ignore it.
 
     Raises:
         Unreachable: No peer answers at the address, or the peer belongs to another network.
     """
 
     async def request_status(options: _RequestOptions) -> bytes:
-        async with session.get(options.url(address, "status"), allow_redirects=False, **options.settings) as response:
+        path = f"status?size={receive_bytes}" if receive_bytes else "status"
+        async with session.get(options.url(address, path), allow_redirects=False, **options.settings) as response:
             if credentials is not None and response.status == BANNED_STATUS:
                 raise Unreachable(f"{address}: the remote peer has banned this peer", reason="banned there")
             if response.status != 200 or "Content-Encoding" in response.headers:
@@ -325,15 +346,16 @@ async def fetch_status(
             status = bytearray()
             async for chunk in response.content.iter_any():
                 status += chunk
-                if len(status) > _MAX_STATUS_BYTES:
+                if len(status) > MAX_STATUS_BYTES:
                     raise Unreachable(f"{address}: {NOT_A_PEER}")
             return bytes(status)
 
-    connector = _VerifyingConnector(credentials, interface, (address,))
+    padding = {f"Padding-{index}": "x" * _PADDING_BYTES for index in range(send_bytes // _PADDING_BYTES)}
+    connector, timeout = _VerifyingConnector(credentials, interface, (address,)), ClientTimeout(sock_connect=timeout_s)
     async with (
-        translate_connection_errors(address, credentials is not None, connector.resolver),
-        asyncio.timeout(timeout_s + _proxy_extra_s()),
-        aiohttp.ClientSession(auto_decompress=False, connector=connector) as session,
+        translate_connection_errors(address, credentials is not None),
+        _request_timeout(timeout_s),
+        aiohttp.ClientSession(auto_decompress=False, connector=connector, headers=padding, timeout=timeout) as session,
     ):
         return await _request_with_key_fallback(credentials, request_status)
 

@@ -1,6 +1,7 @@
 """Translates low-level connection errors into `Unreachable` errors with readable messages."""
 
 import errno
+import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -8,7 +9,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 
 from p2pfl.errors import Unreachable
-from p2pfl.network.addresses.dns import UNKNOWN_NAME, TrackingResolver, explain_dns_failure
+from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
 from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.transport import BANNED_STATUS
 
@@ -20,15 +21,14 @@ class WrongPeerError(Exception):
 
 
 @asynccontextmanager
-async def translate_connection_errors(address: str, encrypted: bool, resolver: TrackingResolver) -> AsyncIterator[None]:
+async def translate_connection_errors(address: str, encrypted: bool) -> AsyncIterator[None]:
     """Convert any connection error raised in the context to an `Unreachable` error that explains the cause."""
     try:
         yield
-    except aiohttp.ClientConnectorDNSError as error:
-        raise Unreachable(
-            f"{address}: {explain_dns_failure(error.host, error.os_error)}", reason=UNKNOWN_NAME
-        ) from error
     except aiohttp.ClientConnectorError as error:
+        if isinstance(error.os_error, socket.gaierror):
+            text = explain_dns_failure(error.host, error.os_error)
+            raise Unreachable(f"{address}: {text}", reason=UNKNOWN_NAME) from error
         if isinstance(error.os_error, ProxyError):
             raise Unreachable(f"{address}: {error.os_error}", reason="proxy") from error
         answered = isinstance(error.os_error, ssl.SSLError | ConnectionResetError)
@@ -37,9 +37,6 @@ async def translate_connection_errors(address: str, encrypted: bool, resolver: T
         text = f"{address}: {_explain_connect_error(error.os_error)}"
         raise Unreachable(text, refused=refused, answered=answered, reason=reason) from error
     except TimeoutError as error:
-        host = address.rpartition(":")[0]
-        if resolver.pending[host]:
-            raise Unreachable(f"{address}: {explain_dns_failure(host, None)}", reason=UNKNOWN_NAME) from error
         raise Unreachable(f"{address}: no answer") from error
     except WrongPeerError as error:
         raise Unreachable(f"{address}: {error}", answered=True) from error

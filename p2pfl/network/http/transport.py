@@ -21,7 +21,7 @@ from aiohttp import web
 from p2pfl.errors import FetchError, Unreachable
 from p2pfl.network.addresses.host_port import indirect_peer, join_address, parse_host
 from p2pfl.network.http.admission import ConnectionAcceptor, IncomingConnection
-from p2pfl.network.http.client import PeerHttpClient, fetch_status, open_client
+from p2pfl.network.http.client import MAX_STATUS_BYTES, PeerHttpClient, fetch_status, open_client
 from p2pfl.network.http.connection_loss import abort, suppress_double_close_errors
 from p2pfl.network.http.listeners import DEFAULT_PORT, bind_listeners, local_port, track_address_changes
 from p2pfl.network.http.rebinding import is_safe_host_header
@@ -239,7 +239,7 @@ class HttpTransport:
         response = web.WebSocketResponse(
             max_msg_size=self._limits.max_message_bytes + 1,  # aiohttp also rejects messages of exactly the limit
             compress=False,
-            heartbeat=self._limits.heartbeat_s,
+            heartbeat=self._limits.heartbeat_for(request.path != _FORWARD_PATH),
             timeout=CLOSE_TIMEOUT_S,
         )
         try:
@@ -277,7 +277,9 @@ class HttpTransport:
     async def _serve_status(self, request: web.Request) -> web.StreamResponse:
         if self._service is None:
             return error_response(503, "this peer is shutting down")
-        return web.Response(body=self._service.get_status(), content_type="application/json")
+        size = request.query.get("size", "")[:9]  # `doctor` asks for padding to test large packets
+        status = self._service.get_status().ljust(min(int(size), MAX_STATUS_BYTES) if size.isdecimal() else 0)
+        return web.Response(body=status, content_type="application/json")
 
     def _connection_for(self, request: web.Request) -> IncomingConnection | None:
         return (

@@ -64,7 +64,7 @@ async def connect_to_any(
     expected_peer: PeerId = "",
     subnet_only: bool = False,
     stagger_s: float = 0.25,
-    timeout_s: float = 18.0,
+    timeout_s: float = 90.0,
 ) -> Link:
     """Try several addresses of a peer concurrently, and return the first connection that succeeds.
 
@@ -77,7 +77,7 @@ async def connect_to_any(
         subnet_only: Whether to skip addresses outside the local subnets of this machine.
         stagger_s: Delay before starting the next attempt while earlier ones are pending. A shorter delay finds a
             working address sooner, but opens more unneeded connections.
-        timeout_s: Timeout for all attempts together.
+        timeout_s: Timeout for all attempts together, in case the transport does not limit them.
 
     Raises:
         Unreachable: No attempt succeeded in time. `refused` is set if every address refused the connection.

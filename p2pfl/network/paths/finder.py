@@ -20,6 +20,7 @@ from itertools import islice
 
 from p2pfl.errors import LinkClosed, Unreachable
 from p2pfl.network.addresses.host_port import parse_host
+from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.addresses.sockets import proxy_in_use
 from p2pfl.network.addresses.source_binding import is_lan_host
 from p2pfl.network.limits import SenderRateLimiter, TransportLimits
@@ -30,6 +31,7 @@ from p2pfl.network.paths.signal_link import SignalLink, SignalSocket
 from p2pfl.network.paths.signals import (
     MAX_LISTED_ADDRESSES,
     MAX_LISTED_PEERS,
+    MAX_REASON_LENGTH,
     CallBack,
     Declined,
     Forward,
@@ -45,6 +47,7 @@ from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
 
 _MAX_FORWARDERS_TRIED = 16  # per connection; a larger value asks more members about a peer that is simply gone
+_MAX_SILENT_FORWARDERS = 3
 _FAILURE_MEMORY_S = 60.0  # time for which a forwarder that has failed is asked last
 _ORPHAN_GRACE_S = 1.0  # time for last messages through a forwarder whose link has closed
 _MAX_FORWARDER_LINKS = 16
@@ -125,18 +128,20 @@ class PathFinder(PathTable):
 
     async def open_stream(self, peer: PeerId) -> socket.socket:
         """Open a raw connection to a peer by call back or through a forwarder, or raise `OSError`."""
-        link, timeout_s = self._control_link(peer), self._limits.indirect_connect_s
+        link, loop = self._control_link(peer), asyncio.get_running_loop()
         if link is not None and link.opens_streams:
             self._forwarder_used.pop(peer, None)
-            return await asyncio.wait_for(link.open_stream(), timeout_s)
-        reasons = []
+            return await asyncio.wait_for(link.open_stream(), link.timeout_s(self._limits))
+        reasons, timeouts = [], 0
         for link in self._ranked_forwarders(peer)[:_MAX_FORWARDERS_TRIED]:
             ticket = new_ticket()
             try:
-                async with asyncio.timeout(timeout_s + 1):  # the forwarder reports a silent peer before this expires
+                async with asyncio.timeout(link.timeout_s(self._limits) + 1):  # the forwarder gives up before this
                     sock = await link.request(Forward(ticket, peer), ticket)
             except TimeoutError:
-                remember(self._failed_at, link.peer, asyncio.get_running_loop().time())
+                remember(self._failed_at, link.peer, loop.time())
+                if (timeouts := timeouts + 1) == _MAX_SILENT_FORWARDERS:
+                    break
             except OSError as error:
                 reasons.append(f" ({error})")
             else:
@@ -198,7 +203,7 @@ class PathFinder(PathTable):
         link = self.add_link(websocket, network, address=address, is_control=False)
         self._start(serve_signals(websocket))
         try:
-            await asyncio.wait_for(link.registered.wait(), self._limits.connect_s)
+            await asyncio.wait_for(link.registered.wait(), link.timeout_s(self._limits))
         except TimeoutError:
             await websocket.close("said nothing")
             raise Unreachable(f"{address}: no answer", answered=True) from None
@@ -254,6 +259,7 @@ class PathFinder(PathTable):
             probe_ticket=probe_ticket,
             guest_ticket=endpoint.guest_ticket,
             forwarder=link.forwarder,
+            setup_s=round(link.setup_s, 2) if link.address else 0.0,
         )
         with suppress(ConnectionError):  # the link's reader reports the loss
             await link.send(greeting)
@@ -321,8 +327,12 @@ class PathFinder(PathTable):
         self._start(self.forwarder.forward_guest(guest, link))
 
     async def _call_back(self, link: SignalLink, ticket: str) -> None:
-        async with asyncio.timeout(self._limits.indirect_connect_s):
-            sock = await open_with_ticket(link.address, ticket, link.interface)
+        try:
+            async with asyncio.timeout(link.timeout_s(self._limits)):
+                sock = await open_with_ticket(link.address, ticket, link.interface)
+        except ProxyError as error:
+            await link.send(Declined(ticket, str(error).partition(". ")[0][:MAX_REASON_LENGTH]))
+            return
         if not self.tickets.redeem(ticket, sock, is_incoming=False):
             self._endpoint.adopt(sock, link.websocket.remote)
 

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
+from p2pfl.network.addresses.setup_times import extra_time_s
 from p2pfl.network.addresses.sockets import set_keepalive
 from p2pfl.network.limits import SlotLimiter, TransportLimits
 from p2pfl.network.paths.signal_link import SignalLink
@@ -18,6 +19,7 @@ from p2pfl.types import PeerId
 
 _CHUNK_BYTES = 1 << 18
 _BAN_CHECK_INTERVAL_S = 1.0
+_SLOW_SETUP_S = 1.5
 # Probes on idle streams keep NAT mappings alive, and end the streams of a machine that has disappeared.
 _KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 5}
 _CLOSE_TIMEOUT_S = 5.0  # time for which a stream stays open after one direction has ended
@@ -40,7 +42,7 @@ class Forwarder:
     ) -> None:
         self.is_enabled = is_enabled
         self.forwarded_bytes = 0
-        self._timeout_s = limits.indirect_connect_s
+        self._limits = limits
         self._slots = SlotLimiter(limits.max_forwarded_streams, limits.max_forwarded_streams_per_peer)
         self._is_banned = is_banned
         self._on_rejected = on_rejected
@@ -61,18 +63,26 @@ class Forwarder:
                 if target is None or self._is_banned(target.peer):
                     raise ConnectionRefusedError("it has no connection to that peer")
                 stack.enter_context(self._slot(source))
-                async with asyncio.timeout(self._timeout_s):
-                    far = stack.enter_context(await target.open_stream())
+                async with asyncio.timeout(source.timeout_s(self._limits) + extra_time_s(target.setup_s)):
+                    # The target comes first, so that the source can ask another member if that fails. On slow paths,
+                    # it comes last, because it closes a silent connection sooner than the source gives up a handshake.
+                    is_slow = source.setup_s + target.setup_s > _SLOW_SETUP_S
+                    far = None if is_slow else stack.enter_context(await target.open_stream())
                     near = stack.enter_context(await source.open_stream(request.ticket))
+                    far = far or stack.enter_context(await target.open_stream())
             except OSError as error:  # includes TimeoutError
                 reason = str(error) if type(error) is ConnectionRefusedError and not error.errno else "no answer"
-                await asyncio.wait_for(source.send(Declined(request.ticket, reason)), self._timeout_s)
+                await asyncio.wait_for(source.send(Declined(request.ticket, reason)), source.timeout_s(self._limits))
                 return
             await self._splice(near, far, (source.peer, target.peer))
 
     async def forward_guest(self, guest: socket.socket, target: SignalLink) -> None:
         """Connect a stranger who presented the guest ticket of `target` to that member, until either closes."""
-        with guest, self._slot(target), await asyncio.wait_for(target.open_stream(), self._timeout_s) as far:
+        with (
+            guest,
+            self._slot(target),
+            await asyncio.wait_for(target.open_stream(), target.timeout_s(self._limits)) as far,
+        ):
             await self._splice(guest, far, (target.peer,))
 
     @contextmanager

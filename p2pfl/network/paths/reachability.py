@@ -1,6 +1,5 @@
 """Finds out by trying whether the dialer of a link can itself be dialed."""
 
-import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -53,10 +52,11 @@ async def probe_dialer(link: SignalLink, greeting: Greeting, ticket: str, limits
     The address is the one that the peer announces, or else its listening port at the source address of the link.
     """
     address = greeting.announced or (join_address(link.websocket.remote, greeting.port) if greeting.port else "")
-    reached, connect_s = "", limits.connect_s
-    with suppress(OSError, ValueError):  # OSError includes TimeoutError
-        async with asyncio.timeout(connect_s + limits.handshake_s):
-            with await open_with_ticket(address, ticket, link.interface, is_user_address=False, connect_s=connect_s):
-                reached = address
+    reached = ""
+    with (
+        suppress(OSError, ValueError),  # OSError includes TimeoutError
+        await open_with_ticket(address, ticket, link.interface, is_user_address=False, connect_s=limits.connect_s),
+    ):
+        reached = address
     link.probed_address = reached
     await link.send(Probed(reached))

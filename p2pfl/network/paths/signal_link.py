@@ -11,8 +11,10 @@ from weakref import WeakSet
 
 from p2pfl.errors import LinkClosed
 from p2pfl.network.addresses.host_port import parse_host
-from p2pfl.network.addresses.sockets import open_socket
+from p2pfl.network.addresses.setup_times import extra_time_s
+from p2pfl.network.addresses.sockets import open_socket, setup_time_s
 from p2pfl.network.addresses.source_binding import is_lan_host
+from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signals import CallBack, Greeting, Signal, encode_signal
 from p2pfl.network.paths.tickets import Tickets, new_ticket, open_with_ticket
 from p2pfl.network.transport import Link
@@ -85,6 +87,15 @@ class SignalLink:
     def opens_streams(self) -> bool:
         """Whether `open_stream` can be used."""
         return self.has_signals and not self.is_forwarded
+
+    @property
+    def setup_s(self) -> float:
+        """The seconds that the dialing end needs to open a connection along this link's route."""
+        return setup_time_s(self.address) if self.address else self.greeting.setup_s if self.greeting else 0.0
+
+    def timeout_s(self, limits: TransportLimits) -> float:
+        """Return the time allowed for a further connection along this link's route."""
+        return limits.indirect_connect_s + extra_time_s(self.setup_s)
 
     @property
     def offers_forwarding(self) -> bool:

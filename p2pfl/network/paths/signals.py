@@ -14,8 +14,9 @@ from p2pfl.types import PeerId
 SIGNALS_HEADER = "P2pfl-Signals"  # its value is "direct" or "forwarded"
 MAX_LISTED_PEERS = 256
 MAX_LISTED_ADDRESSES = 6
+MAX_REASON_LENGTH = 128
 
-_Text: TypeAlias = Annotated[str, Meta(max_length=128)]
+_Text: TypeAlias = Annotated[str, Meta(max_length=MAX_REASON_LENGTH)]
 _Peer: TypeAlias = Annotated[PeerId, Meta(pattern=r"^[a-z0-9]{0,64}\Z")]
 _Addresses: TypeAlias = Annotated[tuple[_Text, ...], Meta(max_length=MAX_LISTED_ADDRESSES)]
 _Ticket: TypeAlias = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -34,6 +35,7 @@ class Greeting(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         probe_ticket: The ticket for that attempt, or None if the receiver should not try.
         guest_ticket: A ticket with which anyone may be forwarded to the sender.
         forwarder: The member through which the dialer opened this link, or "" if the link is direct.
+        setup_s: The seconds that the dialer needs to open a connection, for which call backs get more time.
     """
 
     network: _Text
@@ -45,6 +47,7 @@ class Greeting(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     probe_ticket: _Ticket | None = None
     guest_ticket: _Ticket | None = None
     forwarder: _Peer = ""
+    setup_s: Annotated[float, Meta(ge=0)] = 0.0
 
 
 class Probed(msgspec.Struct, frozen=True, tag=True):
@@ -67,7 +70,7 @@ class Forward(msgspec.Struct, frozen=True, tag=True):
 
 
 class Declined(msgspec.Struct, frozen=True, tag=True):
-    """The reply to a `Forward` request that cannot be fulfilled."""
+    """The reply to a `Forward` or `CallBack` request that cannot be fulfilled."""
 
     ticket: _Ticket
     reason: _Text

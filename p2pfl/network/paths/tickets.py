@@ -16,10 +16,12 @@ import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from p2pfl.network.addresses.sockets import open_socket
+from p2pfl.network.addresses.setup_times import extra_time_s
+from p2pfl.network.addresses.sockets import CONNECT_S, open_socket
 
 _CONFIRMATION = b"\x14\x03\x03\x00\x01\x01"  # a ChangeCipherSpec record, with which no TLS server starts
 _CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # only used to write a ClientHello
+_CONFIRMATION_TIMEOUT_S = 12.0
 _TICKET_BYTES = 16
 _TICKET_NAME = re.compile(rb"([0-9a-f]{32})\.ticket\.invalid")
 
@@ -47,24 +49,22 @@ async def open_with_ticket(
     interface: str | None = None,
     *,
     is_user_address: bool = True,
-    connect_s: float | None = None,
+    connect_s: float = CONNECT_S,
 ) -> socket.socket:
     """Connect to a member's port and present a ticket. See `open_socket` for the other arguments.
-
-    `connect_s` limits only the time until the TCP connection is established.
 
     Raises:
         OSError: The connection failed, or the ticket was not accepted.
     """
-    async with asyncio.timeout(connect_s):
-        sock = await open_socket(address, interface, is_user_address=is_user_address)
+    sock = await open_socket(address, interface, is_user_address=is_user_address, connect_s=connect_s)
     try:
         loop, reply = asyncio.get_running_loop(), b""
-        await loop.sock_sendall(sock, _client_hello(ticket))
-        while reply != _CONFIRMATION:
-            reply += (received := await loop.sock_recv(sock, len(_CONFIRMATION) - len(reply)))
-            if not received or not _CONFIRMATION.startswith(reply):
-                raise (ssl.SSLError if received else ConnectionResetError)("the ticket was not accepted")
+        async with asyncio.timeout(_CONFIRMATION_TIMEOUT_S + extra_time_s()):
+            await loop.sock_sendall(sock, _client_hello(ticket))
+            while reply != _CONFIRMATION:
+                reply += (received := await loop.sock_recv(sock, len(_CONFIRMATION) - len(reply)))
+                if not received or not _CONFIRMATION.startswith(reply):
+                    raise (ssl.SSLError if received else ConnectionResetError)("the ticket was not accepted")
     except BaseException:
         sock.close()
         raise

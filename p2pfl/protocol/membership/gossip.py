@@ -47,6 +47,7 @@ class Gossip:
         self._requests: dict[bytes, tuple[float, tuple[PeerId, ...]]] = {}  # latest time and all peers asked
         self._upload_budget = VerificationBudget()
         self.sender: PeerId = ""  # the peer whose message is being processed
+        self.slowdown = 1.0  # factor for the times after which anything is repeated; see `LoadEstimate`
         self.record_change(None, table.me)
         table.observers.append(self.record_change)
 
@@ -131,7 +132,8 @@ class Gossip:
 
     def exchange(self, peer: PeerId, update: MembershipUpdate, now: float) -> list[Effect]:
         """Request the announced items that this peer lacks, and send the requested items."""
-        while self._requests and self._requests[oldest := next(iter(self._requests))][0] < now - _REQUEST_MEMORY_S:
+        forgotten_at = now - self.slowdown * _REQUEST_MEMORY_S
+        while self._requests and self._requests[oldest := next(iter(self._requests))][0] < forgotten_at:
             del self._requests[oldest]
         wanted = b"".join(key for key in _split(update.have) if key not in self._items and self._claim(key, peer, now))
         keys = [key for key in _split(update.want) if key in self._items and self._upload_budget.try_consume(peer, now)]
@@ -141,7 +143,7 @@ class Gossip:
     def _claim(self, key: bytes, peer: PeerId, now: float) -> bool:
         """Return whether to request an item from a peer. One that never delivers delays an item only once."""
         requested_at, asked = self._requests.get(key, (-inf, ()))
-        if peer in asked or now < requested_at + _REQUEST_TIMEOUT_S:
+        if peer in asked or now < requested_at + self.slowdown * _REQUEST_TIMEOUT_S:
             return False
         self._requests.pop(key, None)
         if len(self._requests) < MAX_GOSSIP_KEYS:

@@ -126,7 +126,9 @@ class Prober:
             self._digest, self._changed_at = self._gossip.digest, now
         changed_recently = now - self._changed_at < _TABLE_SYNC_DELAY_S
         since_sync_s = now - self._table_sent_at.setdefault(peer, now - _MIN_TABLE_SYNC_INTERVAL_S)
-        if since_sync_s < (_MAX_TABLE_SYNC_INTERVAL_S if changed_recently else _MIN_TABLE_SYNC_INTERVAL_S):
+        if since_sync_s / self._load.slowdown < (
+            _MAX_TABLE_SYNC_INTERVAL_S if changed_recently else _MIN_TABLE_SYNC_INTERVAL_S
+        ):
             return []
         self._table_sent_at[peer] = now
         return self._gossip.sync(peer)
@@ -213,6 +215,7 @@ class Prober:
     def poll(self, now: float, on_dead: Callable[[PeerId], list[Effect]], *, is_starting: bool = False) -> list[Effect]:
         """Send the pings, indirect probes and suspicions that are due, and call `on_dead` for each dead peer."""
         self._detector.extra_timeout_s = self._load.extra_timeout_s(now, is_starting=is_starting)
+        self._gossip.slowdown = self._load.slowdown
         effects: list[Effect] = []
         for action in self._detector.poll(self._monitored_peers(now), self._links.is_connected, now):
             match action:
