@@ -81,6 +81,7 @@ nav:
           - guides/compare_topologies.md
           - guides/simulate.md
           - guides/clients.md
+          - guides/network_time.md
           - guides/analyze.md
           - guides/sweeps.md
           - guides/papers.md

@@ -134,11 +134,13 @@ class ShareReceived(_Event, frozen=True):
         round: The round that the model belongs to.
         other: The ID of the neighbor that sent the model.
         bytes: The size of the entire payload in bytes.
+        seconds: The duration of the download, or 0 if it was not recorded.
     """
 
     round: int
     other: PeerId
     bytes: int
+    seconds: float = 0.0
 
 
 class ShareSent(_Event, frozen=True):

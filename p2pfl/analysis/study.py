@@ -30,6 +30,7 @@ from p2pfl.errors import DataError, UsageError
 from p2pfl.old_names import renamed_getattr
 from p2pfl.recipe.from_settings import ATTACK_SETTINGS
 from p2pfl.recipe.recipe import AVERAGING_SETTINGS, Recipe
+from p2pfl.simulation.network.limits import LIMIT_SETTINGS
 from p2pfl.specs import did_you_mean_suffix, plugins
 
 SEEDS = ("seed", "data_seed", "init_seed", "topology_seed")
@@ -47,7 +48,7 @@ _IGNORED_SETTINGS = {
     "fold",
     *SEEDS,
 }
-_NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", "loss_rate", "churn", "participation")
+_NETWORK_MODEL_SETTINGS = ("step_s", "latency", "bandwidth", *LIMIT_SETTINGS, "loss_rate", "churn", "participation")
 _IRRELEVANT_TO_BASELINES = {"topology", "mixing", *_NETWORK_MODEL_SETTINGS, *AVERAGING_SETTINGS, *ATTACK_SETTINGS}
 _MIN_RANKED_TOPOLOGIES = 3  # topologies needed for a meaningful rank correlation
 _COMPARISON_PRIORITY = ("topology", "algorithm", "mixing")  # the first of these that varies is compared

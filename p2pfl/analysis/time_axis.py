@@ -47,6 +47,12 @@ def axis_columns(curve: "pd.DataFrame", cost: str, metric: str) -> tuple[str, st
     return "trained_at_s" if metric == "train_loss" else "evaluated_at_s", latest
 
 
+def exists_at_one_time(curve: "pd.DataFrame", cost: str) -> bool:
+    """Return whether a round's averaged model has a place on an axis, which fails in time if peers are rounds apart."""
+    column, _ = axis_columns(curve, cost, "accuracy")
+    return bool((curve[column].shift(-1) < curve[cost]).sum() == 0)
+
+
 def _moments(rows: "pd.DataFrame") -> "pd.Series[float]":
     """Return for each round the time at which the peers had recorded as many rows as exist up to that round."""
     counts = rows.groupby("round").size().cumsum()

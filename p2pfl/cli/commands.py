@@ -57,6 +57,7 @@ _GROUP_MEMBERS: Mapping[str, Mapping[str, str]] = {
     "topology": {
         "compare": "experiments.topology_compare",
         "save": "experiments.topology_save",
+        "measure": "experiments.topology_measure",
         "leakage": "experiments.leakage",
     },
     "bench": {"chaos": "bench.chaos"},

@@ -64,6 +64,8 @@ class ProtocolRules:
             finish in different rounds, and none pauses or takes fewer steps for the others.
         is_robust: Whether the recipe expects dishonest peers, and therefore uses a robust aggregation rule.
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
+        waits_for_all: Whether rounds have no deadline, and no peer takes fewer steps for the others.
+        announces_delays: Whether a waiting peer tells its neighbors. Off only in simulations of earlier releases.
     """
 
     topology: Callable[[int, int], Topology]
@@ -92,6 +94,8 @@ class ProtocolRules:
     is_open_ended: bool = False
     is_robust: bool = False
     warns_about_links: bool = False
+    waits_for_all: bool = False
+    announces_delays: bool = True
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

@@ -231,6 +231,11 @@ def _check_pairwise_averaging(settings: NetworkSettings) -> None:
             f"algorithm {settings.algorithm} averages two models at a time, so each peer could recover its partner's "
             "model from the sum. Set algorithm = gossip, or remove the secure setting.",
         )
+    if settings.wait_for_all:
+        raise setting_error(
+            "wait_for_all",
+            f"algorithm {settings.algorithm} has no common rounds. Set algorithm = gossip, or remove wait_for_all.",
+        )
     if settings.stop_after:
         raise setting_error(
             "stop_after",

@@ -38,7 +38,17 @@ from p2pfl.types import AUTO, Setting
 DP_SGD_DEFAULTS: Mapping[str, Any] = {"model": "scattering", "lr": 1.0, "batch_size": 128}
 ATTACK_SETTINGS = settings_in_group(ATTACK)
 _LIST_SETTINGS = tuple(name for name, entry in SETTINGS.items() if entry.about.listed)
-_STRING_SETTINGS = ("sheet", "missing_code", "image_size", "preparation", "step_s", "latency", "bandwidth")
+_STRING_SETTINGS = (
+    "sheet",
+    "missing_code",
+    "image_size",
+    "preparation",
+    "step_s",
+    "latency",
+    "bandwidth",
+    "upload_limit",
+    "download_limit",
+)
 MAX_SETTING_LENGTH = 1 << 14  # maximum characters per setting, as limited by the `Hello` message
 _R = TypeVar("_R", bound=NetworkRecipe)
 

@@ -21,6 +21,7 @@ def build_protocol_rules(recipe: NetworkRecipe) -> ProtocolRules:
         patience=recipe.patience,
         min_deadline_s=recipe.min_deadline_s,
         max_wait_s=recipe.max_wait_s,
+        waits_for_all=recipe.wait_for_all,
         healing=recipe.healing,
         secure=recipe.secure,
         recover=recipe.recover,

@@ -19,6 +19,7 @@ PATH_SETTINGS = (
     "topology",
     "latency",
     "bandwidth",
+    "network_file",
     *PLUGIN_SETTINGS,
 )  # settings whose value may be a file path
 VOCABULARY_OPTION = re.compile("(?<=[:,]vocabulary=)[^,]+")

@@ -9,6 +9,7 @@ from typing import cast
 from p2pfl.errors import UsageError
 from p2pfl.events import Sink
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.simulation.network.limits import LIMIT_SETTINGS
 from p2pfl.simulation.setup.engine_interface import Engine
 from p2pfl.simulation.setup.problem import Problem
 
@@ -16,6 +17,7 @@ NETWORK_MODEL_SETTINGS = (
     "step_s",
     "latency",
     "bandwidth",
+    *LIMIT_SETTINGS,
     "loss_rate",
     "churn",
 )  # settings that require the event engine

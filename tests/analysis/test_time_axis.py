@@ -61,3 +61,10 @@ def test_run_without_accuracy_has_none_against_time():
     run = run_of({"fast": 1.0, "slow": 20.0})
     run.metrics["test_accuracy"] = np.nan
     assert measures.curves(run)["latest_accuracy"].isna().all()
+
+
+@pytest.mark.parametrize(("slow_s", "is_drawn"), [(1.1, True), (50.0, False)])
+def test_averaged_model_is_not_drawn_against_time_if_peers_are_rounds_apart(slow_s, is_drawn):
+    curve = measures.curves(run_of({"a": 1.0, "slow": slow_s})).assign(mean_model_accuracy=0.95, accuracy_worst=0.0)
+    by_round, by_time = plot_peer_accuracy(curve, ["rounds", "simulated_s"]).axes
+    assert len(by_round.lines) - len(by_time.lines) == (not is_drawn)

@@ -34,6 +34,7 @@ def test_approved_settings_are_complete() -> None:
         "rollback",
         "stop_after",
         "common_model",
+        "wait_for_all",
     }
     assert dict(RequestedSettings.from_arguments(**settings).settings) == settings  # a peer can request all of them
 
@@ -41,7 +42,7 @@ def test_approved_settings_are_complete() -> None:
 @pytest.mark.parametrize(
     ("name", "value"),
     [("class_weight", "yes=5"), ("stop_after", 3)]
-    + [(name, True) for name in ("overlap", "personalize", "rollback", "common_model")],
+    + [(name, True) for name in ("overlap", "personalize", "rollback", "common_model", "wait_for_all")],
 )
 def test_unapproved_setting_unknown_to_release_0_1_0_is_rejected(name: str, value: object) -> None:
     approved = request(NO_NOISE_POLICY, proposal(steps=7, lr=0.5))

@@ -1,9 +1,11 @@
 """Tests that a slow link costs only its own models, in the simulator and between protocol cores."""
 
 import pytest
+import torch
 
 from p2pfl.events import RoundFinished
 from p2pfl.protocol.messages import ProgressUpdate
+from p2pfl.simulation.setup.engine_interface import InitialState
 from tests.support.event_runs import problem, run
 from tests.support.virtual import network
 
@@ -45,3 +47,11 @@ def test_false_announcements_of_a_delay_cost_a_limited_time():
     waits = [event.wait_s for event in net[0].find_events(RoundFinished)]
     assert len(waits) == 4
     assert 3 < max(waits) < 4 * 3 * 1.1  # (1 + patience) timeouts of patience times the training time of 1 s
+
+
+def test_checkpoint_of_a_release_without_announcements_resumes_exactly():
+    case = problem(rounds=6, steps=1, step_s="0.6", latency="0.2")
+    uninterrupted, recorder = run(case)
+    released_position = torch.tensor([126, 4.8, 6], dtype=torch.float64)  # as 2f6c221 saves it after round 4
+    memory = recorder.memory[4] | {"moment/clock": released_position}
+    assert torch.equal(run(case, InitialState(4, recorder.vectors[4], memory))[0].vectors, uninterrupted.vectors)

@@ -132,7 +132,7 @@ CHURN = "leave@0.2=2;join@0.6=2;leave@1=4;join@1.001=4"
 NETWORK_MODELS: dict[str, dict[str, Any]] = {
     "late": {"latency": "lognormal:median=.01,sigma=2", "min_deadline_s": 0.05, "seed": 1},
     "lost": {"loss_rate": 0.05, "min_deadline_s": 0.05},
-    "slow": {"step_s": "lognormal:median=.01,sigma=1.5", "latency": "0.001", "min_deadline_s": 0.02},
+    "slow": {"step_s": "lognormal:median=.01,sigma=1.5", "latency": "0.001", "min_deadline_s": 0.02, "seed": 1},
     "changing": {"step_s": "0.05", "latency": "0.001", "churn": CHURN},
 }
 

@@ -76,6 +76,7 @@ def test_fingerprint_depends_on_every_setting() -> None:
         "patience": 4.0,
         "min_deadline_s": 1.0,
         "max_wait_s": 9.0,
+        "wait_for_all": True,
         "mixing": "lazy",
         "data_seed": 1,
         "init_seed": 1,
@@ -154,6 +155,7 @@ def test_toml_lists_all_settings_with_defaults() -> None:
         "patience = 3.0\n"
         "min_deadline_s = 2.0\n"
         "max_wait_s = 600.0\n"
+        "wait_for_all = false\n"
         'healing = "catch-up"\n'
         "secure = false\n"
         "recover = false\n"

@@ -10,9 +10,9 @@ from p2pfl.errors import RecipeError
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.event.membership_oracle import MembershipOracle
-from p2pfl.simulation.event.virtual_time import VirtualClock
+from p2pfl.simulation.network.distributions import parse_distribution
+from p2pfl.simulation.network.virtual_time import VirtualClock
 from p2pfl.simulation.setup.churn import ChurnEvent, initially_absent_peers, parse_churn
-from p2pfl.simulation.setup.distributions import parse_distribution
 from p2pfl.simulation.setup.network_model import NetworkModel, steps_within_budget
 from tests.support.messages import mentions, naming
 

@@ -23,7 +23,7 @@ from p2pfl.analysis.plots.style import REFERENCES, first_of_row, line, line_styl
 from p2pfl.analysis.plots.x_axes import COST_AXES
 from p2pfl.analysis.plots.x_axes import available_costs as available_costs
 from p2pfl.analysis.plots.x_axes import constant_round_costs as constant_round_costs
-from p2pfl.analysis.time_axis import axis_columns
+from p2pfl.analysis.time_axis import axis_columns, exists_at_one_time
 from p2pfl.errors import DataError
 from p2pfl.old_names import renamed_getattr
 
@@ -225,7 +225,7 @@ def plot_peer_accuracy(
     marker_step = max(1, len(evaluated) // _MARKERS_PER_LINE)
     for panel, cost in zip(axes, costs, strict=True):
         for column, (label, style_index) in _SINGLE_RUN_LINES.items():
-            if column in columns:
+            if column in columns and (column != "mean_model_accuracy" or exists_at_one_time(evaluated, cost)):
                 x_column, y_column = axis_columns(evaluated, cost, column)
                 panel.plot(
                     evaluated[x_column] / COST_AXES[cost][1],

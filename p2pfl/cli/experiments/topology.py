@@ -29,6 +29,8 @@ p2pfl topology compare ring torus exponential base:k=4 --peers 25
 
 p2pfl topology save stl-fw:k=4 graph.toml --clients sites/ --target outcome
 
+p2pfl topology measure runs/ --out network.toml
+
 p2pfl topology leakage ring --peers 16"""
 
 _DEFAULT_PARAMETERS = 101_770  # parameter count of the default model, a 784-128-10 MLP
@@ -46,6 +48,8 @@ _LEGEND = {
     "the fraction of the noise that remains after a training step.",
     "noise floor": "Predicted mean squared distance of the models from their average, if every peer adds noise of "
     "variance 1 in every round. Lower is better.",
+    "s to consensus": "Seconds of rounds in which every peer waits for all neighbors, until the models are 1,000 "
+    "times closer to their average. ≤ marks a time that depends on a limit for which only a lower bound is known.",
     "rounds to consensus": "Rounds of averaging until all models are exactly equal. – means never or not computed.",
 }
 
@@ -228,18 +232,21 @@ def _skipped_metrics(summary: dict[str, Any], exact_unknown: bool) -> Iterable[s
         yield "finite_time_rounds"
 
 
-def predict_topologies(names: Sequence[str], peers: int | None, mixing: str, seed: int) -> "list[Prediction]":
+def predict_topologies(
+    names: Sequence[str], peers: int | None, mixing: str, seed: int, default_peers: int = 0
+) -> "list[Prediction]":
     from p2pfl.graphs.prediction import predict
     from p2pfl.graphs.weighting import apply_mixing_method
     from p2pfl.recipe.size_limits import check_topology_size
 
     for name in filter(_is_generated, names):
-        check_topology_size(name, peers or 1, for_prediction=True)
+        check_topology_size(name, peers or default_peers or 1, for_prediction=True)
     file_schedules = (
         {} if peers else {name: load_topology_schedule(name, None, seed) for name in names if not _is_generated(name)}
     )
     sizes = {schedule.nodes for schedule in file_schedules.values()}
     peers = sizes.pop() if len(sizes) == 1 else peers  # generated topologies use the size of the topology files
+    peers = peers or (None if sizes else default_peers or None)
     return predict(
         [
             apply_mixing_method(file_schedules.get(name) or load_topology_schedule(name, peers, seed), mixing)

@@ -1,7 +1,7 @@
 """`p2pfl topology compare`: ranks topologies by their predicted noise floor, or recommends settings for a dataset."""
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -29,18 +29,28 @@ from p2pfl.cli.experiments.topology import (
     print_legend,
 )
 from p2pfl.cli.experiments.topology_save import schedules_for_clients
+from p2pfl.cli.experiments.topology_times import TIME_TITLES, NetworkOptions, format_times, predict_times
 from p2pfl.cli.options import common as options
-from p2pfl.cli.options.recipe_flags import Settings, with_settings
+from p2pfl.cli.options.recipe_flags import Settings, setting_option, with_settings
 from p2pfl.cli.options.table_options import suggest_table_options
 from p2pfl.cli.output import printing
 from p2pfl.cli.output.tables import number_column, print_table
 from p2pfl.errors import UsageError
+from p2pfl.printable import printable
 from p2pfl.recipe.read_options import read_options
+from p2pfl.simulation.network.file import read_network_file
 from p2pfl.types import Setting
+
+if TYPE_CHECKING:
+    from p2pfl.graphs.prediction import Prediction
 
 EXAMPLES = """Examples:
 
 p2pfl topology compare ring torus exponential base:k=4 epidemic-oracle --peers 25
+
+p2pfl topology compare ring star complete one-peer-exponential --peers 8 --upload-limit 2.5 --model-mb 10
+
+p2pfl topology compare ring complete one-peer-exponential --network-file network.toml
 
 p2pfl topology compare --data digits --peers 16 --alpha 0.1
 
@@ -68,6 +78,10 @@ def command(
     model_mb: ModelMbOption = None,
     plot: PlotOption = None,
     width: options.FigureWidth = None,
+    upload_limit: Annotated[str | None, setting_option("upload_limit")] = None,
+    download_limit: Annotated[str | None, setting_option("download_limit")] = None,
+    network_file: Annotated[str | None, setting_option("network_file")] = None,
+    step_s: Annotated[str | None, setting_option("step_s", visible=False)] = None,
     data: Annotated[
         str | None,
         typer.Option(
@@ -112,7 +126,7 @@ def command(
     compressor: Annotated[str | None, recommendation_option("compressor", hidden=True)] = None,
     json: options.Json = False,
 ) -> None:
-    """Rank topologies by their predicted training quality, or recommend training settings for a dataset."""
+    """Rank topologies by their predicted training quality or time, or recommend training settings for a dataset."""
     flags = {
         "alpha": alpha,
         "model": model,
@@ -126,6 +140,9 @@ def command(
         "compressor": compressor,
     }
     provided = {name: value for name, value in flags.items() if value is not None}
+    given = {"upload_limit": upload_limit, "download_limit": download_limit, "network_file": network_file}
+    limits = {name: value for name, value in {**given, "step_s": step_s}.items() if value is not None}
+    budget = NetworkBudget(seconds, bandwidth, latency)
     if data is not None or "clients" in provided:
         if parameters or model_mb or plot or width is not None or dtype != "float32":
             raise UsageError(
@@ -135,39 +152,56 @@ def command(
         provided |= {
             **({"data": data} if data is not None else {}),
             "seed": seed,
+            **limits,
             **({"peers": peers} if peers else {}),
         }
         provided |= {"mixing": mixing} if mixing != "auto" else {}
         report = {"topologies": _compare_on_data(names, provided, json)} if names else {}
         if limit or not names:
-            report |= run_recommendation(provided, names or (), NetworkBudget(seconds, bandwidth, latency), limit, json)
+            report |= run_recommendation(provided, names or (), budget, limit, json)
         if json:
             printing.print_json(report)
         return
-    if provided or seconds or bandwidth or latency:
-        unused_option = next(iter(provided), "seconds" if seconds else "bandwidth" if bandwidth else "latency")
-        raise UsageError(
-            f"--{unused_option.replace('_', '-')} applies only to training trials, which need a dataset. Add --data."
-        )
+    unused = [*provided, *(name for name, value in vars(budget).items() if value)]
+    _reject_trial_options([name for name in unused if not (limits and name in ("steps", "latency"))])
     if not names:
         raise UsageError(
             "no topologies were specified. Name two or more, such as ring torus, or add --data to get a "
             "recommendation for a dataset."
         )
-    model_bytes = model_size_bytes(parameters, dtype, model_mb)
+    network = NetworkOptions(seed, latency, steps or 0, **limits) if limits else None
+    file = read_network_file(network_file or "")
+    model_bytes = model_size_bytes(parameters, dtype, model_mb if parameters or model_mb is not None else file.model_mb)
     check_plot_options(plot, width)
     with printing.console(True).status(f"computing {', '.join(names)} …"):
-        ranked = predict_topologies(names, peers, mixing, seed)
+        ranked = predict_topologies(names, peers, mixing, seed, len(file.names))
         rows = [{**prediction_to_json(prediction, model_bytes), "mixing": mixing} for prediction in ranked]
         if plot is not None:
             from p2pfl.analysis.plots import style, topologies
 
             with style.width(width):
                 style.save(topologies.plot_topology_comparison(ranked, [row["bytes_per_round"] for row in rows]), plot)
+        if network is not None:
+            rows = [row | predict_times(each, network, model_bytes) for row, each in zip(rows, ranked, strict=True)]
+            rows.sort(key=lambda row: (row["consensus_s"] is None, row["consensus_s"]))
     if json:
         printing.print_json({"topologies": rows})
         return
-    titles = (
+    _print_ranking(rows, ranked, model_bytes)
+    if plot is not None:
+        typer.echo(f"Saved the plot to {plot}")
+
+
+def _reject_trial_options(names: Sequence[str]) -> None:
+    for name in names:
+        hint = " To rank by time without a dataset, use --upload-limit." * (name in ("bandwidth", "latency"))
+        raise UsageError(
+            f"--{name.replace('_', '-')} applies only to training trials, which need a dataset. Add --data.{hint}"
+        )
+
+
+def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]", model_bytes: int) -> None:
+    titles: tuple[str, ...] = (
         "edges",
         "degree",
         "spectral gap",
@@ -176,7 +210,7 @@ def command(
         "rounds to consensus",
         "MB per round",
     )
-    cells = [
+    cells: list[tuple[str, ...]] = [
         (
             row["name"],
             format_number(row["edges"], 3),
@@ -191,12 +225,25 @@ def command(
     ]
     from p2pfl.graphs.weighting import drift_warning
 
+    order = "Sorted by noise floor, best first."
+    gamma_note = " Effective neighbors are for γ=0.9."
+    if "round_s" in rows[0]:
+        titles = ("degree", "spectral gap", "noise floor", "MB per round", *TIME_TITLES)
+        cells = [
+            (cell[0], *cell[2:4], cell[5], cell[7], *format_times(row)) for cell, row in zip(cells, rows, strict=True)
+        ]
+        order, gamma_note = (
+            f"Sorted by time to consensus among {rows[0]['peers']} peers, best first. The slowest peer trains for "
+            f"{rows[0]['training_s']:.3g} s per round (--steps, --step-s), and the latency is "
+            f"{rows[0]['latency_s']:g} s (--latency).",
+            "",
+        )
     console = printing.console(False)
     print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
     print_legend(console, titles)
     estimate_note = " ~ marks a Monte Carlo estimate." if any(row["noise_floor_estimate"] for row in rows) else ""
     notes = [
-        f"Sorted by noise floor, best first.{estimate_note} Effective neighbors are for γ=0.9. MB per round is the "
+        f"{order}{estimate_note}{gamma_note} MB per round is the "
         f"total sent by all peers for a model of {format_number(model_bytes / 1e6, 3)} MB. To change the model size, "
         "use --parameters or --model-mb."
     ]
@@ -205,8 +252,8 @@ def command(
     ]
     for note in notes:
         console.print(note, style="dim")
-    if plot is not None:
-        typer.echo(f"Saved the plot to {plot}")
+    for warning in dict.fromkeys(warning for row in rows for warning in row.get("warnings", ())):
+        printing.print_prose(console, f"warning: {printable(warning)}")
 
 
 def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json: bool) -> list[dict[str, Any]]:

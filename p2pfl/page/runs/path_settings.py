@@ -5,7 +5,7 @@ import re
 from p2pfl.specs import is_function_reference, join_names, split_names, split_path
 
 _PATH_SETTINGS = frozenset(
-    {"data", "preparation", "model", "topology", "latency", "bandwidth", "attack"}
+    {"data", "preparation", "model", "topology", "latency", "bandwidth", "network_file", "attack"}
     | {"algorithm", "compressor", "robust", "optimizer", "lr_schedule", "loss"}
 )
 _OPTION = re.compile(r"[:,](\w+)=(.*?)(?=,\w+=|$)", re.DOTALL)

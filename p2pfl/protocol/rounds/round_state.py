@@ -43,9 +43,11 @@ class RoundState:
     should_evaluate: bool = True  # whether to evaluate the averaged model
     gathering_since: float = 0.0
     mixing_since: float = 0.0
+    checked_at: float = 0.0  # latest time at which the round found that it must keep waiting
     has_reduced_steps: bool = False
     has_announced_delay: bool = False
     offers: dict[PeerId, ModelOffer] = field(default_factory=dict)  # accepted offers, downloading or downloaded
+    accepted_at: dict[PeerId, float] = field(default_factory=dict)  # time at which each download started
     fetch_attempts: dict[PeerId, int] = field(default_factory=dict)
     received: dict[PeerId, Vector] = field(default_factory=dict)
     norms: dict[PeerId, float] = field(default_factory=dict)  # norms of the received shares

@@ -362,6 +362,17 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
             changeable=("live",),
         ),
     ] = 600.0
+    wait_for_all: Annotated[
+        bool,
+        SettingInfo(
+            "Run textbook synchronous rounds: every peer takes all its steps, and waits for every connected neighbor "
+            "without a deadline.",
+            NETWORK,
+            (*SIMULATION_COMMANDS, "start"),
+            changeable=("live",),
+            since="0.2.1",
+        ),
+    ] = False
     healing: Annotated[
         Literal["catch-up", "average"],
         SettingInfo(

@@ -263,6 +263,29 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             NETWORK,
         ),
     ] = "0"
+    upload_limit: Annotated[
+        str,
+        SettingInfo(
+            "Simulated upload limit of a peer in MB/s, which its concurrent transfers share: a number (0 is "
+            "unlimited), or a distribution sampled once per peer.",
+            NETWORK,
+            since="0.2.1",
+        ),
+    ] = "0"
+    download_limit: Annotated[
+        str,
+        SettingInfo("Simulated download limit of a peer in MB/s, in the form of upload_limit.", NETWORK, since="0.2.1"),
+    ] = "0"
+    network_file: Annotated[
+        str,
+        SettingInfo(
+            "TOML file with the limits and step times of named peers, and capacities that several links share. "
+            "p2pfl topology measure writes one from a live run.",
+            NETWORK,
+            metavar="FILE",
+            since="0.2.1",
+        ),
+    ] = ""
     loss_rate: Annotated[
         float, Meta(ge=0, lt=1), SettingInfo("Probability that a model sent to a neighbor is lost.", NETWORK)
     ] = 0.0

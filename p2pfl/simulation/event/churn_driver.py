@@ -13,7 +13,7 @@ from p2pfl.protocol.rounds.snapshots import choose_snapshot_sender
 from p2pfl.protocol.starting.joining import JOIN_RETRY_S, assign_first_round, is_snapshot_recent
 from p2pfl.simulation.event.peers import SimulatedPeerGroup
 from p2pfl.simulation.event.simulated_peer import SimulatedPeer
-from p2pfl.simulation.event.virtual_time import VirtualClock
+from p2pfl.simulation.network.virtual_time import VirtualClock
 from p2pfl.simulation.setup.churn import ChurnEvent, Kind
 from p2pfl.vectors.layout import Vector
 
@@ -53,6 +53,7 @@ class ChurnDriver:
 
     def _remove_peer(self, peer: SimulatedPeer, crashed: bool) -> None:
         peer.departure_time, peer.crashed = self._clock.now, crashed
+        self._peers.end_transfers(peer)
         if crashed:
             self._clock.call_at(self._clock.now + CRASH_DETECTION_S, self._announce_departure, peer)
         else:

@@ -48,10 +48,10 @@ from p2pfl.simulation.event.peer_averaging import AveragerGroup
 from p2pfl.simulation.event.peers import SimulatedPeerGroup, simulated_peer_ids
 from p2pfl.simulation.event.round_reports import RoundReporter
 from p2pfl.simulation.event.sequential import SequentialTrainer
-from p2pfl.simulation.event.virtual_time import VirtualClock
 from p2pfl.simulation.mixing.attackers import Attackers, with_poisoned_labels
 from p2pfl.simulation.mixing.divergence_counts import DivergenceTracker
 from p2pfl.simulation.mixing.strategies import make_neighbor_index
+from p2pfl.simulation.network.virtual_time import VirtualClock
 from p2pfl.simulation.setup.engine_interface import FinalState, InitialState, Recorder, StateTensors
 from p2pfl.simulation.setup.network_model import NetworkModel
 from p2pfl.simulation.setup.problem import Problem
@@ -124,7 +124,10 @@ class EventEngine:
                     "than in an uninterrupted run"
                 )
         problem = with_round_topologies(with_poisoned_labels(problem))[0]
-        run = _EventRun(problem, recorder, InitialState(0) if saved_time is not None else begin, self._sink)
+        announces_delays = saved_time is None or bool(saved_time.announces_delays)
+        run = _EventRun(
+            problem, recorder, begin if saved_time is None else InitialState(0), self._sink, announces_delays
+        )
         with run.tuned_runtime():
             if saved_time is None:
                 run.start()
@@ -139,9 +142,11 @@ class EventEngine:
 class _EventRun:
     """The state of one event simulation: its peers, their queued work and the completed rounds."""
 
-    def __init__(self, problem: Problem, recorder: Recorder, begin: InitialState, sink: Sink | None) -> None:
+    def __init__(
+        self, problem: Problem, recorder: Recorder, begin: InitialState, sink: Sink | None, announces_delays: bool
+    ) -> None:
         """Set up a simulation in which all peers start `begin.round` together."""
-        self._problem, self._recorder = problem, recorder
+        self._problem, self._recorder, self._announces_delays = problem, recorder, announces_delays
         self._recipe, self._tree = problem.recipe, problem.schedule.at(0)
         self._timetable = problem.recipe.timetable
         self._network_model = NetworkModel(self._recipe, problem.names)
@@ -171,6 +176,7 @@ class _EventRun:
             vectors.unbind(0),
             begin.round,
             emit_all_events=sink is not None,
+            announces_delays=announces_delays,
         )
         reporter = self._reporter = RoundReporter(
             self._work, self._trainer, self._peers.index, vectors, sink, self._work.shared
@@ -329,7 +335,7 @@ class _EventRun:
                 f"stopped and resumed, {consequence}."
             )
             return state
-        now = ReplayPosition(self._clock.event_count, self._clock.now, self._recipe.rounds)
+        now = ReplayPosition(self._clock.event_count, self._clock.now, self._recipe.rounds, self._announces_delays)
         return {**state, **in_flight, **self._reporter.state_dict(), **now.checkpoint_state()}
 
 

@@ -23,7 +23,7 @@ class MembershipOracle:
             members: All peers that may ever take part, ordered by seat.
             initial_peers: Indices of the peers that take part from `round` onward.
         """
-        self._members = members
+        self._members, self._first_round = members, round
         self._spans: dict[int, list[tuple[int, int | None]]] = {peer: [(round, None)] for peer in initial_peers}
         self._changes: list[int] = []  # sorted rounds in which the view changes
         self._views: dict[int, RoundView] = {}  # keyed by the number of changes up to a round
@@ -60,6 +60,7 @@ class MembershipOracle:
         self._view_by_round.clear()
 
     def _build_view(self, round: int) -> RoundView:
+        round = max(round, self._first_round)  # earlier rounds share its cached view
         epoch = bisect_right(self._changes, round)
         if epoch not in self._views:
             present = sorted(

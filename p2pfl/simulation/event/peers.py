@@ -69,7 +69,8 @@ from p2pfl.simulation.event.deferred import DeferredWork
 from p2pfl.simulation.event.immediate import ImmediateWork
 from p2pfl.simulation.event.membership_oracle import MembershipOracle
 from p2pfl.simulation.event.simulated_peer import SimulatedPeer
-from p2pfl.simulation.event.virtual_time import VirtualClock
+from p2pfl.simulation.network.fair_sharing import FairSharing
+from p2pfl.simulation.network.virtual_time import VirtualClock
 from p2pfl.simulation.setup.network_model import NetworkModel, steps_within_budget
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import participants
@@ -105,6 +106,7 @@ class SimulatedPeerGroup:
         vectors: Iterable[Vector],
         round: int,
         emit_all_events: bool,
+        announces_delays: bool = True,
     ) -> None:
         """Set up the simulated network. No peer runs until `start_all` is called.
 
@@ -112,6 +114,7 @@ class SimulatedPeerGroup:
             vectors: Initial model of each peer.
             round: First round to run.
             emit_all_events: Whether to emit all events, instead of only those needed for round reports.
+            announces_delays: See `ProtocolRules`.
         """
         recipe = problem.recipe
         self._problem = problem
@@ -132,7 +135,9 @@ class SimulatedPeerGroup:
         self._sample_counts = [len(part) if recipe.sample_weight_fn is not None else 0 for part in problem.parts]
         self._needs_overlap_average = recipe.overlap and recipe.secure and bool(recipe.churn)
         self._full_steps = [problem.steps(peer) for peer in range(problem.peers)]
-        self._prepared = _make_prepared(problem, work, self._topology, self._schedule)
+        self._prepared = _make_prepared(problem, work, self._topology, self._schedule, announces_delays)
+        self._sharing = FairSharing(clock)
+        self._has_warned_about_steps = False
         self._schedules: dict[int, Schedule] = {}  # keyed by number of members
         if recipe.algorithm != "alone":
             self._schedules[problem.peers] = problem.schedule
@@ -140,9 +145,11 @@ class SimulatedPeerGroup:
         self.return_round: dict[PeerId, float] = {}
         self._peers_per_round: Counter[int] = Counter()  # number of peers that are in, or waiting for, each round
         self._last_arrival_s: dict[tuple[int, int], float] = {}  # arrival time of the latest message on each edge
-        self._min_wait_s = DELAY_NOTICE_FRACTION * min(recipe.min_deadline_s, recipe.max_wait_s)
+        self._min_wait_s = min(recipe.min_deadline_s, recipe.max_wait_s)
+        self._min_wait_s *= DELAY_NOTICE_FRACTION if announces_delays else 1
         schedule = problem.schedule
         self._offers_imply_status = recipe.algorithm == "alone" or (schedule.static and not schedule.at(0).directed)
+        self._offers_imply_status &= not (recipe.wait_for_all and recipe.secure)  # which may withhold an offer
         self.completed_rounds = round
         self.on_event: Callable[[RunEvent, float], None] = lambda event, now: None
         self.on_snapshot: Callable[[SimulatedPeer, ModelOffer, Vector | str], None] = lambda peer, offer, result: None
@@ -170,6 +177,8 @@ class SimulatedPeerGroup:
 
     def start_all(self) -> None:
         """Create and start all peers that are present at the start of the run."""
+        for note in self._network_model.limits.notes:
+            self.warn(note)
         for index in range(self._problem.peers):
             if index not in self._network_model.initially_absent:
                 peer = self.create_peer(index)
@@ -179,7 +188,12 @@ class SimulatedPeerGroup:
             self.start_peer(peer, self._first_round, self._vectors[peer.index])
 
     def finish(self) -> None:
-        """Emit a `Finished` event for every peer that is still present."""
+        """Emit a `Finished` event for every peer that is still present, and warn if the times are upper bounds."""
+        if self._sharing.has_reached_lower_bound:
+            self.warn(
+                "this run reached limits for which the network file gives only lower bounds, so the real network may "
+                "be faster than the simulated times"
+            )
         for peer in self.by_id.values():
             if peer.is_present:
                 self.emit(Finished(peer=peer.id, round=peer.round, reason="rounds"))
@@ -282,6 +296,8 @@ class SimulatedPeerGroup:
                 return peer.rounds.on_admitted(SnapshotAllowed(token, newcomer, b""))
             case CancelFetch(_, token):
                 peer.fetching.discard(token)
+                if token in peer.transfers:
+                    self._sharing.end(peer.transfers[token][1])
         return []
 
     def _wake(self, peer: SimulatedPeer, time: float) -> None:
@@ -338,6 +354,12 @@ class SimulatedPeerGroup:
         problem = self._problem
         if not (effect.plan.trains and participants(problem.recipe, problem.peers, effect.round)[peer.index]):
             steps = full_steps = 0  # this round only mixes, or the peer sits it out
+        if steps < full_steps and not self._has_warned_about_steps:
+            self._has_warned_about_steps = True
+            self.warn(
+                f"slow peers take fewer steps, so that their neighbors need not wait (peer {self.name(peer.index)} "
+                f"takes {steps} of {full_steps}). To let every peer take all steps, set wait_for_all (--wait-for-all)."
+            )
         if effect.plan.overlaps:
             self._train_with_overlap(peer, effect, steps, full_steps)
             return
@@ -418,13 +440,34 @@ class SimulatedPeerGroup:
         """Schedule a simulated model download, which takes one round trip plus the transfer time."""
         owner, network_model, offer = self.by_id[effect.peer], self._network_model, effect.offer
         request_time = self._clock.now + network_model.latency_s(peer.index, owner.index)
-        arrival_time = request_time + network_model.latency_s(owner.index, peer.index)
-        arrival_time += network_model.transfer_s(owner.index, peer.index, offer.bytes)
+        latency_s = network_model.latency_s(owner.index, peer.index)
         peer.fetching.add(offer.token)
         owner.start_upload(offer.token)
         if self._prepared.rules.exchange == "push":  # only push-sum senders track requests
             self._clock.call_at(request_time, self._on_requested, owner, ShareRequested(peer.id, offer.token))
-        self._clock.call_at(arrival_time, self._on_fetched, peer, owner, offer, request_time)
+        capacities = network_model.limits.capacities(owner.index, peer.index)
+        if not capacities or owner.departure_time <= request_time:
+            arrival_time = request_time + latency_s + network_model.transfer_s(owner.index, peer.index, offer.bytes)
+            self._clock.call_at(arrival_time, self._on_fetched, peer, owner, offer, request_time)
+            return
+
+        def on_end() -> None:
+            peer.transfers.pop(offer.token, None)
+            arrival_time = max(self._clock.now, request_time) + latency_s
+            if owner.crashed:  # even without latency, the end of the transfer must follow the crash
+                arrival_time = math.nextafter(arrival_time, math.inf)
+            self._clock.call_at(arrival_time, self._on_fetched, peer, owner, offer, request_time)
+
+        max_rate = network_model.link_bytes_per_s(owner.index, peer.index)
+        transfer = self._sharing.start_at(request_time, offer.bytes, capacities, on_end, max_rate)
+        peer.transfers[offer.token] = owner, transfer
+
+    def end_transfers(self, departed: SimulatedPeer) -> None:
+        """Release the capacity that a departed peer's downloads use, and that of its uploads if it has crashed."""
+        for peer in self.by_id.values():
+            for owner, transfer in list(peer.transfers.values()):
+                if peer is departed or (owner is departed and departed.crashed):
+                    self._sharing.end(transfer)
 
     def _on_requested(self, owner: SimulatedPeer, event: ShareRequested) -> None:
         if owner.is_present and isinstance(owner.rounds, SynchronousRound):
@@ -461,11 +504,12 @@ def _make_prepared(
     work: DeferredWork | ImmediateWork,
     topology: Callable[[int, int], Topology],
     schedule: Callable[[int], Schedule],
+    announces_delays: bool,
 ) -> Prepared:
     """Build the model description and round rules that all simulated peers have in common."""
     recipe, layout = problem.recipe, work.shared.layout
     rules = replace(build_protocol_rules(recipe.network), topology=topology, schedule=schedule, min_peers=1)
-    rules = replace(rules, warns_about_links=False)
+    rules = replace(rules, warns_about_links=False, announces_delays=announces_delays)
     if not recipe.averages_models:
         rules = replace(rules, incompatibility=lambda schedule: "")
     return Prepared(

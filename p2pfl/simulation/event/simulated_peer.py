@@ -6,6 +6,7 @@ from collections import Counter
 from p2pfl.protocol.messages import ModelOffer
 from p2pfl.protocol.rounds.pairwise.round import PairwiseRounds
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
+from p2pfl.simulation.network.fair_sharing import Transfer
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
@@ -22,6 +23,7 @@ class SimulatedPeer:
         previous_steps: Local steps of the previous round, if training overlaps with communication.
         wake_at: Virtual time of the peer's next timer, which is no later than its round deadline.
         fetching: Tokens of the payloads that the peer is downloading.
+        transfers: The owner and the transfer of each download that shares a capacity, by token.
         asked_members: Members from which the peer has requested its initial model.
     """
 
@@ -37,6 +39,7 @@ class SimulatedPeer:
         self.previous_steps = 0
         self.wake_at = math.inf
         self.fetching: set[str] = set()
+        self.transfers: dict[str, tuple[SimulatedPeer, Transfer]] = {}
         self.asked_members: list[PeerId] = []
         self._payloads: dict[str, Vector] = {}
         self._withdrawn: dict[str, tuple[Vector, float]] = {}  # (payload, withdrawal time) while still downloading

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
@@ -22,6 +23,10 @@ from p2pfl.printable import shell_join
 from p2pfl.recipe.from_settings import dependent_defaults
 from p2pfl.recipe.recipe import NetworkRecipe, Recipe
 from p2pfl.recipe.settings import SETTINGS
+from p2pfl.simulation.engines import changed_network_settings
+from p2pfl.simulation.network.distributions import parse_distribution
+from p2pfl.simulation.network.limits import LIMIT_SETTINGS, NetworkLimits
+from p2pfl.simulation.network.round_time import RoundTime, RoundWork, predict_round_time
 from p2pfl.simulation.recommendation.explanation import (
     describe_heterogeneity,
     explain_recommendation,
@@ -32,7 +37,6 @@ from p2pfl.simulation.recommendation.search import INITIAL_LEARNING_RATES, Searc
 from p2pfl.simulation.recommendation.topologies import TopologyCandidate, select_topologies
 from p2pfl.simulation.recommendation.trials import Trial, TrialConfig, apply_trial_config
 from p2pfl.simulation.setup.data_split import labels_of
-from p2pfl.simulation.setup.distributions import parse_distribution
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.setup.topology import schedule_of
@@ -70,6 +74,7 @@ class Recommendation:
         trials: The trials, sorted by number of rounds and then by score, best first. A diverged trial has no score.
         complete: Whether the search finished within the time limit.
         commands: The commands that run the recommendation. Empty if the data or model was passed as an object.
+        round_s_is_upper_bound: Whether `round_s` depends on limits for which the network file has only lower bounds.
     """
 
     recipe: Recipe
@@ -84,6 +89,7 @@ class Recommendation:
     trials: tuple[Mapping[str, Any], ...]
     complete: bool
     commands: tuple[str, ...]
+    round_s_is_upper_bound: bool = False
 
     @property
     def settings(self) -> dict[str, Setting]:
@@ -95,10 +101,16 @@ class Recommendation:
         """Lines of text that describe the expected score, traffic and duration of a run."""
         recipe, sent = self.recipe, self.bytes_per_round
         rounds, total_s = format_rounds(recipe.rounds), recipe.rounds * self.round_s
+        speed = (
+            f"on the network of {recipe.network_file}"
+            if recipe.network_file
+            else f"at {recipe.step_s} s per training step"
+        )
         cost = (
             f"{format_traffic(sent)} sent per round by all peers together ({format_traffic(recipe.rounds * sent)} for "
             f"{rounds})",
-            f"{self.round_s:.2g} s per round at {recipe.step_s} s per training step ({total_s:.3g} s for {rounds})",
+            "at most " * self.round_s_is_upper_bound
+            + f"{self.round_s:.2g} s per round {speed} ({total_s:.3g} s for {rounds})",
         )
         if self.score is None:
             return cost
@@ -144,6 +156,8 @@ class RoundCostModel:
         bandwidth: A peer's total upload rate to all neighbors in MB/s, or 0 for unlimited.
         latency: The delay of a message in seconds.
         overlap: Whether peers train while they exchange models.
+        predict: If the recipe limits the network, the function that replaces the estimate from `bandwidth`. It takes
+            a topology's name and the bytes per neighbor.
     """
 
     layout: ModelLayout
@@ -153,8 +167,14 @@ class RoundCostModel:
     bandwidth: float = 0.0
     latency: float = 0.0
     overlap: bool = False
+    predict: Callable[[str, float], RoundTime] | None = None
+
+    def is_upper_bound(self, choice: TrialConfig) -> bool:
+        return self.predict is not None and self.predict(choice.topology, self._share_bytes(choice)).is_upper_bound
 
     def round_s(self, choice: TrialConfig) -> float:
+        if self.predict is not None:
+            return self.predict(choice.topology, self._share_bytes(choice)).seconds
         busiest = next(candidate.busiest for candidate in self.topologies if candidate.name == choice.topology)
         sending = busiest * self._share_bytes(choice) / 1e6 / self.bandwidth if self.bandwidth else 0.0
         training, exchange = self.steps * self.step_s, _MESSAGES_PER_ROUND * self.latency + sending
@@ -211,6 +231,7 @@ def recommend(
             as many rounds as fit, but no more than `rounds` if that is set.
         bandwidth: Each peer's total upload rate to all neighbors in MB/s, or 0 for unlimited.
         latency: The delay of a message in seconds. The recipe's latency and bandwidth apply only to simulations.
+            Its `upload_limit`, `download_limit` and `network_file` also apply here.
         limit_s: The time limit of the search in seconds. A round in progress is completed.
         sacrifice: The drop in accuracy that is acceptable in exchange for less traffic. If the data has no classes,
             this is the acceptable relative increase of the loss.
@@ -330,6 +351,9 @@ def _build_cost_model(
     recipe = problem.recipe
     step_times = parse_distribution(recipe.step_s, "step_s").sample(np.random.default_rng(recipe.seed), recipe.peers)
     steps = max(steps_per_round(recipe, len(part)) for part in problem.parts)
+    is_limited = not set(LIMIT_SETTINGS).isdisjoint(changed_network_settings(recipe))
+    if is_limited and bandwidth:
+        raise UsageError("bandwidth cannot be combined with other limits. Use upload_limit, which means the same here.")
     return RoundCostModel(
         recipe.model_layout(problem.build()),
         topologies,
@@ -338,7 +362,22 @@ def _build_cost_model(
         bandwidth,
         latency,
         recipe.overlap,
+        _make_round_predictor(problem, latency) if is_limited else None,
     )
+
+
+def _make_round_predictor(problem: Problem, latency: float) -> Callable[[str, float], RoundTime]:
+    recipe, limits = problem.recipe, NetworkLimits(problem.recipe, problem.names)
+    training_s = [step_s * problem.steps(peer) for peer, step_s in enumerate(limits.step_s)]
+
+    @cache
+    def predict(topology: str, share_bytes: float) -> RoundTime:
+        named = msgspec.structs.replace(recipe, topology=topology)
+        schedule = schedule_of(named, problem.data, problem.parts, problem.names)
+        work = RoundWork(training_s, share_bytes, recipe.overlap)
+        return predict_round_time(schedule, limits, latency or limits.file.latency_s or 0.0, work)
+
+    return predict
 
 
 def _build_recommendation(
@@ -368,6 +407,7 @@ def _build_recommendation(
         ),
         complete=result.complete,
         commands=commands,
+        round_s_is_upper_bound=costs.is_upper_bound(result.choice),
     )
 
 

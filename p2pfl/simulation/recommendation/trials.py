@@ -12,8 +12,10 @@ from p2pfl.data.partition import Indices
 from p2pfl.errors import RecipeError, TrainingError
 from p2pfl.recipe.from_settings import build_run_recipe, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.settings import SETTINGS
 from p2pfl.seeds import derive_seed
-from p2pfl.simulation.engines import select_engine
+from p2pfl.simulation.engines import changed_network_settings, select_engine
+from p2pfl.simulation.network.limits import LIMIT_SETTINGS
 from p2pfl.simulation.setup.engine_interface import InitialState, RoundReport, StateTensors
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.topology import schedule_of
@@ -186,6 +188,8 @@ def apply_trial_config(problem: Problem, choice: TrialConfig) -> Recipe:
 def _configure_problem(problem: Problem, choice: TrialConfig, rounds: int) -> Problem:
     # All engines compute the same result, so use the fastest. A trial is always evaluated in the round where it pauses.
     overrides = {"engine": "auto", "rounds": rounds, "evaluate_every": rounds}
+    if not set(LIMIT_SETTINGS).isdisjoint(changed_network_settings(problem.recipe)):  # they only set the time per round
+        overrides |= {key: SETTINGS[key].default for key in (*LIMIT_SETTINGS, "step_s")}
     recipe = msgspec.structs.replace(apply_trial_config(problem, choice), **overrides)
     return replace(problem, recipe=recipe, schedule=schedule_of(recipe, problem.data, problem.parts, problem.names))
 

@@ -13,14 +13,15 @@ import numpy as np
 
 from p2pfl.errors import RecipeError
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.size_limits import max_table_bytes
 from p2pfl.recipe.text_files import TextDecodeError, read_text
 from p2pfl.seeds import derive_seed
+from p2pfl.simulation.network.distributions import Distribution, parse_distribution
+from p2pfl.simulation.network.limits import BYTES_PER_MB, NetworkLimits
 from p2pfl.simulation.setup.churn import ChurnEvent, initially_absent_peers, parse_churn
-from p2pfl.simulation.setup.distributions import Distribution, parse_distribution
 
 _SAMPLES_PER_DRAW = 4096
-_BYTES_PER_MB = 1e6
 _WILDCARD = "*"
 
 
@@ -36,13 +37,12 @@ class NetworkModel:
         Raises:
             RecipeError: A setting is invalid. The message names the setting and the expected format.
         """
-        seed, peers = recipe.seed, len(names)
-        distribution = parse_distribution(recipe.step_s, "step_s")
-        self.step_s: tuple[float, ...] = tuple(
-            float(distribution.sample(np.random.default_rng(derive_seed(seed, "step_s", peer)), 1)[0])
-            for peer in range(peers)
-        )  # seconds per gradient step for each peer
-        self.latency_s, self.preserves_order = _make_latency_function(recipe, names)
+        seed = recipe.seed
+        self.limits = NetworkLimits(recipe, names)
+        self.step_s = self.limits.step_s
+        self.latency_s, self.preserves_order = _make_latency_function(
+            _latency_setting(recipe, self.limits), seed, names
+        )
         self._bandwidth = _make_bandwidth_function(recipe, names)
         self._loss_rate = recipe.loss_rate
         self._seed = seed
@@ -54,13 +54,23 @@ class NetworkModel:
 
     def transfer_s(self, sender: int, receiver: int, size: int) -> float:
         """Return the seconds needed to transfer `size` bytes from the sender to the receiver, excluding latency."""
-        return size / _BYTES_PER_MB / rate if (rate := self._bandwidth(sender, receiver)) > 0 else 0.0
+        return size / BYTES_PER_MB / rate if (rate := self._bandwidth(sender, receiver)) > 0 else 0.0
+
+    def link_bytes_per_s(self, sender: int, receiver: int) -> float:
+        """Return the bandwidth of a link, which may be infinite."""
+        return self._bandwidth(sender, receiver) * BYTES_PER_MB or math.inf
 
     def is_lost(self, round: int, sender: int, receiver: int) -> bool:
         """Return whether the sender's model share for this round is lost in transit, including on every retry."""
         if not self._loss_rate:
             return False
         return derive_seed(self._seed, "loss", round, sender, receiver) / 2.0**63 < self._loss_rate
+
+
+def _latency_setting(recipe: Recipe, limits: NetworkLimits) -> str:
+    """Return the recipe's latency, or that of the network file if the recipe has the default."""
+    is_default = recipe.latency == SETTINGS["latency"].default
+    return str(limits.file.latency_s) if is_default and limits.file.latency_s is not None else recipe.latency
 
 
 def steps_within_budget(budget_s: float | None, step_s: float, max_steps: int) -> int:
@@ -73,14 +83,14 @@ def steps_within_budget(budget_s: float | None, step_s: float, max_steps: int) -
     return max(1, min(max_steps, math.floor(budget_s / step_s - 0.5) + 1))
 
 
-def _make_latency_function(recipe: Recipe, names: Sequence[str]) -> tuple[Callable[[int, int], float], bool]:
-    if recipe.latency.lower().endswith(".csv"):
-        return _make_edge_lookup(Path(recipe.latency), "latency", "latency_s", names), True
-    distribution = parse_distribution(recipe.latency, "latency")
+def _make_latency_function(latency: str, seed: int, names: Sequence[str]) -> tuple[Callable[[int, int], float], bool]:
+    if latency.lower().endswith(".csv"):
+        return _make_edge_lookup(Path(latency), "latency", "latency_s", names), True
+    distribution = parse_distribution(latency, "latency")
     if distribution.constant is not None:
         constant = distribution.constant
         return lambda sender, receiver: constant, True
-    draws = _sample_latencies(distribution, recipe.seed)
+    draws = _sample_latencies(distribution, seed)
     return lambda sender, receiver: next(draws), False
 
 

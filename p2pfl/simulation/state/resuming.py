@@ -43,6 +43,7 @@ class ReplayPosition(NamedTuple):
     event_count: float  # number of simulated events processed since the start
     time_s: float  # virtual time in seconds
     rounds: float  # the recipe's number of rounds, which affects peer pairing and the final rounds
+    announces_delays: float = 0.0  # 0 if an earlier release started the run, whose peers then behave as they did there
 
     def checkpoint_state(self) -> StateTensors:
         """Return this replay position as named tensors for a checkpoint."""

@@ -83,9 +83,9 @@ class IncomingShares:
             current.failed_peers.add(peer)
         return effects
 
-    def accept(self, current: RoundState, peer: PeerId, offer: ModelOffer) -> Fetch:
+    def accept(self, current: RoundState, peer: PeerId, offer: ModelOffer, now: float) -> Fetch:
         """Accept a valid model offer and return the effect that downloads the model share."""
-        current.offers[peer] = offer
+        current.offers[peer], current.accepted_at[peer] = offer, now
         self._times.record_reported_times(peer, offer, len(current.sources))
         return self._fetch(current, peer, offer)
 
@@ -114,8 +114,8 @@ class IncomingShares:
         arrived_s = now - current.start_time
         current.arrivals_s.append(arrived_s)
         self._times.record_arrival(event.peer, arrived_s, len(current.sources))
-        me, size = self._context.me, event.offer.bytes
-        return [Emit(ShareReceived(peer=me, round=current.number, other=event.peer, bytes=size))]
+        me, size, seconds = self._context.me, event.offer.bytes, now - current.accepted_at[event.peer]
+        return [Emit(ShareReceived(peer=me, round=current.number, other=event.peer, bytes=size, seconds=seconds))]
 
     def retry_fetch(self, current: RoundState, event: FetchFailed) -> Fetch | None:
         """Return the effect that retries an interrupted share download, or None if it should not be retried.

@@ -64,7 +64,7 @@ def training_budget_s(
         neighbor_count: The number of neighbors that were offered the last share.
         late_count: The number of neighbors that declined the last share as late.
     """
-    if not reported_training_s or local_training_s is None:
+    if rules.waits_for_all or not reported_training_s or local_training_s is None:
         return None
     estimates_s = reported_medians_s or (local_training_s, *reported_training_s)
     second_lowest_s = sorted((local_training_s, *estimates_s))[

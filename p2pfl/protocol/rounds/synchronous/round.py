@@ -278,7 +278,7 @@ class SynchronousRound:
             return []
         if reason:
             return [*self._incoming.reject_offer(current, peer, offer, reason, now), *self.advance(now)]
-        fetch = self._incoming.accept(current, peer, offer)
+        fetch = self._incoming.accept(current, peer, offer, now)
         # A peer that offers this round has finished the previous one. Release the old share before downloading a new
         # one.
         self._mark_passed(peer, offer.round)

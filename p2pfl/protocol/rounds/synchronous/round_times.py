@@ -118,7 +118,9 @@ class RoundTimes:
 
     def catch_up_timeout_s(self) -> float:
         """Return how many seconds to wait for a lagging peer to catch up: a multiple of the recent round durations."""
-        return round_timeout_s(self._rules, tuple(self._round_s), len(self._round_s))
+        timeout_s = round_timeout_s(self._rules, tuple(self._round_s), len(self._round_s))
+        # Even without deadlines this wait must end, because a restarted peer may never ask for its old shares.
+        return max(timeout_s, self._rules.max_wait_s) if self._rules.waits_for_all else timeout_s
 
     def round_timeout_s(
         self, arrivals_s: Sequence[float], participant_count: int, sources: Collection[PeerId]
@@ -133,6 +135,8 @@ class RoundTimes:
             participant_count: The number of participants, which are this peer and its reachable neighbors.
             sources: The neighbors that send a share in this round.
         """
+        if self._rules.waits_for_all:
+            return MAX_SECONDS
         previous_arrivals_s = self._arrivals_s.values_excluding(sources)
         previous_arrival_s = sorted(previous_arrivals_s)[len(previous_arrivals_s) // 2] if previous_arrivals_s else None
         return round_timeout_s(

@@ -4,6 +4,8 @@ A peer that waits until its deadline starts the next round late, and would miss 
 Halfway to the deadline, it therefore announces the delay, and those neighbors wait longer for its next share.
 """
 
+from math import inf
+
 from p2pfl.protocol.messages import ProgressUpdate
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.rounds.context import RoundContext
@@ -16,6 +18,9 @@ from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.types import PeerId
 
 DELAY_NOTICE_FRACTION = 0.5  # fraction of a timeout after which a waiting peer announces its delay
+_RECHECK_FRACTION = (
+    0.1  # of the time waited so far, after which a round without a deadline looks at its neighbors again
+)
 
 
 class WaitPolicy:
@@ -83,6 +88,11 @@ class WaitPolicy:
         if current.phase not in ("waiting", "gathering"):
             return None
         deadline = self._catch_up_deadline(current) if current.phase == "waiting" else self._deadline(current)
+        if (rules := self._context.rules).waits_for_all:  # no event reports that a neighbor's first round has moved
+            waited_s = max(0.0, current.checked_at - current.start_time)
+            return min(
+                deadline, current.start_time + waited_s + max(rules.min_deadline_s, _RECHECK_FRACTION * waited_s)
+            )
         return deadline if current.has_announced_delay else min(deadline, self._announcement_time(current))
 
     def _awaited_peers(self, current: RoundState) -> list[PeerId]:
@@ -128,6 +138,7 @@ class WaitPolicy:
 
     def announce_delay(self, current: RoundState, now: float) -> list[Effect]:
         """Tell the peers that will wait for this peer about its delay, once per round and when it is due."""
+        current.checked_at = now
         if current.has_announced_delay or now < self._announcement_time(current):
             return []
         current.has_announced_delay = True
@@ -138,6 +149,8 @@ class WaitPolicy:
         return [effect for peer in peers for effect in self._context.send(peer, notice)]
 
     def _announcement_time(self, current: RoundState) -> float:
+        if not self._context.rules.announces_delays:
+            return inf
         timeout_s = self._times.catch_up_timeout_s()  # the round's own timeout is very long if most shares are late
         if current.phase == "gathering":
             timeout_s = min(timeout_s, self._timeout_s(current))
