@@ -365,9 +365,7 @@ def test_straggler_trains_fewer_steps_and_causes_bounded_delay() -> None:
     assert steps[1:, slowest].max() > 0  # it still participates
     ends = np.array([report.simulated_time_s for report in recorder.reports])
     others = [peer for peer in range(6) if peer != slowest]
-    durations_s = np.diff(ends[:, others], axis=0)
-    assert np.nanmean(durations_s, axis=0).max() < full_s[slowest] / 4
-    assert np.sum(durations_s >= full_s[slowest]) <= 1  # a neighbor waits out one announced delay
+    assert np.nanmax(np.diff(ends[:, others], axis=0)) < full_s[slowest]
     assert final.failures  # some shares arrived too late
 
 

@@ -152,5 +152,8 @@ class RoundTimes:
 
         After two consecutive missed deadlines, the neighbor is waited for only once every few rounds.
         """
-        misses = self._misses.get(peer, 0)
-        return misses < _MAX_CONSECUTIVE_MISSES or misses % _RETRY_INTERVAL_ROUNDS == 0
+        return self.keeps_pace(peer) or self._misses[peer] % _RETRY_INTERVAL_ROUNDS == 0
+
+    def keeps_pace(self, peer: PeerId) -> bool:
+        """Return whether a neighbor has met at least one of its last two deadlines."""
+        return self._misses.get(peer, 0) < _MAX_CONSECUTIVE_MISSES

@@ -120,7 +120,8 @@ class WaitPolicy:
         return has_no_share and self._known_rounds.claimed_round(peer) > current.number
 
     def _deadline(self, current: RoundState) -> float:
-        delayed = {peer for peer, round in self._delayed_in.items() if round < current.number}
+        # A neighbor that keeps missing deadlines lags by more than the delay that it has announced.
+        delayed = {p for p, round in self._delayed_in.items() if round < current.number and self._times.keeps_pace(p)}
         is_delayed = bool(delayed) and not delayed.isdisjoint(self._awaited_peers(current))
         return current.start_time + self._extended_s(self._timeout_s(current), is_delayed)
 
