@@ -85,9 +85,18 @@ def run_simulated(peers, width, settings, **network):
     )
 
 
-def shape(namespace, device, mb_per_s, queue_ms=100):
+def shape(namespace, device, mb_per_s, queue_ms=100, parent="root"):
     rate = f"{round(8e6 * mb_per_s / PAYLOAD_SHARE)}bit"
-    run(f"tc -n {namespace} qdisc replace dev {device} root tbf rate {rate} burst 16kb latency {queue_ms}ms")
+    run(f"tc -n {namespace} qdisc replace dev {device} {parent} tbf rate {rate} burst 16kb latency {queue_ms}ms")
+
+
+def shape_large_packets(namespace, device, mb_per_s):
+    """Shape packets of 1,024 bytes or more, so that requests and acknowledgements do not queue behind a model."""
+    run(f"tc -n {namespace} qdisc add dev {device} root handle 1: htb default 2")
+    for number in (1, 2):
+        run(f"tc -n {namespace} class add dev {device} parent 1: classid 1:{number} htb rate 1gbit quantum 1514")
+    run(f"tc -n {namespace} filter add dev {device} parent 1: protocol ip u32 match u16 0 0xfc00 at 2 flowid 1:1")
+    shape(namespace, device, mb_per_s, parent="parent 1:2")
 
 
 def run(command):
@@ -187,7 +196,7 @@ def validate(folder, tcp, queue_ms):
     print(f"predicted within 25 %: {predicted} of {len(others)}; bounds: {sum(row['is_bound'] for row in others)}")
 
 
-def slow_link(folder, peers=16, rounds=24, width=100, mb_per_s=0.02):
+def slow_link(folder, shaper, peers=16, rounds=24, width=100, mb_per_s=0.02):
     """Give the link from peer 0 to peer 1 a cable of its own, on which a model takes 10 s."""
     folder.mkdir(parents=True)
     settings = {"topology": "ring", "rounds": rounds, "steps": STEPS}
@@ -197,7 +206,7 @@ def slow_link(folder, peers=16, rounds=24, width=100, mb_per_s=0.02):
         for host, other in ((first, second), (second, first)):
             run(f"ip -n {host.namespace} link set slow addrgenmode none up")
             run(f"ip -n {host.namespace} route add {other.address}/32 dev slow src {host.address}")
-        shape(first.namespace, "slow", mb_per_s)
+        shaper(first.namespace, "slow", mb_per_s)
         results = run_live(hosts, width, settings, folder)
     live = {(sender, peer): count for peer, each in enumerate(results) for sender, count in each["senders"].items()}
     (folder / "links.csv").write_text(f"from,to,mb_per_s\n0,1,{mb_per_s}\n*,*,100\n")
@@ -219,8 +228,9 @@ if __name__ == "__main__":
     parser.add_argument("folder", type=Path, help="new folder for the runs")
     parser.add_argument("--tcp", default="cubic", help="congestion control for validate")
     parser.add_argument("--queue-ms", type=int, default=20, help="queue length of the shapers for validate")
+    parser.add_argument("--small-first", action="store_true", help="small packets skip the queue of the slow link")
     options = parser.parse_args()
     if options.check == "validate":
         validate(options.folder.resolve(), options.tcp, options.queue_ms)
     else:
-        slow_link(options.folder.resolve())
+        slow_link(options.folder.resolve(), shape_large_packets if options.small_first else shape)
