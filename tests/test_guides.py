@@ -57,7 +57,7 @@ MAX_VALUES = {"rounds": 5, "evaluate-every": 5, "limit": 3}
 # Commands that take too long for a test, and the output after which they are interrupted with Ctrl-C.
 INTERRUPT_AFTER = {
     "p2pfl demo hospital": "round 1/20",
-    "p2pfl demo": "round 1/60",
+    "p2pfl demo": "round 1/40",
     "--out runs/lost": "0/9 runs",
     "--out runs/exact": "0/9 runs",
     "p2pfl sweep examples/algorithms/liars.toml": "0/720 runs",

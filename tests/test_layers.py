@@ -18,6 +18,7 @@ LAYERS = {
     # shared types and helpers
     "errors": 0,
     "events": 0,
+    "lazy_torch": 0,
     "old_names": 0,
     "printable": 0,
     "reasons": 0,

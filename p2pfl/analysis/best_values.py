@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pfl.analysis.group import RunGroup
 from p2pfl.analysis.numeric_settings import parse_numeric_setting
-from p2pfl.data.sources import quadratic
+from p2pfl.specs.dataset_names import QUADRATIC
 
 _SELECTION_METRICS: Mapping[str, tuple[str, int]] = {  # column in order of preference: (label, +1 if higher is better)
     "validation_accuracy": ("validation accuracy", 1),
@@ -58,7 +58,7 @@ def all_runs_are_quadratic(groups: Sequence[RunGroup]) -> bool:
 
     The test loss of such a run is the objective itself, in which the constant minimum f* hides small differences.
     """
-    return all(run.recipe.data.partition(":")[0] == quadratic.NAME for group in groups for run in group.runs.values())
+    return all(run.recipe.data.partition(":")[0] == QUADRATIC for group in groups for run in group.runs.values())
 
 
 def selection_metric(groups: Sequence[RunGroup]) -> str:

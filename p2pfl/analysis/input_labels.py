@@ -5,7 +5,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 from p2pfl.analysis.loading.interface import Measured
-from p2pfl.simulation.identity.run import FILE, GRAPH_FILE, UNKNOWN, WEIGHTS, short_digest
+from p2pfl.simulation.identity.digests import FILE, GRAPH_FILE, UNKNOWN, WEIGHTS, short_digest
 
 _SETTING_BY_INPUT = {"train": "data", "test": "data", WEIGHTS: "model", "schedule": "lr_schedule"}
 _FIXED_BY_SEED = ("topology", "model", "clients", "train", "test")  # other objects may have a state that changes

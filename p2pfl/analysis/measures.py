@@ -9,8 +9,8 @@ import numpy.typing as npt
 from p2pfl.analysis.loading.interface import Measured, members, schedule_of
 from p2pfl.analysis.time_axis import axis_columns, latest_metrics
 from p2pfl.data.heterogeneity import Heterogeneity, measure_heterogeneity
-from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import DataError, UsageError
+from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, OWN_TEST_COLUMNS, ROUNDS_COLUMNS
 

@@ -10,11 +10,10 @@ import numpy.typing as npt
 from p2pfl.analysis.consensus import max_contraction, predicted_contraction, predicted_distance_for_run
 from p2pfl.analysis.loading.interface import Measured, peers_of, schedule_of
 from p2pfl.analysis.measures import steady_state_mean
-from p2pfl.data.sources import quadratic
-from p2pfl.data.sources.load import load_data
 from p2pfl.data.sources.quadratic_objective import Objective
 from p2pfl.graphs.mixing import mixing_matrix
 from p2pfl.specs import parse, plugins
+from p2pfl.specs.dataset_names import QUADRATIC
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -149,8 +148,12 @@ def predicted_rate(run: Measured, measured: Rate) -> float | None:
 def _has_stochastic_gradients(run: Measured) -> bool:
     """Return whether a run uses stochastic gradients rather than exact full-batch gradients."""
     data = run.recipe.data
-    exact = data.partition(":")[0] == quadratic.NAME and not quadratic.parse_options(parse(data)).noise
-    return not exact and run.recipe.batch_size * peers_of(run) < run.summary["examples"]
+    if data.partition(":")[0] == QUADRATIC:
+        from p2pfl.data.sources import quadratic
+
+        if not quadratic.parse_options(parse(data)).noise:
+            return False
+    return bool(run.recipe.batch_size * peers_of(run) < run.summary["examples"])
 
 
 def _curvature_range(run: Measured) -> Sequence[float] | None:
@@ -171,8 +174,11 @@ def global_objective(run: Measured) -> Objective | None:
     if problem is not None:
         objective: Objective | None = problem.objective
         return objective
-    if run.recipe.data.partition(":")[0] != quadratic.NAME:
+    if run.recipe.data.partition(":")[0] != QUADRATIC:
         return None
+    from p2pfl.data.sources import quadratic
+    from p2pfl.data.sources.load import load_data
+
     data = load_data(run.recipe.data)
     return quadratic.exact_objective(data, np.arange(len(data.train)))
 

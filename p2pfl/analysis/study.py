@@ -41,6 +41,7 @@ _IGNORED_SETTINGS = {
     "device",
     "workers",
     "batched",
+    "diagnostics",
     "evaluate_every",
     "min_peers",
     "metrics",

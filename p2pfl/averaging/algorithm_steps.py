@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Literal
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, StepCorrection, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, StepCorrection
 from p2pfl.averaging.algorithms.fedprox import add_proximal_step
 from p2pfl.averaging.shares.share import split_share
 from p2pfl.averaging.shares.shared_tensors import SharedTensors
+from p2pfl.lazy_torch import Tensor
 
 _CHUNK_SIZE = 1 << 16  # elements of each tensor processed per call
 

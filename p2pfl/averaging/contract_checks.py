@@ -6,11 +6,12 @@ from typing import Any, NoReturn
 
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Shares, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Shares
 from p2pfl.averaging.compression.compressor import Compressor
 from p2pfl.averaging.robust.apply import aggregate_vectors
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.errors import P2pflError, RecipeError
+from p2pfl.lazy_torch import Tensor
 from p2pfl.specs.plugins import error_location, function_location
 
 _PEERS, _SIZE = 3, 6  # shape of the test models, distinct from all other axis lengths

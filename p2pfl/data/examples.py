@@ -31,6 +31,7 @@ NO_CLASS = -100  # target value to ignore, the default `ignore_index` of PyTorch
 
 UINT8_SHAPE = "uint8_shape"  # key in `Data.preparation`: the input shape of a model that scales its own pixels
 _TARGET_DIMENSIONS = {torch.int64: (1, 2), torch.float32: (2,), torch.float64: (2,)}
+_GATHERED_BYTES = 1 << 17  # batches copied at once: a small copy has overhead, and a round may not use a large one
 _CHUNK_BYTES = 1 << 22
 _TEST_KEY_THRESHOLD = (1 << 63) // 5  # one fifth of the value range of `derive_seed`
 _MAX_CLASSES_SHOWN = 12  # maximum number of class columns in the notebook table
@@ -113,7 +114,8 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
 
     def batch(self, indices: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return copies of the inputs (float32, [k, …]) and the targets at the given indices."""
-        return _as_float(self.inputs[indices]), self.targets[indices]
+        rows = self.inputs.index_select(0, indices)  # copies whole rows, and is several times faster than indexing
+        return _as_float(rows), self.targets[indices]
 
     def subset(self, indices: torch.Tensor) -> "Examples":
         """Return a new dataset with copies of the samples at `indices`, in that order."""
@@ -164,8 +166,7 @@ class Examples(Dataset[tuple[torch.Tensor, torch.Tensor]]):
         self, order: torch.Tensor, batch_size: int, generator: torch.Generator | None = None
     ) -> Iterator[Batch]:
         """Yield the samples at the indices `order` in batches. `generator` seeds any worker processes."""
-        # One large copy is faster than many small copies.
-        batches_per_copy = max(1, _CHUNK_BYTES // (batch_size * max(1, self.inputs[:1].nbytes)))
+        batches_per_copy = max(1, _GATHERED_BYTES // (batch_size * max(1, self.inputs[:1].nbytes)))
         for indices in torch.split(order, batches_per_copy * batch_size):
             inputs, targets = (torch.split(values, batch_size) for values in self.batch(indices))
             yield from map(Batch, inputs, targets, map(len, targets))

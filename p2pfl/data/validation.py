@@ -11,7 +11,6 @@ from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.errors import DataError
 from p2pfl.seeds import derive_seed
 
-VALIDATION_COLUMNS = ("validation_accuracy", "validation_loss")  # column names in a run's result tables
 _KEY_RANGE = 1 << 63  # the value range of `derive_seed`
 
 

@@ -184,7 +184,7 @@ def digits_settings(chosen: Mapping[str, Setting], data: str) -> dict[str, Setti
     is_suited = chosen.keys() <= {"rounds", "seed", "alpha", "topology"} and AUTO not in chosen.values()
     if data != DIGITS_DATA or not is_suited or chosen.get("topology", "ring") not in ("ring", "torus", "complete"):
         return {}
-    return {"algorithm": "gradient-tracking", "lr": 0.3, "steps": 20, "rounds": 60}
+    return {"algorithm": "gradient-tracking", "lr": 0.4, "steps": 20, "rounds": 40}
 
 
 def scenario_named(name: str) -> Scenario | None:

@@ -12,7 +12,7 @@ from torch import nn
 from p2pfl.errors import ModelError
 from p2pfl.learning.devices import fork_default_rng
 from p2pfl.runtime.random_state import fork_global_rngs
-from p2pfl.vectors.layout import HALF_DTYPES
+from p2pfl.vectors.layout import is_half
 
 OWN_LOOP_ADVICE = 'To keep your own training, use p2pfl.gossip or its callbacks. See the guide "Keep your own loop".'
 
@@ -93,10 +93,10 @@ def gradient_hooks(parameter: torch.Tensor) -> list[tuple[Any, Any]]:
 
 def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
     """Cast a module's real floating-point tensors in place, except for a frozen half-precision base."""
-    keeps_half = not any(p.requires_grad and p.dtype in HALF_DTYPES for p in module.parameters())
+    keeps_half = not any(p.requires_grad and is_half(p.dtype) for p in module.parameters())
 
     def cast(tensor: torch.Tensor) -> torch.Tensor:
-        is_kept = not tensor.is_floating_point() or (keeps_half and tensor.dtype in HALF_DTYPES)
+        is_kept = not tensor.is_floating_point() or (keeps_half and is_half(tensor.dtype))
         return tensor if is_kept else tensor.to(dtype)
 
     return module._apply(cast)  # type: ignore[no-any-return,no-untyped-call]  # `to` would make complex tensors real

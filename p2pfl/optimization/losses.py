@@ -12,13 +12,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
 
-import torch
-from torch.nn import functional
-
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.specs import create_from_spec, parse_name, plugins
 
-LossFunction: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]  # (outputs, targets) -> mean loss
+LossFunction: TypeAlias = Callable[[Tensor, Tensor], Tensor]  # (outputs, targets) -> mean loss
 AUTO = "auto"  # choose the loss from the targets, or use the loss that the model computes
 BALANCED = "balanced"  # weight the classes inversely to their numbers of samples
 
@@ -29,7 +27,7 @@ class NamedLoss:
 
     spec: str
 
-    def __call__(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean loss of the model outputs with respect to the targets.
 
         Raises:
@@ -43,7 +41,10 @@ class NamedLoss:
 
         Some simulation engines have a faster training step for these losses.
         """
-        same: dict[str, LossFunction] = {"cross-entropy": functional.cross_entropy, "mse": functional.mse_loss}
+        same: dict[str, LossFunction] = {
+            "cross-entropy": torch.nn.functional.cross_entropy,
+            "mse": torch.nn.functional.mse_loss,
+        }
         return same.get(self.spec)
 
 
@@ -92,31 +93,33 @@ def cross_entropy(smoothing: float = 0.0) -> LossFunction:
     if not 0 <= smoothing < 1:
         raise RecipeError(f"loss cross-entropy: smoothing must be at least 0 and less than 1, got {smoothing:g}")
 
-    def loss_function(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    def loss_function(outputs: Tensor, targets: Tensor) -> Tensor:
         if targets.is_floating_point() or outputs.ndim < 2:
             raise RecipeError(
                 "loss cross-entropy needs class labels, but these are regression targets. Use --loss mse, mae or huber."
             )
-        return functional.cross_entropy(outputs, _class_labels(outputs, targets), label_smoothing=smoothing)
+        return torch.nn.functional.cross_entropy(outputs, _class_labels(outputs, targets), label_smoothing=smoothing)
 
     return loss_function
 
 
 def mse() -> LossFunction:
     """Mean squared error loss. Class labels are converted to one-hot targets."""
-    return lambda outputs, targets: functional.mse_loss(outputs, _dense_targets(outputs, targets))
+    return lambda outputs, targets: torch.nn.functional.mse_loss(outputs, _dense_targets(outputs, targets))
 
 
 def mae() -> LossFunction:
     """Mean absolute error loss, which is less sensitive to outliers than mean squared error."""
-    return lambda outputs, targets: functional.l1_loss(outputs, _dense_targets(outputs, targets))
+    return lambda outputs, targets: torch.nn.functional.l1_loss(outputs, _dense_targets(outputs, targets))
 
 
 def huber(delta: float = 1.0) -> LossFunction:
     """Huber loss, which is quadratic for errors up to `delta` and linear for larger errors."""
     if not delta > 0:
         raise RecipeError(f"loss huber: delta must be greater than 0, got {delta:g}")
-    return lambda outputs, targets: functional.huber_loss(outputs, _dense_targets(outputs, targets), delta=delta)
+    return lambda outputs, targets: torch.nn.functional.huber_loss(
+        outputs, _dense_targets(outputs, targets), delta=delta
+    )
 
 
 LOSSES: Mapping[str, Callable[..., LossFunction]] = {
@@ -142,28 +145,28 @@ def _resolve_loss(spec: str) -> LossFunction:
     if not function_and_options[1]:
         return function
 
-    def loss_function(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    def loss_function(outputs: Tensor, targets: Tensor) -> Tensor:
         arguments: dict[str, Any] = {parameters[0]: outputs, parameters[1]: targets}
-        value: torch.Tensor = create_from_spec("loss", spec, {}, **arguments)
+        value: Tensor = create_from_spec("loss", spec, {}, **arguments)
         return value
 
     return loss_function
 
 
-def _apply_builtin_loss(spec: str, loss_function: LossFunction, outputs: object, targets: torch.Tensor) -> torch.Tensor:
-    if not isinstance(outputs, torch.Tensor) or (outputs.ndim == 3 and outputs.shape[:2] == targets.shape):
+def _apply_builtin_loss(spec: str, loss_function: LossFunction, outputs: object, targets: Tensor) -> Tensor:
+    if not isinstance(outputs, Tensor) or (outputs.ndim == 3 and outputs.shape[:2] == targets.shape):
         raise RecipeError(
             f"loss {spec} cannot be used, because this model computes its own loss. Remove the --loss option."
         )
     return loss_function(outputs, targets)
 
 
-def _class_labels(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+def _class_labels(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the class labels as int64, removing a trailing dimension of size 1."""
     return (targets[:, 0] if targets.ndim == outputs.ndim == 2 and targets.shape[1] == 1 else targets).long()
 
 
-def _dense_targets(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+def _dense_targets(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the targets as floats in the shape of the outputs, with class labels one-hot encoded."""
     if targets.is_floating_point() or outputs.ndim < 2 or outputs.shape[1] == 1:
         return targets.to(outputs.dtype).view_as(outputs)

@@ -12,10 +12,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import torch
-
 from p2pfl.averaging.algorithms.algorithm import Algorithm
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import torch
 from p2pfl.optimization import schedules
 from p2pfl.optimization.optimizer import Optimizer, adam, adamw, sgd
 from p2pfl.optimization.schedules import LrSchedule
@@ -52,7 +51,7 @@ def make_optimizer(spec: str) -> Optimizer:
             "parameters."
         )
 
-    def make(parameters: Sequence[torch.nn.Parameter], lr: float) -> torch.optim.Optimizer:
+    def make(parameters: "Sequence[torch.nn.Parameter]", lr: float) -> "torch.optim.Optimizer":
         lr = getattr(function, "keywords", {}).get("lr", lr)  # `functools.partial` may have set its own
         arguments: dict[str, Any] = {first_parameter: parameters, "lr": lr}
         result: object = create_from_spec("optimizer", spec, {}, **arguments)

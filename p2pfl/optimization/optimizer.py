@@ -10,11 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-import torch
-
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
-Tensors: TypeAlias = Sequence[torch.Tensor]  # one tensor per model parameter
+Tensors: TypeAlias = Sequence[Tensor]  # one tensor per model parameter
 # Arguments: parameters, gradients, optimizer state, learning rate, and the 1-based step number of each peer.
 StepFunction: TypeAlias = Callable[[Tensors, Tensors, Sequence[Tensors], float, Sequence[int]], None]
 
@@ -41,14 +40,14 @@ class Optimizer:
     decay: float = 0.0
     momentum: bool = False
     adaptive: bool = False
-    own: Callable[[Sequence[torch.nn.Parameter], float], torch.optim.Optimizer] | None = None
+    own: "Callable[[Sequence[torch.nn.Parameter], float], torch.optim.Optimizer] | None" = None
 
     @property
     def plain(self) -> bool:
         """Whether the optimizer is the built-in SGD without momentum."""
         return not self.remembers and self.own is None
 
-    def begin(self, size: int, dtype: torch.dtype, device: torch.device) -> dict[str, torch.Tensor]:
+    def begin(self, size: int, dtype: "torch.dtype", device: "torch.device") -> dict[str, Tensor]:
         """Return the initial optimizer state for a model with `size` elements.
 
         The state includes a `steps` counter of shape [1]. It is empty for a stateless optimizer.
@@ -177,9 +176,9 @@ class OptimizerConfig:
 
 
 def _step_sgd(
-    parameters: Sequence[torch.Tensor],
-    gradients: Sequence[torch.Tensor],
-    velocities: Sequence[torch.Tensor],
+    parameters: Sequence[Tensor],
+    gradients: Sequence[Tensor],
+    velocities: Sequence[Tensor],
     *,
     lr: float,
     momentum: float,
@@ -206,10 +205,10 @@ def _step_sgd(
 
 
 def _step_adam(
-    parameters: Sequence[torch.Tensor],
-    gradients: Sequence[torch.Tensor],
-    means: Sequence[torch.Tensor],
-    squares: Sequence[torch.Tensor],
+    parameters: Sequence[Tensor],
+    gradients: Sequence[Tensor],
+    means: Sequence[Tensor],
+    squares: Sequence[Tensor],
     steps: Sequence[int],
     *,
     lr: float,

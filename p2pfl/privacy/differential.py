@@ -8,9 +8,8 @@ adding noise to it.
 import math
 from dataclasses import dataclass
 
-import torch
-
 from p2pfl.errors import UsageError
+from p2pfl.lazy_torch import torch
 from p2pfl.privacy.accounting import (
     Accountant,
     Guarantee,

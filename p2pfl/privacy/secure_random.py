@@ -9,10 +9,11 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-import torch
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import CTR
+
+from p2pfl.lazy_torch import Tensor, torch
 
 KEY_BYTES = 32
 _SIGNIFICAND_BITS = 53  # significand bits of a float64
@@ -32,12 +33,12 @@ class SecureGenerator:
         """Restart the generator with a new key."""
         self._stream = Cipher(AES(key), CTR(bytes(16))).encryptor()
 
-    def uniform(self, count: int) -> torch.Tensor:
+    def uniform(self, count: int) -> Tensor:
         """Return a float64 tensor of `count` values drawn uniformly from (0, 1]."""
         words = np.frombuffer(self._stream.update(bytes(8 * count)), dtype="<u8")
         return torch.from_numpy(((words >> np.uint64(64 - _SIGNIFICAND_BITS)) + np.uint64(1)) * 2.0**-_SIGNIFICAND_BITS)
 
-    def normal(self, shape: Sequence[int]) -> torch.Tensor:
+    def normal(self, shape: Sequence[int]) -> Tensor:
         """Return a float64 tensor of standard normal values. Source: Box and Muller, 1958."""
         count = math.prod(shape)
         radius, angle = torch.tensor_split(self.uniform(count + count % 2), 2)

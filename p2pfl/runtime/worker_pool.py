@@ -1,13 +1,17 @@
-"""Runs simulation tasks in worker processes that share memory.
+"""Runs tasks, such as those of a simulation, in worker processes that share memory.
 
 The workers are forked, so each inherits the problem, including custom modules and losses, without any serialization or
 re-import. Scripts need no `__main__` guard. The shared memory is anonymous, so it is freed when the last process exits
 for any reason.
 """
 
+from __future__ import annotations
+
+import logging
 import mmap
 import os
 import signal
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import prod
@@ -16,11 +20,12 @@ from types import TracebackType
 from typing import Self, TypeAlias
 
 import msgspec
-import torch
 
 from p2pfl import errors
+from p2pfl.lazy_torch import torch
 from p2pfl.runtime.processes import (
     ChildProcess,
+    can_fork,
     describe_exception,
     describe_exit,
     read_messages,
@@ -68,6 +73,35 @@ def single_threaded() -> Iterator[None]:
         yield
     finally:
         torch.set_num_threads(previous_count)
+
+
+def run_on_all_cores(jobs: Sequence[Callable[[], bytes]], max_processes: int = 0) -> list[bytes]:
+    """Run independent jobs in forked processes if possible, and return their results in order.
+
+    A job that raises or warns there is repeated in this process, where the caller sees the problem.
+    """
+    if not can_fork():
+        return [job() for job in jobs]
+    count = min(max_processes or available_cores(), len(jobs))
+    children = [start_child(_send_results, jobs[first::count], method="fork") for first in range(count)]
+    try:
+        results = [children[index % count].receive() for index in range(len(jobs))]
+    finally:
+        stop_children(children, 0.0)
+    return [result or job() for result, job in zip(results, jobs, strict=True)]
+
+
+def _send_results(pipe: Connection, jobs: Sequence[Callable[[], bytes]]) -> None:
+    """Run all jobs and then send their results, which are empty for a job that has failed."""
+    warnings.simplefilter("error")
+    logging.disable()  # a thread of the parent may have held the terminal's lock during the fork
+    results = [b""] * len(jobs)
+    for index, job in enumerate(jobs):
+        with suppress(Exception):
+            results[index] = job()
+    with suppress(OSError):  # the parent has exited
+        for result in results:
+            pipe.send_bytes(result)
 
 
 class WorkerPool:

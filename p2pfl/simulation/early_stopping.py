@@ -10,7 +10,6 @@ import torch
 
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data.examples import Examples
-from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import TrainingError
 from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.training.converged import MovingAverage, total_loss
@@ -31,6 +30,7 @@ from p2pfl.simulation.setup.engine_interface import (
 )
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.checkpoints import read_rounds_before
+from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, module_to_vector
 
 _STATE_PREFIX = "selection/"  # of the tensors that this module adds to a checkpoint

@@ -146,6 +146,8 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         raise
     finally:
         record.close(reason)
+    if options.log is not None and not options.baseline and (note := record.diagnostics_note):
+        options.log(note)
     summary = build_summary(
         problem, record, ending, layout, engine=name, engine_reason=engine_reason, previous=previous_summary
     )

@@ -8,6 +8,7 @@ METRICS_FILE = "metrics.csv"  # one row per peer and round
 EDGES_FILE = "edges.csv"  # one row per model share
 ROUNDS_FILE = "rounds.csv"  # one row per round (simulations only)
 PARTITION_FILE = "partition.csv"  # one row per peer and label
+VALIDATION_COLUMNS = ("validation_accuracy", "validation_loss")  # of metrics.csv and rounds.csv
 
 # Files to which lines are appended in every round.
 LIVE_FILES = (EVENTS_FILE, METRICS_FILE, EDGES_FILE)

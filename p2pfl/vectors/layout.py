@@ -4,6 +4,8 @@ A vector is sent and saved as a safetensors file, which consists of an 8-byte he
 All models with the same layout have the same header, so encoding only prepends it and decoding returns a view.
 """
 
+from __future__ import annotations
+
 import hashlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -11,22 +13,15 @@ from functools import cached_property
 from math import prod
 from typing import Literal, TypeAlias
 
-import torch
-from torch import nn
-
 from p2pfl.errors import ModelError
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.types import Buffers
 from p2pfl.vectors import framing
 
-Vector: TypeAlias = torch.Tensor  # one-dimensional, contiguous, on the CPU, and never modified once passed on
+Vector: TypeAlias = Tensor  # one-dimensional, contiguous, on the CPU, and never modified once passed on
 FloatName: TypeAlias = Literal["float32", "float64"]
 
-_DTYPES: Mapping[FloatName, tuple[torch.dtype, str, int]] = {
-    "float32": (torch.float32, "F32", 4),
-    "float64": (torch.float64, "F64", 8),
-}
-
-HALF_DTYPES = frozenset({torch.bfloat16, torch.float16})  # allowed for frozen tensors, which float32 stores exactly
+_DTYPES: Mapping[FloatName, tuple[str, int]] = {"float32": ("F32", 4), "float64": ("F64", 8)}  # code and size in bytes
 REAL_PAIRS_SUFFIX = ".real_imag"  # marks a complex128 buffer, for which safetensors has no dtype
 _MAX_HEADER_BYTES = framing.MAX_HEADER_BYTES * 3 // 4  # leaves room for the model's metadata
 
@@ -50,15 +45,15 @@ class ModelLayout:
     dtype: FloatName = "float32"
     digits: bool = False
     buffers: int = 0
-    rest: Mapping[str, torch.Tensor | str] = field(default_factory=dict, compare=False, repr=False)
-    whole: "ModelLayout | None" = field(default=None, compare=False, repr=False)
+    rest: Mapping[str, Tensor | str] = field(default_factory=dict, compare=False, repr=False)
+    whole: ModelLayout | None = field(default=None, compare=False, repr=False)
 
     @cached_property
-    def frozen(self) -> Mapping[str, torch.Tensor]:
+    def frozen(self) -> Mapping[str, Tensor]:
         """The module's frozen parameters that are omitted from the flat vector, by name and not copied."""
         names = () if self.whole is None else (name for name, _ in self.whole.tensors)
         left_out = {name: self.rest.get(name) for name in names}
-        return {name: tensor for name, tensor in left_out.items() if isinstance(tensor, torch.Tensor)}
+        return {name: tensor for name, tensor in left_out.items() if isinstance(tensor, Tensor)}
 
     @cached_property
     def size(self) -> int:
@@ -68,7 +63,7 @@ class ModelLayout:
     @property
     def torch_dtype(self) -> torch.dtype:
         """The PyTorch dtype of the flat model vector."""
-        return _DTYPES[self.dtype][0]
+        return torch.float64 if self.dtype == "float64" else torch.float32
 
     @cached_property
     def header(self) -> bytes:
@@ -87,13 +82,13 @@ class ModelLayout:
     @property
     def placed(self) -> list[tuple[str, str, tuple[int, ...]]]:
         """The name, safetensors dtype code and shape of each tensor."""
-        code = _DTYPES[self.dtype][1]
+        code = _DTYPES[self.dtype][0]
         return [(name, code, shape) for name, shape in self.tensors]
 
     @property
     def vector_bytes(self) -> int:
         """The size of the tensor data in bytes, excluding the header."""
-        return self.size * _DTYPES[self.dtype][2]
+        return self.size * _DTYPES[self.dtype][1]
 
     @property
     def framed_bytes(self) -> int:
@@ -105,7 +100,7 @@ class ModelLayout:
         """A hash of the tensor names, shapes, order, dtype and `digits` flag, which peers use to compare layouts."""
         return hashlib.blake2b(self.header, digest_size=16, person=b"digits" * self.digits).hexdigest()
 
-    def views(self, vector: torch.Tensor) -> dict[str, torch.Tensor]:
+    def views(self, vector: Tensor) -> dict[str, Tensor]:
         """Return each named tensor as a view into a flat model vector, or into a batch of shape [..., size]."""
         batch_shape = vector.shape[:-1]
         spans = self._spans()
@@ -136,7 +131,12 @@ class ModelLayout:
             start = end
 
 
-def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_frozen: bool = True) -> ModelLayout:
+def is_half(dtype: torch.dtype) -> bool:
+    """Return whether a dtype has half precision. Frozen tensors may have it, because float32 stores them exactly."""
+    return dtype in (torch.bfloat16, torch.float16)
+
+
+def module_layout(model: torch.nn.Module, buffers: Buffers = "refuse", *, include_frozen: bool = True) -> ModelLayout:
     """Return the flat vector layout of a module: its parameters in order, optionally followed by its buffers.
 
     Tied parameters appear once. Only persistent floating-point buffers are included. `averaging.shares.shared_tensors`
@@ -164,7 +164,7 @@ def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_froz
                 ).fixed_by("buffers")
     included_buffers = {} if buffers == "refuse" else persistent_float_buffers(model)
     every_tensor = [*parameters.values(), *included_buffers.values()]
-    full_precision = [tensor for tensor in every_tensor if tensor.requires_grad or tensor.dtype not in HALF_DTYPES]
+    full_precision = [tensor for tensor in every_tensor if tensor.requires_grad or not is_half(tensor.dtype)]
     dtypes = sorted({str(tensor.dtype).removeprefix("torch.") for tensor in full_precision or every_tensor})
     if dtypes == ["float32"]:
         dtype: FloatName = "float32"
@@ -199,19 +199,19 @@ def module_layout(model: nn.Module, buffers: Buffers = "refuse", *, include_froz
     )
 
 
-def persistent_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
+def persistent_float_buffers(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return the module's persistent, dense floating-point buffers, by name."""
     saved = dense_state_names(model)
     return {name: buffer for name, buffer in model.named_buffers() if buffer.is_floating_point() and name in saved}
 
 
-def dense_state_names(model: nn.Module) -> set[str]:
+def dense_state_names(model: torch.nn.Module) -> set[str]:
     """Return the keys of a module's `state_dict`, without sparse buffers, which are neither sent nor saved."""
     state = model.state_dict(keep_vars=True)
     return {name for name, value in state.items() if getattr(value, "layout", torch.strided) == torch.strided}
 
 
-def _remaining_state(model: nn.Module, in_vector: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor | str]:
+def _remaining_state(model: torch.nn.Module, in_vector: Mapping[str, Tensor]) -> dict[str, Tensor | str]:
     """Return the module's `state_dict` entries that are not stored in its flat vector (see `ModelLayout.rest`)."""
     names = {id(tensor): name for name, tensor in (*model.named_parameters(), *in_vector.items())}
     parameters = model.named_parameters(remove_duplicate=False)
@@ -220,7 +220,7 @@ def _remaining_state(model: nn.Module, in_vector: Mapping[str, torch.Tensor]) ->
         return {}
     saved = dense_state_names(model) - in_vector.keys()
     canonical_names = {name: names.get(id(tensor), name) for name, tensor in all_tensors.items() if name in saved}
-    rest: dict[str, torch.Tensor | str] = {}
+    rest: dict[str, Tensor | str] = {}
     for name, canonical_name in canonical_names.items():
         if all_tensors[name].dtype == torch.complex128:
             rest[name + REAL_PAIRS_SUFFIX] = torch.view_as_real(all_tensors[name].detach().resolve_conj())
@@ -229,19 +229,19 @@ def _remaining_state(model: nn.Module, in_vector: Mapping[str, torch.Tensor]) ->
     return rest
 
 
-def module_tensors(model: nn.Module, layout: ModelLayout) -> dict[str, torch.Tensor]:
+def module_tensors(model: torch.nn.Module, layout: ModelLayout) -> dict[str, Tensor]:
     """Return the module's parameters and buffers that are listed in the layout, in layout order and without copying."""
     tensors_by_name = {**dict(model.named_buffers()), **dict(model.named_parameters())}
     return {name: tensors_by_name[name] for name, _ in layout.tensors}
 
 
-def module_to_vector(model: nn.Module, layout: ModelLayout) -> Vector:
+def module_to_vector(model: torch.nn.Module, layout: ModelLayout) -> Vector:
     """Copy the module's parameters and buffers into a new flat vector, in layout order."""
     tensors = module_tensors(model, layout).values()
     return torch.cat([tensor.detach().reshape(-1).to(layout.torch_dtype) for tensor in tensors])
 
 
-def load_vector_into_module(model: nn.Module, layout: ModelLayout, vector: torch.Tensor) -> None:
+def load_vector_into_module(model: torch.nn.Module, layout: ModelLayout, vector: Tensor) -> None:
     """Copy the values of a flat vector into the module's parameters and buffers."""
     views = layout.views(vector)
     with torch.no_grad():
@@ -250,18 +250,18 @@ def load_vector_into_module(model: nn.Module, layout: ModelLayout, vector: torch
     clamp_running_variances(model)
 
 
-def load_constants(model: nn.Module, constants: Mapping[str, torch.Tensor | str]) -> None:
+def load_constants(model: torch.nn.Module, constants: Mapping[str, Tensor | str]) -> None:
     """Copy the entries of `ModelLayout.rest` that are buffers of the same shape into the module."""
     buffers = dict(model.named_buffers())
     for name, constant in constants.items():
         buffer = buffers.get(name.removesuffix(REAL_PAIRS_SUFFIX))
-        if buffer is not None and isinstance(constant, torch.Tensor):
+        if buffer is not None and isinstance(constant, Tensor):
             values = torch.view_as_complex(constant) if name.endswith(REAL_PAIRS_SUFFIX) else constant
             if values.shape == buffer.shape:
                 buffer.detach().copy_(values)
 
 
-def clamp_running_variances(model: nn.Module) -> None:
+def clamp_running_variances(model: torch.nn.Module) -> None:
     """Clamp negative running variances to zero, since averaging quantized or corrected models can produce them."""
     for name, buffer in model.named_buffers():
         if name.endswith("running_var"):

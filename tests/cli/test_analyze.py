@@ -2,6 +2,8 @@
 
 import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 from shutil import copytree, ignore_patterns
 
@@ -52,10 +54,39 @@ def test_single_run_is_summarized_and_plotted_in_its_folder(single_run: Path) ->
     assert "consensus distance, last round " in text
     assert line_mentions(text, "busiest peer", "peer 0")
     assert line_mentions(text, "spectral gap", "from the topology")
-    plots = sorted(path.name for path in (single_run / "plots").iterdir())
+    plots = sorted(path.name for path in (single_run / "plots").glob("[!.]*"))
     assert plots == [
         f"{name}.png" for name in ("accuracy", "consensus", "labels", "mixing-matrix", "network", "spectrum")
     ]
+
+
+@pytest.mark.exhaustive
+def test_figures_are_drawn_again_only_after_a_change(tmp_path):
+    run = write_run_files(synthetic_run("ring", rounds=8), tmp_path / "ring")
+    figure = run / "plots" / "accuracy.png"
+
+    def draw(*options):
+        return json.loads(analyze(run, "--json", "--csv", *options)), figure.stat().st_mtime_ns, figure.read_bytes()
+
+    first = draw()
+    assert draw() == first
+    figure.write_bytes(b"edited")
+    assert draw()[2] == first[2]
+    write_run_files(synthetic_run("ring", rounds=9), tmp_path / "longer")
+    copytree(tmp_path / "longer", run, dirs_exist_ok=True)
+    longer = draw()[2]
+    assert longer != first[2]
+    assert draw("--width", 85)[2] != longer
+
+
+@pytest.mark.exhaustive
+def test_analysis_does_not_import_torch(sweep, tmp_path):
+    program = (
+        "import sys; from p2pfl.cli.app import app; app(sys.argv[1:], standalone_mode=False); "
+        "assert 'torch' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program, "analyze", sweep, "--out", tmp_path], check=True, timeout=120)
+    assert (tmp_path / "report.html").exists()
 
 
 @pytest.mark.system
@@ -110,7 +141,7 @@ def test_sweep_produces_tables_tests_prediction_and_report(sweep: Path) -> None:
     assert "Spearman's ρ" in text
     assert line_mentions(text, "2 seeds", "Wilcoxon's uncorrected p", "0.5")
     assert line_mentions(text, "alone 20.0 %", "98.0 %")
-    written = {path.name for path in (sweep / "plots").iterdir()}
+    written = {path.name for path in (sweep / "plots").glob("[!.]*")}
     assert {"report.html", "comparison.csv", "comparison.tex", "tests.csv", "tests.tex", "prediction.tex"} <= written
     assert {"accuracy.png", "consensus.png", "ranking.png", "prediction.png"} <= written
     assert "<h1>3 topologies compared" in (sweep / "plots" / "report.html").read_text(encoding="utf-8")

@@ -396,6 +396,7 @@ except SystemExit:
     [
         "algorithm list",
         "algorithm show gossip",
+        "recipe new x.toml",
         "topology list",
         "topology compare ring torus --peers 8",
         "network create home",

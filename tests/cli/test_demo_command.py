@@ -201,7 +201,7 @@ def test_collaborative_training_beats_local_only_training(default_run: DefaultRu
 def test_summary_has_documented_keys_and_consistent_values(default_run: DefaultRun) -> None:
     assert set(default_run.summary) >= SUMMARY_KEYS
     settings = {key: default_run.summary[key] for key in ("peers", "rounds", "topology", "algorithm", "seed")}
-    assert settings == {"peers": 5, "rounds": 60, "topology": "ring", "algorithm": "gradient-tracking", "seed": 0}
+    assert settings == {"peers": 5, "rounds": 40, "topology": "ring", "algorithm": "gradient-tracking", "seed": 0}
     assert default_run.summary == default_run.run.summary
     accuracies = default_run.summary["by_peer"]
     assert list(accuracies) == NAMES
@@ -215,10 +215,10 @@ def test_progress_prints_one_line_per_round_on_stderr(default_run: DefaultRun) -
     assert (
         len(
             re.findall(
-                r"^round \d+/60  training loss \d\.\d{3}  test accuracy \d+\.\d %", default_run.stderr, re.MULTILINE
+                r"^round \d+/40  training loss \d\.\d{3}  test accuracy \d+\.\d %", default_run.stderr, re.MULTILINE
             )
         )
-        == 60
+        == 40
     )
 
 
@@ -227,9 +227,9 @@ def test_progress_prints_one_line_per_round_on_stderr(default_run: DefaultRun) -
 def test_metrics_have_one_row_per_peer_and_round(default_run: DefaultRun) -> None:
     metrics = default_run.run.metrics
     assert ",".join(metrics.columns) == METRICS_HEADER
-    assert sorted(zip(metrics["peer"], metrics["round"], strict=True)) == [(n, r) for n in NAMES for r in range(60)]
+    assert sorted(zip(metrics["peer"], metrics["round"], strict=True)) == [(n, r) for n in NAMES for r in range(40)]
     assert metrics["bytes_received"].sum() == default_run.summary["bytes_received"]
-    last = metrics[metrics["round"] == 59].set_index("peer")["test_accuracy"]
+    last = metrics[metrics["round"] == 39].set_index("peer")["test_accuracy"]
     assert last.to_dict() == pytest.approx(default_run.summary["by_peer"])
     assert (metrics.sort_values("round").groupby("peer")["step"].last() == metrics.groupby("peer")["steps"].sum()).all()
 
@@ -241,7 +241,7 @@ def test_model_is_sent_once_per_edge_and_round(default_run: DefaultRun) -> None:
     assert list(edges.columns) == ["round", "from", "to", "bytes"]
     ring = {(NAMES[i], NAMES[(i + step) % 5]) for i in range(5) for step in (1, 4)}
     shares = sorted(zip(edges["round"], edges["from"], edges["to"], strict=True))
-    assert shares == sorted((round, a, b) for round in range(60) for a, b in ring)
+    assert shares == sorted((round, a, b) for round in range(40) for a, b in ring)
     assert edges["bytes"].sum() == default_run.summary["bytes_received"] == default_run.summary["bytes_sent"]
 
 
@@ -262,7 +262,7 @@ def test_partitions_are_skewed_and_cover_training_set(default_run: DefaultRun) -
 @pytest.mark.computes
 def test_saved_recipe_matches_run(default_run: DefaultRun) -> None:
     recipe = default_run.run.recipe
-    assert recipe == p2pfl.Recipe(alpha=0.3, min_peers=5, algorithm="gradient-tracking", lr=0.3, steps=20, rounds=60)
+    assert recipe == p2pfl.Recipe(alpha=0.3, min_peers=5, algorithm="gradient-tracking", lr=0.4, steps=20, rounds=40)
 
 
 @pytest.mark.system
@@ -291,7 +291,7 @@ def test_consensus_distance_matches_saved_models(default_run: DefaultRun) -> Non
 @pytest.mark.computes
 def test_all_events_are_recorded(default_run: DefaultRun) -> None:
     events = default_run.run.events
-    assert sum(isinstance(event, RoundFinished) for event in events) == 300
+    assert sum(isinstance(event, RoundFinished) for event in events) == 200
     assert sum(isinstance(event, Listening) for event in events) == 5
     assert sum(isinstance(event, PeerJoined) for event in events) >= 20
     assert not any("127.0.0.1" not in a for e in events if isinstance(e, Listening) for a in e.addresses)

@@ -119,10 +119,13 @@ def check_engine(engine: str, name: str, peers: int, folder: Path, path: str = "
     parts = tuple(tuple(i for i in range(TRAIN_SAMPLES) if i % period in part) for part in run.problem.parts)
     assert_conforms(name, outcomes, plain_states(name, parts, case.form == "random"), optional={"mae", "perplexity"})
     if engine in ("matrix", "ray"):
-        assert run.summary["facts"]["path"] == (path or case.path), run.summary["facts"]
+        is_single_block = peers == 1 and case.path == "vectorized"  # `vmap` over one peer only adds overhead
+        expected_path = path or ("learners" if is_single_block else case.path)
+        assert run.summary["facts"]["path"] == expected_path, run.summary["facts"]
     if engine != "event":
         fallbacks = [message for message in messages if "one at a time" in message]
-        assert len(fallbacks) == (case.path == "learners"), messages
+        is_unsupported = (engine, name) == ("batched_event", "batch_norm")  # only matrix and Ray batch buffers
+        assert len(fallbacks) == (case.path == "learners" or is_unsupported), messages
         assert all(case.reason in message and "\n" not in message for message in fallbacks), fallbacks
 
 

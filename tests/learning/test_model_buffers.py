@@ -65,7 +65,7 @@ def test_all_engines_agree(buffers: str, algorithm: str) -> None:
     expected, event_recorder = run(exact)
     matrix_recorder = EventRecorder()
     actual = MatrixEngine().run(exact, matrix_recorder, InitialState(0))
-    assert actual.facts["path"] == "learners"
+    assert actual.facts["path"] == "vectorized"
     assert (actual.vectors - expected.vectors).abs().max() < 1e-10
     for report, expected_report in zip(matrix_recorder.reports, event_recorder.reports, strict=True):
         assert report.test_loss == pytest.approx(expected_report.test_loss, rel=1e-9)

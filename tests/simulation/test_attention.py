@@ -9,7 +9,7 @@ from torch import nn
 from torch.func import functional_call, grad, vmap
 from torch.nn import functional
 
-from p2pfl.simulation.training.function_overrides import VmapOverrideMode
+from p2pfl.simulation.training.function_overrides import vmap_mode
 
 MASK = torch.ones(5, 5, dtype=torch.bool).tril()
 
@@ -47,7 +47,7 @@ def test_vectorized_attention_matches_per_peer_gradients(build: Callable[[], nn.
         return functional_call(module, parameters, (x,)).pow(3).sum()
 
     def overridden_loss(parameters: dict[str, torch.Tensor], x: torch.Tensor) -> torch.Tensor:
-        with VmapOverrideMode():
+        with vmap_mode():
             return loss(parameters, x)
 
     with warnings.catch_warnings():

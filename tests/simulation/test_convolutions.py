@@ -1,43 +1,53 @@
-"""Tests that vectorized convolution and pooling match per-peer gradients."""
+"""Tests that image layers give the results of plain PyTorch for many peers at once, and in larger batches."""
 
-from collections.abc import Callable
-
+import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.func import functional_call, grad, vmap
+from torch.func import functional_call, vmap
 from torch.nn import functional
 
-from p2pfl.simulation.training.convolutions import conv2d
-from p2pfl.simulation.training.function_overrides import VmapOverrideMode
+from p2pfl.data.examples import assemble
+from p2pfl.simulation.training.fast_forward import fast_forward
+from p2pfl.simulation.training.function_overrides import vmap_mode
+from p2pfl.simulation.training.trainers import fastest_training_path
+from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
+from tests.support.matrix_runs import max_difference, problem, run, run_reference
+
+CPU = torch.device("cpu")
 
 
 class FunctionalModel(nn.Module):
     """A model that uses functions instead of layers, in the style of PyTorch's examples."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__()
         self.first, self.second = nn.Conv2d(2, 4, 3), nn.Conv2d(4, 4, 2, groups=2)
 
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
+    def forward(self, x):
         x = functional.max_pool2d(functional.relu(self.first(x)), 2)
-        return functional.max_pool2d(self.second(x).relu(), 2, padding=1, ceil_mode=True).flatten(1)
+        x = functional.max_pool2d(self.second(x).relu(), 2, padding=1, ceil_mode=True)
+        return x.view(len(x), -1)[:, :3]
 
 
-class ModifiedAfterRelu(nn.Module):
-    """A model that modifies the input of a ReLU in place before the output is pooled."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.first = nn.Conv2d(2, 4, 3)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        x = self.first(x)
-        y = x.relu()
-        x.mul_(-1)
-        return functional.max_pool2d(y, 2).flatten(1) + functional.max_pool2d(x, 2).flatten(1)
+def normalized(momentum=0.1):
+    features = (
+        nn.Conv2d(2, 4, 3),
+        nn.BatchNorm2d(4, momentum=momentum),
+        nn.ReLU(),
+        nn.AdaptiveAvgPool2d(2),
+        nn.Flatten(),
+    )
+    return nn.Sequential(*features, nn.Linear(16, 5), nn.BatchNorm1d(5), nn.Linear(5, 3))
 
 
+def images():
+    rng = np.random.default_rng(0)
+    x, y = rng.normal(size=(100, 2, 9, 11)).astype(np.float32), rng.integers(0, 3, 100)
+    return assemble("images", (x[:60], y[:60]), (x[60:], y[60:]))
+
+
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
 @pytest.mark.parametrize(
     "build",
     [
@@ -45,34 +55,93 @@ class ModifiedAfterRelu(nn.Module):
         lambda: nn.Sequential(nn.Conv2d(2, 3, (2, 3), stride=(1, 2), padding=(1, 0), dilation=(2, 1), bias=False)),
         lambda: nn.Sequential(nn.Conv2d(2, 3, 3, padding="same"), nn.ReLU(inplace=True), nn.MaxPool2d(3, 1)),
         lambda: nn.Sequential(nn.Conv2d(2, 3, 3), nn.Tanh(), nn.AvgPool2d(2), nn.Conv2d(3, 2, 1), nn.Flatten()),
+        lambda: nn.Sequential(nn.Conv2d(2, 4, 3), nn.GroupNorm(2, 4), nn.GroupNorm(1, 4, affine=False), nn.ReLU()),
         FunctionalModel,
-        ModifiedAfterRelu,
     ],
 )
-def test_vectorized_convolution_matches_per_peer_gradients(build: Callable[[], nn.Module]) -> None:
-    torch.manual_seed(0)
+def test_grouped_layers_match_per_peer_gradients(build, layout):
     module = build().double()
-    weights = {name: torch.randn(3, *w.shape, dtype=torch.float64) for name, w in module.named_parameters()}
-    images = torch.randn(3, 5, 2, 9, 11, dtype=torch.float64)
-    images[:, :, :, :5] = 0  # creates ties, for which max pooling must select the first element
+    weights = {name: torch.randn(3, *w.shape).double().requires_grad_() for name, w in module.named_parameters()}
+    inputs = torch.randn(3, 5, 2, 9, 11, dtype=torch.float64)
+    inputs[:, :, :, :5] = 0  # creates ties, for which max pooling must select the first element
 
-    def loss(parameters: dict[str, torch.Tensor], x: torch.Tensor) -> torch.Tensor:
+    def loss(parameters, x):
         return functional_call(module, parameters, (x,)).square().sum()
 
-    def overridden_loss(parameters: dict[str, torch.Tensor], x: torch.Tensor) -> torch.Tensor:
-        with VmapOverrideMode():
-            return loss(parameters, x)
-
-    batched = vmap(grad(overridden_loss))(weights, images)
-    for peer in range(3):
-        expected = grad(loss)({name: w[peer] for name, w in weights.items()}, images[peer])
-        for name, gradient in expected.items():
-            torch.testing.assert_close(batched[name][peer], gradient, rtol=1e-10, atol=1e-10)
+    expected = sum(loss({name: w[peer] for name, w in weights.items()}, inputs[peer]) for peer in range(3))
+    with vmap_mode(layout):
+        actual = vmap(loss)(weights, inputs).sum()
+    gradients = (torch.autograd.grad(total, list(weights.values())) for total in (actual, expected))
+    torch.testing.assert_close(*gradients, rtol=1e-10, atol=1e-10)
 
 
-def test_unbatched_conv2d_computes_input_gradient() -> None:
-    weight = torch.ones(1, 1, 2, 2)
-    images = torch.ones(1, 1, 3, 3, requires_grad=True)
-    conv2d(images, weight, torch.ones(1)).sum().backward()
-    assert images.grad is not None
-    assert images.grad.tolist() == [[[[1, 2, 1], [2, 4, 2], [1, 2, 1]]]]
+@pytest.mark.parametrize("settings", [{"buffers": "mix"}, {"buffers": "local", "optimizer": "sgd:momentum=0.9"}])
+def test_batch_norm_in_blocks_matches_learners(settings):
+    case = problem(normalized, images(), rounds=2, lr=0.01, **settings)  # three peers have a last batch of one sample
+    blocks, learners = run(case)[0], run(case, "learners")[0]
+    assert blocks.facts["path"] == "vectorized"
+    assert max_difference(blocks.vectors, learners.vectors) < 1e-10
+    counts = "learners/buffers/1.num_batches_tracked"
+    assert blocks.memory[counts].tolist() == learners.memory[counts].tolist() == [8, 6, 6, 4, 4, 8]
+
+
+def test_cumulative_batch_norm_is_trained_one_peer_at_a_time():
+    case = problem(lambda: normalized(momentum=None), images(), buffers="mix")
+    assert fastest_training_path(case, torch.float64, CPU)[0] == "learners"
+
+
+def test_channels_last_run_matches_reference():
+    case = problem(FunctionalModel, images(), rounds=2, dtype="float32")
+    final, recorder = run(case)
+    expected, reference = run_reference(case)
+    assert final.facts["path"] == "vectorized"
+    assert max_difference(final.vectors, expected) < 1e-5
+    np.testing.assert_allclose(recorder.reports[-1].test_loss, reference.reports[-1].test_loss, rtol=1e-5)
+
+
+class CentersBatch(FunctionalModel):
+    def forward(self, x):
+        return super().forward(x - x.mean(0))
+
+
+@pytest.mark.parametrize(("build", "is_faster"), [(FunctionalModel, True), (CentersBatch, False)])
+def test_evaluation_uses_larger_batches_only_if_they_change_nothing(build, is_faster):
+    case = problem(build, images(), dtype="float32")
+    assert (fast_forward(case, case.test, torch.float32, CPU).batch_size > 4) == is_faster
+    model = case.build()
+    outputs = torch.cat([model(batch) for batch in case.test.inputs.split(4)]).detach()
+    vector = nn.utils.parameters_to_vector(model.parameters()).detach()
+    result = VectorEvaluator(case, torch.float32, CPU).evaluate(vector)
+    assert result.loss == pytest.approx(float(functional.cross_entropy(outputs, case.test.targets)), rel=1e-5)
+
+
+class Subtle(nn.Module):
+    """A model that does something in its forward pass which has no effect in the first steps."""
+
+    def __init__(self, action):
+        super().__init__()
+        self.conv, self.norm, self.last = nn.Conv2d(2, 3, 3), nn.BatchNorm2d(3), nn.Linear(189, 3)
+        self._action = action
+
+    def forward(self, x):
+        hidden = self.conv(x)
+        self._action(self, hidden)
+        return self.last(self.norm(hidden).flatten(1))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(
+    ("action", "reason"),
+    [
+        (lambda model, x: x.view(-1).clamp_(-99, 99), "writes to a view"),
+        (lambda model, x: x.requires_grad and x.register_hook(lambda g: g.clamp(-99, 99)), "gradient hook"),
+        (lambda model, x: model.norm.train(int(model.norm.num_batches_tracked) < 5), "num_batches_tracked"),
+    ],
+)
+def test_effects_that_a_block_would_lose_prevent_blocks(action, reason, dtype):
+    case = problem(lambda: Subtle(action), images(), buffers="mix", dtype=str(dtype).removeprefix("torch."))
+    path, why = fastest_training_path(case, dtype, CPU)
+    assert path == "learners"
+    assert reason in why
+    if "view" in reason:
+        assert not fast_forward(case, case.test, dtype, CPU).is_channels_last

@@ -1,6 +1,7 @@
 """Tests for the suboptimality and gradient norm that simulations report for the averaged model."""
 
 import csv
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -158,3 +159,27 @@ def test_resume_keeps_csv_columns_of_earlier_version(tmp_path):
         rows = list(csv.reader(file))
     assert {len(row) for row in rows} == {16}
     assert len(rows) == 4
+
+
+def test_diagnostics_can_be_turned_off_without_changing_the_models():
+    measured, skipped = (p2pfl.simulate(**QUADRATIC, rounds=2, diagnostics=is_on) for is_on in (True, False))
+    assert torch.equal(measured.vectors, skipped.vectors)
+    assert measured.summary["mean_model"]["gradient_norm"] > 0
+    assert skipped.summary["mean_model"]["gradient_norm"] is None
+
+
+@pytest.mark.parametrize(("fraction", "is_named"), [(0.09, False), (0.11, True)])
+def test_expensive_diagnostics_name_their_switch(monkeypatch, fraction, is_named):
+    now, lines = [0.0], []
+
+    def measure(monitor, report, is_stopping):
+        now[0] += 100 * fraction
+        return report
+
+    def finish_round(progress):
+        now[0] += 100 * (1 - fraction)
+
+    monkeypatch.setattr("p2pfl.simulation.results.record.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("p2pfl.simulation.results.optimality.OptimalityMonitor.add_metrics", measure)
+    p2pfl.simulate(**QUADRATIC, rounds=2, say=lines.append, progress=finish_round)
+    assert any("--no-diagnostics" in line for line in lines) == is_named

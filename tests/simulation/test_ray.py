@@ -142,7 +142,7 @@ def assert_matches_matrix_engine(engine: Engine, case: Problem) -> FinalState:
         (False, {}),
         (False, {"dtype": "float64", "topology": "random-regular:k=3,seed=1", "peers": 8}),
         (True, {"dtype": "float64", "peers": 20, "samples": 6}),
-        (True, {"peers": 13, "topology": "random-matching", "evaluate_every": 2}),
+        (True, {"peers": 17, "topology": "random-matching", "evaluate_every": 2}),
         (False, {"topology": "one-peer-exponential", "peers": 8, "rounds": 7}),
         (False, {"algorithm": "alone"}),
         (False, {"peers": 1}),

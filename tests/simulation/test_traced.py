@@ -32,11 +32,11 @@ class Scaled(nn.Module):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("model", [mlp, Tied, conv, Scaled])
 def test_long_runs_are_traced_and_match_per_peer_learners(model: Callable[[], nn.Module]) -> None:
-    case = problem(model, epochs=9, rounds=6)  # blocks of four and two peers, with batches of four
+    case = problem(model, epochs=9, rounds=6)  # two blocks of three peers, with batches of four
     trainer = VectorizedTrainer(case, torch.float64, torch.device("cpu"))
     start = torch.cat([parameter.detach().reshape(-1) for parameter in case.build().parameters()])
-    trainer.train(0, [0, 1, 2, 3], [start.clone() for _ in range(4)])
-    assert (4, 4) in trainer._traces
+    trainer.train(0, [0, 1, 2], [start.clone() for _ in range(3)])
+    assert (3, 4) in trainer._traces
     assert all(trace is not None for trace in trainer._traces.values())
     assert max_difference(run(case, "vectorized")[0].vectors, run_reference(case)[0]) < 1e-10
 

@@ -420,7 +420,7 @@ CASES = {
     "tied_weights": classifier(tied, "vectorized"),
     "frozen_layer": classifier(changed(lambda layer: layer.requires_grad_(False)), "vectorized"),
     "eval_mode": classifier(lambda: mlp(3, nn.Dropout(0.3)).eval(), reason="dropout"),
-    "batch_norm": classifier(lambda: mlp(3, nn.BatchNorm1d(5)), settings={"buffers": "mix"}),
+    "batch_norm": classifier(lambda: mlp(3, nn.BatchNorm1d(5)), settings={"buffers": "mix"}, path="vectorized"),
     # Models
     "dict_output": classifier(
         DictOutput, loss=dict_loss, accuracy=lambda m, b: matches(m(b[0])["out"].argmax(1), b[1])

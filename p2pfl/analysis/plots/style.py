@@ -1,10 +1,11 @@
 """Defines the plot style: sized for two-column papers, colorblind-safe and readable in grayscale."""
 
+import io
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import wraps
+from functools import partial, wraps
 from math import ceil
 from pathlib import Path
 from typing import Any, ParamSpec
@@ -15,6 +16,7 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 from p2pfl.errors import DataError, UsageError
+from p2pfl.runtime.worker_pool import run_on_all_cores
 
 _P = ParamSpec("_P")
 
@@ -197,24 +199,36 @@ def save(figure: Figure, path: Path | str) -> Path:
             f"cannot save the figure as {path.name!r}: unsupported format. Use one of the extensions "
             f".{', .'.join(FORMATS)}."
         )
-    metadata = {"png": {}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}[file_format]
+    return _write(path, render(figure, file_format))
+
+
+def save_all(figures: Mapping[Path, Figure]) -> None:
+    """Save figures as `save` does, but render them on all cores."""
+    jobs = [partial(render, figure, path.suffix.removeprefix(".")) for path, figure in figures.items()]
+    for path, content in zip(figures, run_on_all_cores(jobs), strict=True):
+        _write(path, content)
+
+
+def _write(path: Path, content: bytes) -> Path:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with mpl.rc_context(_RC_PARAMS):
-            figure.savefig(path, format=file_format, metadata=metadata)
+        path.write_bytes(content)
     except OSError as error:
         raise DataError(f"cannot write {path}: {error.strerror}") from error
     return path
 
 
+def render(figure: Figure, file_format: str) -> bytes:
+    """Return the content of a figure's file in one of the `FORMATS`."""
+    buffer, metadata = io.BytesIO(), {"png": {}, "svg": {"Date": None}, "pdf": {"CreationDate": None}}[file_format]
+    with mpl.rc_context(_RC_PARAMS):
+        figure.savefig(buffer, format=file_format, metadata=metadata)
+    return buffer.getvalue()
+
+
 def as_svg(figure: Figure) -> bytes:
     """Render a figure as SVG and return the bytes."""
-    import io
-
-    buffer = io.BytesIO()
-    with mpl.rc_context(_RC_PARAMS):
-        figure.savefig(buffer, format="svg", metadata={"Date": None})
-    return buffer.getvalue()
+    return render(figure, "svg")
 
 
 @dataclass(frozen=True)

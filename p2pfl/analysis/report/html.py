@@ -1,13 +1,15 @@
 """Renders a report as a single self-contained HTML file with embedded figures and tables."""
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from html import escape
 from typing import TYPE_CHECKING
 
 from p2pfl.analysis.formats.numbers import is_number, typeset_numbers
 from p2pfl.analysis.plots.style import CaptionedFigure, as_svg
+from p2pfl.runtime.worker_pool import run_on_all_cores
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -117,7 +119,8 @@ def render_page(
     contents = "".join(
         f'<li><a href="#part-{index}">{escape(section.title)}</a></li>' for index, section in enumerate(sections)
     )
-    body = "\n".join(_render_section(index, section) for index, section in enumerate(sections))
+    images = iter(run_on_all_cores([partial(as_svg, each.figure) for section in sections for each in section.figures]))
+    body = "\n".join(_render_section(index, section, images) for index, section in enumerate(sections))
     return f"""<!doctype html>
 <html lang="en">
 <head>
@@ -142,11 +145,11 @@ def render_page(
 """
 
 
-def _render_section(index: int, section: ReportSection) -> str:
+def _render_section(index: int, section: ReportSection, images: Iterator[bytes]) -> str:
     inner_html = [f"<p>{escape(text)}</p>" for text in section.text]
     inner_html += [_render_table(table) for table in section.tables]
     if section.figures:
-        inner_html.append('<div class="figures">' + "\n".join(map(_render_figure, section.figures)) + "</div>")
+        inner_html.append('<div class="figures">' + "\n".join(map(_render_figure, section.figures, images)) + "</div>")
     if section.terms:
         inner_html.append(
             "<dl>" + "".join(f"<dt>{escape(t)}</dt><dd>{escape(d)}</dd>" for t, d in section.terms.items())
@@ -160,8 +163,8 @@ def _render_section(index: int, section: ReportSection) -> str:
     return f'<section id="part-{index}">\n<h2>{escape(section.title)}</h2>\n{content}\n</section>'
 
 
-def _render_figure(captioned: CaptionedFigure) -> str:
-    data = base64.b64encode(as_svg(captioned.figure)).decode()
+def _render_figure(captioned: CaptionedFigure, svg: bytes) -> str:
+    data = base64.b64encode(svg).decode()
     width, height = (round(inches * _DPI * _ZOOM) for inches in captioned.figure.get_size_inches())
     caption = escape(captioned.caption)
     image = f'<img src="data:image/svg+xml;base64,{data}" alt="{caption}" width="{width}" height="{height}">'

@@ -18,9 +18,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
-import torch
+from p2pfl.lazy_torch import Tensor
 
-Tensor: TypeAlias = torch.Tensor
 Memory: TypeAlias = Mapping[str, Tensor]  # algorithm state by name, each of shape [..., size] or [..., 1]
 Shares: TypeAlias = tuple[Tensor, ...]  # parts of a model share, each of shape [..., size] or [..., 1]
 Exchange: TypeAlias = Literal["average", "push", "relay", "pairs"]

@@ -2,8 +2,9 @@
 
 from math import sqrt
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, Tensor, send_trained_model
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, send_trained_model
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor
 
 
 def chebyshev(mixes: int = 4) -> Algorithm:

@@ -5,11 +5,11 @@ from p2pfl.averaging.algorithms.algorithm import (
     LocalResult,
     Memory,
     Shares,
-    Tensor,
     empty_memory,
     send_trained_model,
 )
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor
 
 
 def choco(gamma: float = 0.3) -> Algorithm:

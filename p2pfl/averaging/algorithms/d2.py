@@ -7,7 +7,8 @@ a small error remains if the peers' losses differ in curvature, because the corr
 The mixing weights must preserve the network average. All peers reset their state when a peer joins or leaves.
 """
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares
+from p2pfl.lazy_torch import Tensor
 
 
 def d2() -> Algorithm:

@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from p2pfl.averaging.algorithms.algorithm import StepCorrection, Tensor
+from p2pfl.averaging.algorithms.algorithm import StepCorrection
+from p2pfl.lazy_torch import Tensor
 
 
 def proximal_shrink_factor(lr: float, prox: float) -> float:

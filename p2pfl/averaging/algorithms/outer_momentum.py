@@ -7,18 +7,16 @@ would be equivalent on the complete topology, but elsewhere it would amplify eac
 
 import math
 
-import torch
-
 from p2pfl.averaging.algorithms.algorithm import (
     Algorithm,
     LocalResult,
     Memory,
     Shares,
-    Tensor,
     scale_memory,
     send_trained_model,
 )
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def outer_momentum(lr: float = 0.7, momentum: float = 0.7, nesterov: bool = True) -> Algorithm:

@@ -1,8 +1,7 @@
 """Stochastic gradient push: averages on directed topologies, where senders do not know the receivers' weights."""
 
-import torch
-
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def push_sum() -> Algorithm:

@@ -1,18 +1,16 @@
 """Quasi-global momentum: computes momentum from the model change per round instead of from local gradients."""
 
-import torch
-
 from p2pfl.averaging.algorithms.algorithm import (
     Algorithm,
     LocalResult,
     Memory,
     Shares,
     StepCorrection,
-    Tensor,
     scale_memory,
     send_trained_model,
 )
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def quasi_global_momentum(beta: float = 0.9, mu: float | None = None) -> Algorithm:

@@ -1,8 +1,7 @@
 """RelaySGD: peers forward sums of models along a tree, one hop per round, to get an exact but delayed average."""
 
-import torch
-
-from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def relay() -> Algorithm:

@@ -9,18 +9,9 @@ accumulate permanently in the corrections. A departing peer would take its corre
 All peers therefore reset their corrections to zero in the round in which a member joins or leaves.
 """
 
-import torch
-
-from p2pfl.averaging.algorithms.algorithm import (
-    Algorithm,
-    LocalResult,
-    Memory,
-    Shares,
-    StepCorrection,
-    Tensor,
-    scale_memory,
-)
+from p2pfl.averaging.algorithms.algorithm import Algorithm, LocalResult, Memory, Shares, StepCorrection, scale_memory
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def gradient_tracking() -> Algorithm:

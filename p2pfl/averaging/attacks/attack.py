@@ -8,9 +8,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-import torch
+from p2pfl.lazy_torch import Tensor, torch
 
-Tensor: TypeAlias = torch.Tensor
 Memory: TypeAlias = Mapping[str, Tensor]  # attack state by name, empty before the first round
 
 

@@ -1,9 +1,8 @@
 """Attacks that use the models of honest peers to avoid detection or to prevent consensus."""
 
-import torch
-
-from p2pfl.averaging.attacks.attack import Attack, AttackContext, Memory, Tensor, replace_byzantine_rows
+from p2pfl.averaging.attacks.attack import Attack, AttackContext, Memory, replace_byzantine_rows
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def alie(deviations: float = 1.5) -> Attack:

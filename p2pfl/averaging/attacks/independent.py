@@ -1,9 +1,8 @@
 """Attacks that a Byzantine peer can run without knowing the models of other peers."""
 
-import torch
-
-from p2pfl.averaging.attacks.attack import Attack, AttackContext, AttackFunction, Memory, Tensor, replace_byzantine_rows
+from p2pfl.averaging.attacks.attack import Attack, AttackContext, AttackFunction, Memory, replace_byzantine_rows
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.seeds import derive_seed
 
 

@@ -4,10 +4,11 @@ from collections.abc import Sequence
 
 import torch
 
-from p2pfl.averaging.attacks.attack import Attack, AttackContext, Memory, Tensor
+from p2pfl.averaging.attacks.attack import Attack, AttackContext, Memory
 from p2pfl.averaging.compression.compressor import Memory as Sent
 from p2pfl.averaging.compression.encoding import ShareCodec
 from p2pfl.averaging.compression.named import NO_COMPRESSION, make_compressor
+from p2pfl.lazy_torch import Tensor
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Seat
 from p2pfl.vectors.layout import ModelLayout, Vector

@@ -4,9 +4,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-import torch
+from p2pfl.lazy_torch import Tensor
 
-Tensor: TypeAlias = torch.Tensor
 Memory: TypeAlias = Mapping[str, Tensor]  # sender's compressor state between shares, by name
 
 

@@ -4,7 +4,8 @@ from dataclasses import dataclass
 
 import torch
 
-from p2pfl.averaging.compression.compressor import Compressor, Memory, Tensor
+from p2pfl.averaging.compression.compressor import Compressor, Memory
+from p2pfl.lazy_torch import Tensor
 from p2pfl.seeds import derive_seed
 from p2pfl.types import Seat
 

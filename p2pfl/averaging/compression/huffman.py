@@ -6,10 +6,8 @@ search for repeated strings in zlib is disabled, because it finds none in weight
 
 import zlib
 
-import torch
-
-from p2pfl.averaging.compression.compressor import Tensor
 from p2pfl.errors import ProtocolError
+from p2pfl.lazy_torch import Tensor, torch
 
 _MAX_INPUT_BYTES = 1 << 22  # larger inputs would take over 50 ms and are sent uncompressed
 _RAW_DEFLATE_WBITS = -zlib.MAX_WBITS  # omit zlib's header and checksum, since shares are signed

@@ -1,11 +1,10 @@
 """Encodes the indices of the elements that a sparse compressor sends, using about one byte per index."""
 
 import numpy as np
-import torch
 
-from p2pfl.averaging.compression.compressor import Tensor
 from p2pfl.errors import ProtocolError, RecipeError
 from p2pfl.graphs.topology import Ints
+from p2pfl.lazy_torch import Tensor, torch
 
 _CONTINUATION_BYTE = 255  # continuation byte: the gap continues in the next byte
 

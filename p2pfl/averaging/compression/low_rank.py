@@ -3,13 +3,12 @@
 from collections.abc import Iterator
 from math import prod
 
-import torch
-
-from p2pfl.averaging.compression.compressor import Compressor, Memory, Tensor
+from p2pfl.averaging.compression.compressor import Compressor, Memory
 from p2pfl.averaging.compression.rounding import dequantize_vector, quantize_vector, quantized_bytes
 from p2pfl.averaging.mixing.kernel import is_finite
 from p2pfl.errors import ProtocolError, RecipeError
 from p2pfl.graphs.portable_random import PortableRandom
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.vectors.layout import ModelLayout
 
 _BITS = 32  # bits per transmitted value

@@ -1,10 +1,9 @@
 """Quantization: sends every value with a reduced number of bits."""
 
-import torch
-
-from p2pfl.averaging.compression.compressor import Compressor, Memory, Tensor
+from p2pfl.averaging.compression.compressor import Compressor, Memory
 from p2pfl.averaging.compression.huffman import compress_if_smaller, decompress_if_needed
 from p2pfl.averaging.compression.rounding import check_bits, dequantize_vector, quantize_vector, quantized_bytes
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.vectors.layout import ModelLayout
 
 

@@ -3,13 +3,13 @@
 import math
 
 import numpy as np
-import torch
 from numpy.random import PCG64
 
-from p2pfl.averaging.compression.compressor import Compressor, Memory, Tensor
+from p2pfl.averaging.compression.compressor import Compressor, Memory
 from p2pfl.averaging.compression.huffman import compress_if_smaller, decompress_if_needed
 from p2pfl.averaging.compression.indices import count_from_fraction
 from p2pfl.averaging.compression.rounding import check_bits, dequantize_vector, quantize_vector, quantized_bytes
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.vectors.layout import ModelLayout
 
 _KEY_BYTES = 8

@@ -1,12 +1,11 @@
 """Stochastic quantization: rounds values up or down at random to a few bits, so that the result is unbiased."""
 
 import numpy as np
-import torch
 from numpy.random import PCG64
 
-from p2pfl.averaging.compression.compressor import Tensor
 from p2pfl.averaging.mixing.kernel import is_finite
 from p2pfl.errors import ProtocolError, RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
 QUANTIZATION_GROUP_SIZE = 512  # values per quantization group, which stores one 4-byte scale
 _FLOAT32_BITS = 32  # bit width of float32, which means no quantization

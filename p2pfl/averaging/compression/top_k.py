@@ -3,13 +3,13 @@
 import math
 
 import numpy as np
-import torch
 
-from p2pfl.averaging.compression.compressor import Compressor, Memory, Tensor
+from p2pfl.averaging.compression.compressor import Compressor, Memory
 from p2pfl.averaging.compression.huffman import huffman_decode, huffman_encode, max_huffman_bytes
 from p2pfl.averaging.compression.indices import count_from_fraction, decode_indices, encode_indices, max_index_bytes
 from p2pfl.averaging.compression.rounding import check_bits, dequantize_vector, quantize_vector, quantized_bytes
 from p2pfl.graphs.topology import Ints
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.vectors.layout import ModelLayout
 
 

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import Tensor
 from p2pfl.averaging.mixing.kernel import finite_and_norm
+from p2pfl.lazy_torch import Tensor
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 # Threshold as a multiple of the median norm. Healthy models reach 1.6 on highly non-IID data at the largest learning

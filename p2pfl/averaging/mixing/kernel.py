@@ -3,8 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator, Sequence
 
-import torch
-
+from p2pfl.lazy_torch import Tensor, torch
 from p2pfl.vectors.layout import Vector
 
 _BLOCK_SIZE = 1 << 16  # elements per block, so that two blocks and a scratch buffer fit in the L2 cache
@@ -70,9 +69,7 @@ def mix(
     return squared / len(received) if received else None
 
 
-def mix_rows(
-    local_weights: torch.Tensor, local: torch.Tensor, received: Iterable[tuple[torch.Tensor, torch.Tensor]]
-) -> tuple[torch.Tensor, torch.Tensor]:
+def mix_rows(local_weights: Tensor, local: Tensor, received: Iterable[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
     """Compute the weighted sums of models for many peers at once, with results bit-identical to `mix`.
 
     Call overhead dominates for small models. With two neighbors, this function is 12 times faster than `mix` for 650
@@ -94,18 +91,18 @@ def mix_rows(
 
 
 def _accumulate_neighbor(
-    mixed: torch.Tensor,
-    local: torch.Tensor,
-    neighbor_values: torch.Tensor,
-    weight: float | torch.Tensor,
-    scratch: torch.Tensor,
-) -> torch.Tensor:
+    mixed: Tensor,
+    local: Tensor,
+    neighbor_values: Tensor,
+    weight: float | Tensor,
+    scratch: Tensor,
+) -> Tensor:
     """Add a neighbor's weighted vector to `mixed` in place and return its squared distance from `local`.
 
     The vectors have shape [..., size], and the result has shape [...].
     """
     torch.sub(local, neighbor_values, out=scratch)
-    squared: torch.Tensor = torch.linalg.vecdot(scratch, scratch)
+    squared: Tensor = torch.linalg.vecdot(scratch, scratch)
     mixed.add_(torch.mul(neighbor_values, weight, out=scratch))
     return squared
 

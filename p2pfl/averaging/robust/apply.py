@@ -16,7 +16,8 @@ from functools import partial
 import torch
 
 from p2pfl.averaging.mixing.kernel import finite_and_norm, mix
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor
+from p2pfl.averaging.robust.rule import Rule, RuleInputs
+from p2pfl.lazy_torch import Tensor
 from p2pfl.vectors.layout import Vector
 
 _BLOCK_SIZE = 1 << 15  # elements per block, so that the blocks of ten models fit in the L2 cache

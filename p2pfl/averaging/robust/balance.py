@@ -2,9 +2,10 @@
 
 import math
 
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor, assign_remainder_to_local
+from p2pfl.averaging.robust.rule import Rule, RuleInputs, assign_remainder_to_local
 from p2pfl.averaging.robust.tolerance import make_tolerance_functions
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor
 
 _DEFAULT_DECAY_ROUNDS = 200  # rounds over which the threshold decays in an unlimited run
 

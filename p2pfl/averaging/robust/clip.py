@@ -1,10 +1,9 @@
 """Self-centered clipping: limits how far each neighbor's model can move the local model."""
 
-import torch
-
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor, assign_remainder_to_local, lowest_k_mask
+from p2pfl.averaging.robust.rule import Rule, RuleInputs, assign_remainder_to_local, lowest_k_mask
 from p2pfl.averaging.robust.tolerance import make_tolerance_functions
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def clip(attackers: int | None = None, radius: float = 0.0) -> Rule:

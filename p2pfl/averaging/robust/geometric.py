@@ -1,8 +1,9 @@
 """Geometric median (RFA): the point that minimizes the sum of distances to all models."""
 
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor, renormalize_selected
+from p2pfl.averaging.robust.rule import Rule, RuleInputs, renormalize_selected
 from p2pfl.averaging.robust.tolerance import make_tolerance_functions
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor
 
 
 def geometric_median(attackers: int | None = None, steps: int = 32, smoothing: float = 1e-6) -> Rule:

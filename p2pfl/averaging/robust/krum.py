@@ -1,7 +1,8 @@
 """Krum and Multi-Krum: select the models that are closest to their nearest neighbors, and discard the rest."""
 
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor, lowest_k_mask, renormalize_selected
+from p2pfl.averaging.robust.rule import Rule, RuleInputs, lowest_k_mask, renormalize_selected
 from p2pfl.averaging.robust.tolerance import make_tolerance_functions
+from p2pfl.lazy_torch import Tensor
 
 
 def krum(attackers: int | None = None) -> Rule:

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import torch
 
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor, lowest_k_mask, renormalize_selected
+from p2pfl.averaging.robust.rule import Rule, RuleInputs, lowest_k_mask, renormalize_selected
 from p2pfl.averaging.robust.tolerance import make_majority_check
+from p2pfl.lazy_torch import Tensor
 
 
 def after_mixing(rule: Rule) -> Rule:

@@ -7,11 +7,9 @@ either stage, or both in that order. The `apply` module runs rules.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-import torch
-
-Tensor: TypeAlias = torch.Tensor
+from p2pfl.lazy_torch import Tensor, torch
 
 
 @dataclass(frozen=True)

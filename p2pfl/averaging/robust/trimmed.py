@@ -7,10 +7,9 @@ models at once. This is ten times faster than sorting the values of each element
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 
-import torch
-
-from p2pfl.averaging.robust.rule import Rule, Tensor
+from p2pfl.averaging.robust.rule import Rule
 from p2pfl.averaging.robust.tolerance import make_tolerance_functions
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def trimmed_mean(attackers: int | None = None) -> Rule:

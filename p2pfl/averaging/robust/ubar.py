@@ -1,9 +1,8 @@
 """UBAR: averages only with neighbors whose models are close to the local model and perform well on local data."""
 
-import torch
-
-from p2pfl.averaging.robust.rule import Rule, RuleInputs, Tensor, assign_remainder_to_local
+from p2pfl.averaging.robust.rule import Rule, RuleInputs, assign_remainder_to_local
 from p2pfl.averaging.robust.tolerance import make_tolerance_functions
+from p2pfl.lazy_torch import Tensor, torch
 
 
 def ubar(attackers: int | None = None) -> Rule:

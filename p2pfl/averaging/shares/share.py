@@ -7,8 +7,9 @@ from typing import Protocol
 
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import Algorithm, Tensor
+from p2pfl.averaging.algorithms.algorithm import Algorithm
 from p2pfl.graphs.topology import Topology
+from p2pfl.lazy_torch import Tensor
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import ModelLayout, Vector
 

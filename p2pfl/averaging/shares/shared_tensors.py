@@ -8,8 +8,9 @@ from math import prod
 
 import torch
 
-from p2pfl.averaging.algorithms.algorithm import StepCorrection, Tensor
+from p2pfl.averaging.algorithms.algorithm import StepCorrection
 from p2pfl.errors import RecipeError
+from p2pfl.lazy_torch import Tensor
 from p2pfl.printable import format_names
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import ModelLayout

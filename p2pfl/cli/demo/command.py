@@ -29,6 +29,7 @@ from p2pfl.cli.output import printing
 from p2pfl.cli.output.printing import print_json
 from p2pfl.demo.scenarios import DIGITS, DIGITS_DATA, SCENARIOS, Scenario, digits_settings, scenario_named
 from p2pfl.errors import P2pflError, UsageError
+from p2pfl.lazy_torch import import_with_torch
 from p2pfl.recipe.auto import describe_choices, implies_encoding
 from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.settings import NETWORK, OUTPUT, SETTINGS
@@ -160,7 +161,7 @@ def command(
     with ExitStack() as stack:
         folder = stack.enter_context(_run_folder(out))
         demo_page = DemoPage(names, folder, data, holder_scenario)
-        # Start the web page first, because validating the settings imports PyTorch, which takes several seconds.
+        # Start the web page first, because importing PyTorch takes several seconds.
         stack.enter_context(demo_page.serve(console, page, no_page or (json and page is None), allow_host))
         start_fork_server()
         user_settings = apply_preset(preset, settings, console)
@@ -169,6 +170,7 @@ def command(
         read_settings = {**read_settings, **_encoding_settings(settings)}
         settings = {"rounds": SETTINGS["rounds"].default, **_resolve_auto(settings, data, read_settings, console)}
         _check_topology(settings, peers)
+        import_with_torch("p2pfl.data.sources.load", "p2pfl.learning.training.learner_builder")
         from p2pfl.data.sources.load import check_default_model
 
         check_default_model({**settings, **read_settings, "data": data})

@@ -1,7 +1,8 @@
 """`p2pfl analyze`: compares the results of runs with theoretical predictions in tables, plots and an HTML report."""
 
 import math
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -25,8 +26,11 @@ if TYPE_CHECKING:
 
     from p2pfl.analysis.loading.run import Run
     from p2pfl.analysis.plots.style import CaptionedFigure
+    from p2pfl.analysis.report.figure_record import FigureRecord
     from p2pfl.analysis.report.sweep_overview import SweepOverview
     from p2pfl.analysis.study import Agreement, Comparison, Study
+
+    _Drawing = tuple[list[CaptionedFigure], Callable[[], str]]  # figures, and a function that composes their report
 
 EXAMPLES = """Examples:
 
@@ -105,31 +109,40 @@ def command(
     console = printing.console(json)
     with console.status("reading runs …") as status:
         from p2pfl.analysis.loading.find import search_run_folders
-        from p2pfl.analysis.plots import style
-        from p2pfl.analysis.report.sweep_overview import SweepOverview
-        from p2pfl.analysis.study import study
+        from p2pfl.analysis.report.figure_record import FigureRecord, stamp_inputs
 
-        with style.width(width):
-            search_result = search_run_folders(runs, lambda text: console.print(Text(text)))
-            loaded_runs = search_result.runs
-            folder = out or _default_folder(runs)
-            analyzer = _Analyzer(folder, format, target, console, status)
-            if len(loaded_runs) == 1 and not (best or color or panel):
-                results = analyzer.analyze_run(loaded_runs[0], html, csv, latex)
-            else:
-                html = html or folder / "report.html"
-                details = study(loaded_runs, search_result.failed, best, color=color or "auto", panel=panel)
-                overview = SweepOverview(details, target)
-                if not (color or panel):  # the names of the other files depend on the default grouping
-                    details = study(loaded_runs, search_result.failed, best)
-                results = analyzer.compare_runs(overview, details, loaded_runs, html, csv, latex, width)
+        if width is not None:
+            from p2pfl.analysis.plots.style import check_width
+
+            check_width(width)
+        inputs = stamp_inputs(runs)
+        search_result = search_run_folders(runs, lambda text: console.print(Text(text)))
+        loaded_runs = search_result.runs
+        folder, is_single = out or _default_folder(runs), len(loaded_runs) == 1 and not (best or color or panel)
+        html = html if is_single else html or folder / "report.html"
+        record = FigureRecord(inputs, folder, html, (runs, target, best, color, panel, format, width))
+        analyzer = _Analyzer(folder, format, target, width, html, console, status, record)
+        if is_single:
+            results = analyzer.analyze_run(loaded_runs[0], csv, latex)
+        else:
+            from p2pfl.analysis.report.sweep_overview import SweepOverview
+            from p2pfl.analysis.study import study
+
+            details = study(loaded_runs, search_result.failed, best, color=color or "auto", panel=panel)
+            overview = SweepOverview(details, target)
+            if not (color or panel):  # the names of the other files depend on the default grouping
+                details = study(loaded_runs, search_result.failed, best)
+            results = analyzer.compare_runs(overview, details, loaded_runs, csv, latex)
     if json:
         printing.print_json(_to_json_types(results))
         return
     console.print()
     if "overview" in results:
         printing.print_line(console, f"Overview: {', '.join(results['overview']['files'])}")
-    printing.print_line(console, f"Wrote {pluralize(len(analyzer.written), 'file')} to {folder}")
+    count = len(results["figures"]) + len(results["tables"]) + bool(html)
+    files = pluralize(count, "file")
+    outcome = f"Up to date: {files} in {folder}" if record.was_up_to_date else f"Wrote {files} to {folder}"
+    printing.print_line(console, outcome)
     if html:
         printing.print_line(console, f"HTML report: {html}")
 
@@ -170,65 +183,46 @@ class ComparisonTables:
         return self.study.labels
 
 
+@dataclass
 class _Analyzer:
-    """Analyzes runs with the options of one `p2pfl analyze` call, and tracks the files written."""
+    """Analyzes runs with the options of one `p2pfl analyze` call, and tracks the tables written."""
 
-    def __init__(self, folder: Path, format: str, target: float | None, console: Console, status: "Status") -> None:
-        self.folder = folder
-        self.format = format
-        self.target = target
-        self.console = console
-        self.status = status
-        self.written: list[Path] = []
+    folder: Path
+    format: str
+    target: float | None
+    width: float | None
+    html: Path | None
+    console: Console
+    status: "Status"
+    record: "FigureRecord"
+    written: list[Path] = field(default_factory=list)
 
-    def analyze_run(self, run: "Run", html: Path | None, csv: bool, latex: bool) -> dict[str, Any]:
+    def analyze_run(self, run: "Run", csv: bool, latex: bool) -> dict[str, Any]:
         from p2pfl.analysis import measures, overview, tables
-        from p2pfl.analysis.report import compose, figures
 
         curve = measures.curves(run)
         summary = overview.summarize_run(run, curve, self.target)
         print_run_summary(self.console, run, summary)
-        self.status.update("drawing plots …")
-        plots = figures.plot_run(run, curve)
-        self._save_figures(plots)
+        self._draw(lambda: _plot_run(run, curve, summary))
         if csv:
             self.written.append(tables.write(self.folder / "curves.csv", dataframe_to_csv(curve.reset_index())))
         if latex:
             text = tables.to_latex(for_display(overview.format_summary(summary)), f"{overview.title(run)}.", "tab:run")
             self.written.append(tables.write(self.folder / "summary.tex", text))
-        if html is not None:
-            from p2pfl.analysis.loading.join import JoinedRun
-            from p2pfl.page import standalone
-            from p2pfl.page.runs import folder_feed
-
-            is_single_folder = not isinstance(run, JoinedRun)  # the web page can replay only a single run folder
-            views = standalone.embed_run(folder_feed.load_snapshot(run.folder)) if is_single_folder else None
-            self.written.append(tables.write(html, compose.of_run(run, summary, plots, views)))
-        return {"runs": 1, **summary, **self._output_files(html)}
+        return {"runs": 1, **summary, **self._output_files()}
 
     def compare_runs(
-        self,
-        overview: "SweepOverview",
-        study: "Study",
-        runs: "list[Run]",
-        html: Path,
-        csv: bool,
-        latex: bool,
-        width: float | None,
+        self, overview: "SweepOverview", study: "Study", runs: "list[Run]", csv: bool, latex: bool
     ) -> dict[str, Any]:
         from p2pfl.analysis import tables
-        from p2pfl.analysis.report import compose, figures
-        from p2pfl.analysis.report.html import ReportSection
-        from p2pfl.page import standalone
+        from p2pfl.analysis.report import compose
 
         comparison = ComparisonTables.from_study(study, self.target)
         if study.within:  # otherwise the overview repeats the tables that follow
             _print_frame(self.console, overview.title, overview.formatted, len(overview.study.labels))
             self.console.print(Text(f"\n{overview.notes}"))
         print_comparison(self.console, comparison, with_tests=not study.within)
-        self.status.update("drawing plots …")
-        blocks = figures.plot_study(study)
-        self._save_figures([captioned for plots in blocks.values() for captioned in plots])
+        self._draw(lambda: _plot_comparison(overview, comparison, runs))
         if csv:
             self.written.append(tables.write(self.folder / "comparison.csv", dataframe_to_csv(comparison.groups)))
             self.written.append(tables.write(self.folder / "tests.csv", dataframe_to_csv(comparison.tests)))
@@ -246,28 +240,19 @@ class _Analyzer:
                     key_columns = sum(label in brief for label in comparison.labels)
                     text = tables.to_latex(brief, caption + constant_note, f"tab:{name}", key_columns)
                     self.written.append(tables.write(self.folder / f"{name}.tex", text))
-        figure, detail_count = overview.plot(), len(self.written)
-        self._save_figures([figure])
+        figure_name, detail_count = f"overview.{self.format}", len(self.written)
         if csv:
             self.written.append(tables.write(self.folder / "overview.csv", dataframe_to_csv(overview.table)))
         if latex:
-            self.written.append(tables.write(self.folder / "overview.tex", overview.to_latex(width)))
-        overview_files = [str(path) for path in self.written[detail_count:]]
-        first = [ReportSection("Overview", [overview.caption], [overview.formatted], [figure])]
-        notes, tests = tables.notes(comparison.comparisons), for_display(comparison.tests, study.names)
-        folders = [str(run.folder) for run in runs]
-        views = standalone.embed_study(study, compose.title(study))
-        text = compose.of_study(
-            study, comparison.groups, tests, notes, comparison.ranks, blocks, self.target, folders, views, first
-        )
-        self.written.append(tables.write(html, text))
+            self.written.append(tables.write(self.folder / "overview.tex", overview.to_latex(self.width)))
+        overview_files = [str(path) for path in (self.folder / figure_name, *self.written[detail_count:])]
         return {
             "runs": len(runs),
             "overview": {
                 "color": overview.study.compared,
                 "panels": list(overview.study.within),
                 "caption": overview.caption,
-                "figure_caption": figure.caption,
+                "figure_caption": self.record.captions[figure_name],
                 "cells": overview.table.to_dict("records"),
                 "files": overview_files,
             },
@@ -283,22 +268,70 @@ class _Analyzer:
                 {**_block_settings(study, a.within), "distance": vars(a.distance), "accuracy": vars(a.accuracy)}
                 for a in comparison.agreements
             ],
-            **self._output_files(html),
+            **self._output_files(),
         }
 
-    def _save_figures(self, plots: "list[CaptionedFigure]") -> None:
+    def _draw(self, plot: "Callable[[], _Drawing]") -> None:
+        """Write the figures and the HTML report, unless they are up to date."""
+        if self.record.was_up_to_date:
+            return
+        from p2pfl.analysis import tables
         from p2pfl.analysis.plots import style
 
-        for captioned in plots:
-            self.written.append(style.save(captioned.figure, self.folder / f"{captioned.name}.{self.format}"))
+        self.status.update("drawing plots …")
+        with style.width(self.width):
+            plots, compose_report = plot()
+            by_name = {f"{captioned.name}.{self.format}": captioned for captioned in plots}
+            style.save_all({self.folder / name: captioned.figure for name, captioned in by_name.items()})
+            if self.html is not None:
+                tables.write(self.html, compose_report())
+        self.record.save({name: captioned.caption for name, captioned in by_name.items()})
 
-    def _output_files(self, html: Path | None) -> dict[str, Any]:
+    def _output_files(self) -> dict[str, Any]:
         return {
             "target": self.target,
-            "figures": [str(path) for path in self.written if path.suffix == f".{self.format}"],
-            "tables": [str(path) for path in self.written if path.suffix in (".csv", ".tex")],
-            "report": str(html) if html is not None else None,
+            "figures": [str(self.folder / name) for name in self.record.captions],
+            "tables": [str(path) for path in self.written],
+            "report": None if self.html is None else str(self.html),
         }
+
+
+def _plot_run(run: "Run", curve: "pd.DataFrame", summary: dict[str, Any]) -> "_Drawing":
+    from p2pfl.analysis.report import figures
+
+    plots = figures.plot_run(run, curve)
+
+    def compose_report() -> str:
+        from p2pfl.analysis.loading.join import JoinedRun
+        from p2pfl.analysis.report import compose
+        from p2pfl.page import standalone
+        from p2pfl.page.runs import folder_feed
+
+        is_single_folder = not isinstance(run, JoinedRun)  # the web page can replay only a single run folder
+        views = standalone.embed_run(folder_feed.load_snapshot(run.folder)) if is_single_folder else None
+        return compose.of_run(run, summary, plots, views)
+
+    return plots, compose_report
+
+
+def _plot_comparison(overview: "SweepOverview", comparison: ComparisonTables, runs: "list[Run]") -> "_Drawing":
+    from p2pfl.analysis import tables
+    from p2pfl.analysis.report import compose, figures
+    from p2pfl.analysis.report.html import ReportSection
+    from p2pfl.page import standalone
+
+    study = comparison.study
+    blocks, figure = figures.plot_study(study), overview.plot()
+
+    def compose_report() -> str:
+        first = [ReportSection("Overview", [overview.caption], [overview.formatted], [figure])]
+        notes, tests = tables.notes(comparison.comparisons), for_display(comparison.tests, study.names)
+        folders, views = [str(run.folder) for run in runs], standalone.embed_study(study, compose.title(study))
+        return compose.of_study(
+            study, comparison.groups, tests, notes, comparison.ranks, blocks, comparison.target, folders, views, first
+        )
+
+    return [*(captioned for plots in blocks.values() for captioned in plots), figure], compose_report
 
 
 def _block_settings(study: "Study", values: tuple[Any, ...]) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from p2pfl.cli.peer.start_page import PeerPage, serve_peer_page
 from p2pfl.cli.peer.start_run import EXIT_NEVER_AVERAGED, ForegroundRun, exit_status, print_summary
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.events import Sink
+from p2pfl.lazy_torch import import_with_torch
 from p2pfl.printable import pluralize, printable
 from p2pfl.recipe.auto import suggest_auto, without_auto
 from p2pfl.recipe.extensions import load_extensions
@@ -183,6 +184,7 @@ class _PeerStart:
     def _create_builder(self, metric_functions: Sequence[str]) -> "LearnerBuilder":
         options, settings, part = self._options, self._options.settings, self._part
         with self._console.status("loading PyTorch …"):
+            import_with_torch("p2pfl.live.peer", "p2pfl.learning.training.learner_builder")
             if settings.keys() & {"epsilon", "noise"}:
                 from p2pfl.privacy.accounting import Spend, compute_epsilon
 

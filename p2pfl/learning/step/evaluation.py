@@ -20,7 +20,7 @@ from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
 from p2pfl.learning.step.class_scores import score_classes
 from p2pfl.learning.step.loss import BatchLoss
 from p2pfl.printable import without_period
-from p2pfl.vectors.layout import HALF_DTYPES
+from p2pfl.vectors.layout import is_half
 
 _MAX_BATCH_SIZE = 1000
 _MAX_ACTIVATION_BYTES = 32 << 20  # batches grow beyond the training batch size only while they need less than this
@@ -196,7 +196,7 @@ class Evaluator:
 
 
 def _to_cpu(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.to("cpu", torch.float32 if tensor.dtype in HALF_DTYPES else tensor.dtype)
+    return tensor.to("cpu", torch.float32 if is_half(tensor.dtype) else tensor.dtype)
 
 
 def _sample_shapes(part: _Scored) -> list[torch.Size] | None:

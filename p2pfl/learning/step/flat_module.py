@@ -10,11 +10,11 @@ from p2pfl.errors import ModelError
 from p2pfl.learning.devices import check_dtype_supported
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import (
-    HALF_DTYPES,
     ModelLayout,
     Vector,
     clamp_running_variances,
     dense_state_names,
+    is_half,
     module_layout,
 )
 
@@ -36,7 +36,7 @@ class FlatModule:
             ModelError: `module_layout` rejects the module, or the device does not support its dtype.
         """
         self._buffer_mode = buffers
-        has_half_precision = any(parameter.dtype in HALF_DTYPES for parameter in module.parameters())
+        has_half_precision = any(is_half(parameter.dtype) for parameter in module.parameters())
         check_dtype_supported(module_layout(module, buffers).torch_dtype, device)
         self.module = module.to(device)
         self._set_layout(module_layout(module, buffers, include_frozen=not has_half_precision), device)

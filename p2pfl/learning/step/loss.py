@@ -17,7 +17,7 @@ from p2pfl.errors import DataError, ModelError
 from p2pfl.learning.devices import to_device
 from p2pfl.learning.learner import Loss, default_loss
 from p2pfl.learning.modules import loss_on_device, preserve_rng_state
-from p2pfl.vectors.layout import HALF_DTYPES
+from p2pfl.vectors.layout import is_half
 
 InputConversion: TypeAlias = Callable[[torch.Tensor], Any]
 MIXED_PRECISION_DTYPES: Mapping[str, torch.dtype] = {"bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -43,7 +43,7 @@ class BatchLoss:
         self.dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         self.loss: Any = loss_on_device(loss, self.device, self.dtype)
         self.conversion: InputConversion | None = None
-        self._input_dtypes = dtypes & HALF_DTYPES  # a frozen half-precision base takes such inputs as they are
+        self._input_dtypes = set(filter(is_half, dtypes))  # a frozen half-precision base takes such inputs as they are
         self._takes_targets = loss is None or _accepts_two_arguments(loss)
         self._call = ModelCaller(model)
         self._may_compute_loss = loss is None and bool(self._call.targets_name)  # until the first call has decided

@@ -10,10 +10,10 @@ import torch
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.nested import map_tensors
-from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import DataError, UsageError
 from p2pfl.learning.training.custom_metrics import ArgumentProviders, CustomMetric, copy_for_metrics
 from p2pfl.printable import without_period
+from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 
 if TYPE_CHECKING:
     from p2pfl.learning.training.torch_learner import TorchLearner

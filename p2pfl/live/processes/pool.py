@@ -45,13 +45,7 @@ __all__ = [
     "start_fork_server",
 ]
 
-_PRELOADED = [
-    "p2pfl.live.peer",
-    "p2pfl.learning.training.learner_builder",
-    "p2pfl.live.processes.pool",
-    "aiohttp",
-    "zeroconf",
-]
+_PRELOADED = ["p2pfl.live.processes.preload"]
 _MIN_JOBS_TO_BATCH = 16  # from this many jobs on, a process runs several, since startup takes longer than a small job
 
 

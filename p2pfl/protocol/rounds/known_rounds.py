@@ -51,7 +51,9 @@ class KnownRounds:
         """Return the latest claimed round of every other member of the view, or of the linked ones."""
         if self._is_large():
             return [self.claimed_round(member) for member in self._reported if member in view.positions]
-        return [self.claimed_round(member) for member in view.positions if member != self._me]
+        known = (member for member in {*self._reported, *self._offered_ahead} - {self._me} if member in view.positions)
+        claims = sorted(map(self.claimed_round, known))  # in a simulation, only the neighbors report their rounds
+        return [0] * (len(view) - (self._me in view.positions) - len(claims)) + claims
 
     def rounds_to_follow(self, view: RoundView, next_round: int, neighbors: Iterable[PeerId]) -> list[int]:
         """Return the rounds of the members whose majority this peer follows if it has been left behind."""

@@ -236,6 +236,16 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
             changeable=("simulated",),
         ),
     ] = 1
+    diagnostics: Annotated[
+        bool,
+        SettingInfo(
+            "Measure the gradient norm and the suboptimality of the averaged model. A measurement takes a pass over "
+            "all training data, and does not affect training.",
+            SIMULATOR,
+            changeable=("simulated",),
+            since="0.2.1",
+        ),
+    ] = True
     test_samples: Annotated[
         Count,
         SettingInfo("Number of test samples to evaluate on, or 0 for all.", SIMULATOR, changeable=("simulated",)),

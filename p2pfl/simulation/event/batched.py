@@ -24,6 +24,7 @@ from p2pfl.simulation.event.tasks import TrainingTask
 from p2pfl.simulation.mixing.local_losses import LocalLossEvaluator
 from p2pfl.simulation.setup.engine_interface import StateTensors
 from p2pfl.simulation.setup.problem import OWN, Problem
+from p2pfl.simulation.training.function_overrides import has_convolutions
 from p2pfl.simulation.training.trainers import allocate_learner_states
 from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
@@ -63,7 +64,7 @@ class BatchedTrainer:
             problem,
             self._dtype,
             _CPU,
-            block_size=self._block_size,
+            block_size=None if has_convolutions(self._module) else self._block_size,  # their activations are large
             unoptimized=True,
             learner_states=self._learner_state,
         )
@@ -113,10 +114,11 @@ class BatchedTrainer:
 
     @cached_property
     def _evaluator(self) -> VectorEvaluator | None:
-        """The reference evaluator, or None for a built-in model and loss, which are evaluated in blocks."""
+        """The reference evaluator, or None for a built-in dense model and loss, which are evaluated in blocks."""
         problem = self._problem
         is_built_in = problem.recipe.model != OWN and not is_function_reference(problem.recipe.model)
         is_simple = is_built_in and problem.loss is loss_for_dataset(problem.recipe.data)
+        is_simple &= not has_convolutions(self._module)
         return (
             None
             if is_simple and not isinstance(problem.test, LazyExamples)

@@ -1,11 +1,6 @@
 """Derives the identity of a run: one digest for each input that its settings only name, or that is a Python object.
 
-Two runs are the same if their settings and their identities are equal. A digest starts with its kind:
-
-- `file:` covers the files that a setting names, or a function in a file with the user's modules that it imports.
-- `graph:` covers the nodes, edges and weights of a topology file or object.
-- `object:` covers any other Python object.
-- `unknown:` is followed by the reason why the input cannot be identified.
+Two runs are the same if their settings and their identities are equal. See `digests` for the format.
 """
 
 import re
@@ -15,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import nn
 
@@ -30,13 +25,10 @@ from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.topology_files import TopologyLike, list_files, load_schedule
 from p2pfl.recipe.user_code.loading import import_user_function
 from p2pfl.simulation.identity.code import ObjectHasher, Unidentifiable, hash_source
+from p2pfl.simulation.identity.digests import FILE, GRAPH, OBJECT, UNKNOWN, WEIGHTS, Identity
 from p2pfl.simulation.identity.files import FileHasher, hash_parts
 from p2pfl.specs import plugins, split_names, split_path
 
-Identity: TypeAlias = dict[str, str]  # digests by setting or argument
-FILE, GRAPH, OBJECT, UNKNOWN = "file:", "graph:", "object:", "unknown:"
-WEIGHTS = "weights"  # the entry for the weights of a module, whose architecture is the entry "model"
-GRAPH_FILE = "graph_file"  # the label of a sweep's run that has the name of its topology file
 _COMPARED_ROUNDS = 4  # rounds that identify a topology that is resampled every round
 
 
@@ -73,11 +65,6 @@ def identify_object(value: object, *, weights: bool = True) -> str:
 def is_stored(digest: str) -> bool:
     """Return whether a digest covers a file or a graph, which unlike an object has no state that a run may change."""
     return digest.startswith((FILE, GRAPH))
-
-
-def short_digest(digest: str) -> str:
-    """Return the suffix by which labels distinguish inputs of the same name, such as "#3fa1"."""
-    return "#" + digest[-4:]
 
 
 def _explained(task: Callable[[], str]) -> str:

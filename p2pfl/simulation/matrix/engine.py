@@ -43,6 +43,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive, with_round_topologies
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.state.resuming import algorithm_state
+from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.simulation.training.trainers import (
     TRAINING_PATHS,
     allocate_learner_states,
@@ -345,7 +346,10 @@ def _choose_worker_count(problem: Problem, path: str, layout: ModelLayout, steps
         return max_workers
     if isinstance(problem.data.train, LazyExamples):  # the Dataset may have open files, or workers of its own
         return 1
-    round_s = steps * (_STEP_OVERHEAD_S[path] + 6 * problem.recipe.batch_size * layout.size / _FLOPS_PER_CORE)
+    step_s = _STEP_OVERHEAD_S[path] + 6 * problem.recipe.batch_size * layout.size / _FLOPS_PER_CORE
+    if uses_autograd:  # convolutions and sequence models use each parameter many times
+        step_s += forward_cost(problem, layout.torch_dtype).seconds
+    round_s = steps * step_s
     return (
         max_workers
         if round_s >= _MIN_PARALLEL_ROUND_S and round_s * problem.recipe.rounds >= _MIN_PARALLEL_RUN_S

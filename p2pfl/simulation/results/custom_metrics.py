@@ -11,7 +11,6 @@ from torch import nn
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.nested import map_tensors
-from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.errors import UsageError
 from p2pfl.learning.learner import Metric
 from p2pfl.learning.step.loss import BatchLoss
@@ -22,6 +21,7 @@ from p2pfl.runtime.worker_pool import single_threaded
 from p2pfl.seeds import derive_seed
 from p2pfl.simulation.setup.engine_interface import PeerFloats, RoundReport
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.storage.run_layout import VALIDATION_COLUMNS
 from p2pfl.telemetry.run_folder.tables import METRICS_COLUMNS, ROUNDS_COLUMNS
 from p2pfl.vectors.layout import ModelLayout, load_vector_into_module, module_to_vector
 

@@ -1,6 +1,7 @@
 """Measures how far the average model x̄ is from optimal, by its suboptimality f(x̄) − f* and gradient norm."""
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -8,11 +9,15 @@ import torch
 from p2pfl.learning.devices import choose_device_for_dtype
 from p2pfl.learning.modules import has_only_known_layers, preserve_rng_state
 from p2pfl.learning.step.loss import BatchLoss
+from p2pfl.runtime.processes import can_train_in_fork
+from p2pfl.runtime.worker_pool import run_on_all_cores
 from p2pfl.simulation.results.convex_solver import RegressionMinimum
 from p2pfl.simulation.results.convexity import LinearModel, find_convex_minimum
 from p2pfl.simulation.setup.engine_interface import RoundReport
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
+from p2pfl.simulation.training.fast_forward import ForwardSettings, fast_forward
+from p2pfl.simulation.training.forward_cost import forward_cost
 from p2pfl.specs import parse_name
 from p2pfl.vectors.layout import load_vector_into_module
 
@@ -23,6 +28,9 @@ _MAX_BATCH_ELEMENTS = (
 _MAX_COST_FRACTION = (
     1 / 8
 )  # maximum number of samples used to measure gradients, as a fraction of those processed in training
+_PARTS = 8  # of a gradient that several processes compute
+_MIN_PARALLEL_S = 0.2  # estimated time of a gradient from which starting the processes pays off
+_MAX_PARALLEL_PARAMETERS = 1 << 20  # all parts are in memory at once
 _NEGLIGIBLE_COST = 5_000_000  # samples × parameters up to which a gradient takes about a millisecond
 
 
@@ -42,19 +50,20 @@ class OptimalityMonitor:
         recipe = problem.recipe
         self._problem = problem
         # With Byzantine peers, the joint objective is not well defined.
-        self._is_measurable = not recipe.attack and not problem.of_object and problem.test is not None
+        is_defined = not recipe.attack and not problem.of_object and problem.test is not None
+        self._is_measurable = is_defined and recipe.diagnostics
         self._rounds = recipe.rounds
         self._interval_rounds = recipe.evaluate_every
         self._decay = 0.0 if parse_name(recipe.optimizer) == "adamw" else recipe.optimizer_config.optimizer.decay
         self._gradient: _FullGradient | None = None
-        self._minimum: tuple[RegressionMinimum, LinearModel] | str = (
-            ""
-            if self._is_measurable
-            else (
-                "the minimum loss is not computed for runs with Byzantine peers, without a test set, or with a model "
-                "that returns objects or sequences"
+        self._minimum: tuple[RegressionMinimum, LinearModel] | str = ""
+        if not self._is_measurable:
+            self._minimum = (
+                "diagnostics are turned off"
+                if is_defined
+                else "the minimum loss is not computed for runs with Byzantine peers, without a test set, or with a "
+                "model that returns objects or sequences"
             )
-        )
 
     @property
     def minimum_info(self) -> tuple[float | None, str | None, tuple[float, float] | None]:
@@ -120,10 +129,22 @@ class _FullGradient:
         self._trainable = [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         self._examples = problem.data.train
         self._loss = BatchLoss(self._module, problem.loss)
-        self._groups = _group_samples_by_weight(problem)
         sample_elements = self._examples.inputs[:1].numel()
         largest = min(_MAX_BATCH_SIZE, _MAX_BATCH_ELEMENTS // max(1, sample_elements))
-        self._batch_size = max(recipe.batch_size, largest if has_only_known_layers(self._module) else 0)
+        self._forward = fast_forward(problem, self._examples, self._dtype, self._device)
+        if not self._forward.passed_trial and has_only_known_layers(self._module):
+            self._forward = ForwardSettings(max(recipe.batch_size, largest))
+        self._batches = [
+            (batch, weight * len(batch) / len(indices))
+            for indices, weight in _group_samples_by_weight(problem)
+            for batch in torch.split(indices, self._forward.batch_size)
+        ]
+        seconds = forward_cost(problem, self._dtype)._replace(samples=len(self._examples)).seconds
+        # The parts, and thus the rounding, depend only on the problem. A model that passed the trial of `fast_forward`
+        # draws no random numbers, and its samples are in memory, so other processes can compute them.
+        is_divisible = self._forward.passed_trial and self._device.type == "cpu"
+        is_worthwhile = seconds >= _MIN_PARALLEL_S and self.num_parameters <= _MAX_PARALLEL_PARAMETERS
+        self._parts, self._workers = _PARTS if is_divisible and is_worthwhile else 1, recipe.workers
 
     @property
     def num_parameters(self) -> int:
@@ -133,15 +154,26 @@ class _FullGradient:
     def norm(self, vector: torch.Tensor) -> float:
         """Return the norm of the full training gradient at a flat parameter vector [size], accumulated in float64."""
         load_vector_into_module(self._module, self._layout, vector.to(self._dtype))
-        total = [self._decay * parameter.detach().cpu().double() for parameter in self._trainable]
-        for indices, group_weight in self._groups:
-            for batch_indices in torch.split(indices, self._batch_size):
-                loss = self._loss(*self._loss.prepare(*self._examples.batch(batch_indices)))
-                gradients = torch.autograd.grad(loss, self._trainable, allow_unused=True)
-                for sum_, gradient in zip(total, gradients, strict=True):
-                    if gradient is not None:
-                        sum_.add_(gradient.cpu(), alpha=group_weight * len(batch_indices) / len(indices))
-        return float(torch.sqrt(sum(tensor.square().sum() for tensor in total)))  # type: ignore[arg-type]  # never empty
+        jobs = [partial(self._partial_gradient, part) for part in range(self._parts)]
+        is_parallel = self._parts > 1 and self._workers != 1 and can_train_in_fork()
+        total = self._decay * torch.cat([p.detach().cpu().flatten() for p in self._trainable]).double().numpy()
+        for gradient in run_on_all_cores(jobs, self._workers) if is_parallel else (job() for job in jobs):
+            total += np.frombuffer(gradient)
+        return float(torch.from_numpy(total).norm())
+
+    def _partial_gradient(self, part: int) -> bytes:
+        """Return the weighted sum of the gradients of one part of the batches, as a flat float64 array."""
+        total = [torch.zeros(parameter.shape, dtype=torch.float64) for parameter in self._trainable]
+        for indices, weight in self._batches[part :: self._parts]:
+            batch = self._loss.prepare(*self._examples.batch(indices))
+            with self._forward.mode():
+                loss = self._loss(*batch)
+            for sum_, gradient in zip(
+                total, torch.autograd.grad(loss, self._trainable, allow_unused=True), strict=True
+            ):
+                if gradient is not None:
+                    sum_.add_(gradient.cpu(), alpha=weight)
+        return torch.cat([tensor.flatten() for tensor in total]).numpy().tobytes()
 
 
 def _group_samples_by_weight(problem: Problem) -> list[tuple[torch.Tensor, float]]:

@@ -11,7 +11,6 @@ import numpy.typing as npt
 import torch
 
 from p2pfl.averaging.attacks.selection import select_byzantine_peers
-from p2pfl.data.validation import VALIDATION_COLUMNS
 from p2pfl.events import Finished, RunEvent, Started, Warned
 from p2pfl.graphs import named
 from p2pfl.learning.decision import class_counts, rare_classes
@@ -35,7 +34,14 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
 from p2pfl.specs import parse_name
 from p2pfl.storage.files import atomic_files
-from p2pfl.storage.run_layout import EDGES_FILE, METRICS_FILE, RECIPE_FILE, ROUNDS_FILE, TOPOLOGY_FILE
+from p2pfl.storage.run_layout import (
+    EDGES_FILE,
+    METRICS_FILE,
+    RECIPE_FILE,
+    ROUNDS_FILE,
+    TOPOLOGY_FILE,
+    VALIDATION_COLUMNS,
+)
 from p2pfl.telemetry.csv_text import format_csv_cell
 from p2pfl.telemetry.run_folder.folder import SIMULATION, RunFolder
 from p2pfl.telemetry.run_folder.tables import EDGES_COLUMNS, METRICS_COLUMNS, ROUNDS_COLUMNS, extra_columns, read_header
@@ -47,6 +53,8 @@ from p2pfl.vectors.layout import ModelLayout
 # The per-peer columns that also exist as network-wide columns.
 _SHARED_COLUMNS = frozenset(METRICS_COLUMNS) & frozenset(ROUNDS_COLUMNS) | frozenset(VALIDATION_COLUMNS)
 _MAX_EDGE_ROWS = 10_000_000  # row limit of edges.csv (metrics.csv always has each peer's byte counts)
+_MAX_DIAGNOSTICS_FRACTION = 0.1  # of a run's time, above which a note names the switch
+_MIN_NOTED_RUN_S = 2.0  # a shorter run counts as this long, so that a few milliseconds cause no note
 _MIN_CHECKPOINT_INTERVAL_S = 10.0  # minimum time between checkpoints
 _CHECKPOINT_INTERVAL_FACTOR = 20.0  # minimum time between checkpoints, as a multiple of the time needed to write one
 
@@ -154,7 +162,7 @@ class SimulationRecorder:
         self._start_time = time.monotonic()
         self._first_round_s = 0.0  # duration of the first round
         self._last_save_time = self._start_time
-        self._save_duration_s = 0.0
+        self._save_duration_s = self._diagnostics_s = 0.0
         self._contents_written = False
         self._last_accuracy_row: dict[str, int | float | None] | None = None  # the latest row that has a test accuracy
         self._last_test_loss: float | None = None  # the latest test loss
@@ -220,7 +228,9 @@ class SimulationRecorder:
             report = replace(report, metrics={**report.metrics, **own_scores})
         if self._byzantine_mask is not None:
             report = _mask_byzantine_peers(report, self._byzantine_mask)
+        start_time = time.monotonic()
         report = self.optimality.add_metrics(report, is_stopping=self._stop_requested)
+        self._diagnostics_s += time.monotonic() - start_time
         self._steps += np.where(report.present, report.steps, 0)
         if self.extra is None:
             # Also derive the columns from the dataset, because the first round may not be evaluated.
@@ -364,6 +374,16 @@ class SimulationRecorder:
     def elapsed_s(self) -> float:
         """The number of seconds since the run started."""
         return time.monotonic() - self._start_time
+
+    @property
+    def diagnostics_note(self) -> str:
+        """A note that names the switch for diagnostics if they have taken much of the time, or an empty string."""
+        if self._diagnostics_s <= _MAX_DIAGNOSTICS_FRACTION * max(self.elapsed_s, _MIN_NOTED_RUN_S):
+            return ""
+        return (
+            f"note: the gradient norm and suboptimality took {self._diagnostics_s:.1f} of {self.elapsed_s:.1f} s. To "
+            "skip them, add --no-diagnostics (in Python, diagnostics=False)."
+        )
 
     def _write_round(self, report: RoundReport, cells: dict[str, ColumnValues], writer: RunWriter) -> None:
         assert self.extra is not None

@@ -117,7 +117,12 @@ class LearnerStateTable:
 
     def buffers(self, peer: int) -> dict[str, torch.Tensor]:
         """Return a peer's integer buffers by name."""
-        return integer_buffers({f"{LEARNER_STATE_PREFIX}{name}": rows for name, rows in self.arrays.items()}, peer)
+        return {name: rows[peer] for name, rows in self.buffers_of_all().items()}
+
+    def buffers_of_all(self) -> dict[str, torch.Tensor]:
+        """Return the integer buffers of all peers by name, each with shape [peers, …]."""
+        prefix = "buffers/"
+        return {name.removeprefix(prefix): rows for name, rows in self.arrays.items() if name.startswith(prefix)}
 
     def load_into(self, peer: int, learner: Stateful) -> None:
         """Restore a learner's state from the given peer's row."""

@@ -15,7 +15,7 @@ from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.read_options import option_entries
 from p2pfl.recipe.recipe import Recipe
-from p2pfl.simulation.identity.run import WEIGHTS
+from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.setup.data_split import client_key
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.simulation.sweeps.jobs import HASH_CHARS, SweepJob, add_identity

@@ -17,8 +17,9 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
 from p2pfl.recipe.user_code.objects import collect_custom_functions
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
+from p2pfl.simulation.identity.digests import GRAPH, GRAPH_FILE, UNKNOWN, Identity
 from p2pfl.simulation.identity.files import hash_parts
-from p2pfl.simulation.identity.run import GRAPH, GRAPH_FILE, UNKNOWN, Identity, identify, is_stored
+from p2pfl.simulation.identity.run import identify, is_stored
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.state import checkpoints
 from p2pfl.specs import plugins

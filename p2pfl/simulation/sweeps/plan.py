@@ -23,7 +23,8 @@ from p2pfl.recipe.topology_writing import portable_topology, save_topology
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions, unload_modified_files
 from p2pfl.recipe.user_code.objects import readable_name
 from p2pfl.simulation.baselines import BASELINE_NAMES
-from p2pfl.simulation.identity.run import UNKNOWN, identify_object, short_digest
+from p2pfl.simulation.identity.digests import UNKNOWN, short_digest
+from p2pfl.simulation.identity.run import identify_object
 from p2pfl.simulation.setup.problem import OWN
 from p2pfl.simulation.sweeps.jobs import TOPOLOGIES_DIR, SweepJob, baseline_recipe, create_job
 from p2pfl.specs.matching import unused_name

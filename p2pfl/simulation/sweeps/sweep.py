@@ -17,7 +17,7 @@ from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import Sweep
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.runtime.worker_pool import available_cores
-from p2pfl.simulation.identity.run import WEIGHTS
+from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.sweeps.earlier_runs import find_earlier_runs, mark_outdated_runs
 from p2pfl.simulation.sweeps.jobs import (

@@ -1,18 +1,19 @@
-"""Overrides PyTorch functions during the forward pass with versions that are fast when vectorized over peers.
+"""Overrides PyTorch functions during the forward pass with versions that give the same results faster.
 
-Attention is computed with basic operations, because PyTorch's fused kernels do not support batches of models.
+Under `vmap`, attention is computed with basic operations, because the fused kernels do not support batches of models.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from p2pfl.simulation.training.convolutions import conv2d
-from p2pfl.simulation.training.pooling import max_pool2d
+from p2pfl.simulation.training import channel_groups
 
 _torch_attention: Any = functional.scaled_dot_product_attention
 _NEED_WEIGHTS_POSITION = 15  # number of positional arguments before `need_weights`
@@ -56,37 +57,81 @@ def multi_head_attention(*args: Any, **kwargs: Any) -> tuple[torch.Tensor, torch
     return outputs, weights if kwargs.get("need_weights", True) else None
 
 
-_OVERRIDES: dict[Any, Callable[..., Any]] = {
-    torch.conv2d: conv2d,
-    functional.max_pool2d: max_pool2d,
-    functional.scaled_dot_product_attention: scaled_dot_product_attention,
-    functional.multi_head_attention_forward: multi_head_attention,
-}
-_RELUS = (functional.relu, torch.relu, torch.Tensor.relu)
+def has_convolutions(module: nn.Module) -> bool:
+    return any(isinstance(layer, nn.Conv2d) for layer in module.modules())
 
 
-class VmapOverrideMode(TorchFunctionMode):
-    """A torch function mode that replaces PyTorch functions that are slow when vectorized over many peers.
+def image_layout(module: nn.Module, dtype: torch.dtype, device: torch.device) -> torch.memory_format:
+    """Return the memory layout in which a module's image layers are fastest.
 
-    It also rewrites max_pool2d(relu(x)) as relu(max_pool2d(x)), so that the ReLU is applied to fewer values. Tracing
-    then removes the original ReLU as dead code.
+    On the CPU, `channels_last` makes convolutions faster and max pooling much faster, but group normalization slower.
+    """
+    kinds = {type(layer) for layer in module.modules()}
+    is_faster = has_convolutions(module) and (nn.MaxPool2d in kinds or nn.GroupNorm not in kinds)
+    is_supported = dtype == torch.float32 and device.type == "cpu"
+    return torch.channels_last if is_faster and is_supported else torch.contiguous_format
+
+
+def _conv2d_channels_last(input: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
+    return torch.conv2d(input.to(memory_format=torch.channels_last) if input.ndim == 4 else input, *args, **kwargs)
+
+
+class OverrideMode(TorchFunctionMode):
+    """A context manager that replaces PyTorch functions in the current thread.
+
+    The replacements may change memory layouts, so `Tensor.view` returns a copy where no view is possible.
+
+    Args:
+        checks_copies: Whether to raise `RuntimeError` on exit if such a copy or its source has been written to. Both
+            then stay in memory until the exit.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, overrides: Mapping[Any, Callable[..., Any]], *, checks_copies: bool) -> None:
         super().__init__()
-        # Maps the id of a ReLU's output to (output, input, version counter of the input).
-        self._relu_inputs: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
+        self._overrides, self._checks_copies = overrides, checks_copies
+        self._versions: list[tuple[torch.Tensor, int]] = []
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        keywords = kwargs or {}
-        if func in _RELUS and len(args) == 1 and not keywords.get("inplace"):
-            output = torch.relu(args[0])
-            self._relu_inputs[id(output)] = output, args[0], args[0]._version
-            return output
-        if func is functional.max_pool2d and args and not keywords.get("return_indices"):
-            _, relu_input, version = self._relu_inputs.get(id(args[0]), (None, None, 0))
-            if relu_input is not None and relu_input._version == version:
-                return torch.relu(max_pool2d(relu_input, *args[1:], **keywords))
-        return _OVERRIDES.get(func, func)(*args, **keywords)
+        try:
+            return self._overrides.get(func, func)(*args, **(kwargs or {}))
+        except RuntimeError:
+            if func is not torch.Tensor.view:
+                raise
+        copy = torch.Tensor.reshape(*args, **(kwargs or {}))
+        if self._checks_copies:
+            self._versions += [(tensor, _version(tensor)) for tensor in (args[0], copy)]
+        return copy
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)  # type: ignore[no-untyped-call]  # untyped in torch
+        versions, self._versions = self._versions, []
+        if any(_version(tensor) != version for tensor, version in versions):
+            raise RuntimeError("the forward pass writes to a view that another memory layout does not allow")
+
+
+def _version(tensor: torch.Tensor) -> int:
+    """Return the number of writes to a tensor, which `vmap` counts only on the tensor of all peers."""
+    return torch.func.debug_unwrap(tensor)._version
+
+
+def channels_last_mode(*, checks_copies: bool = False) -> OverrideMode:
+    """Return the mode in which the image layers of one model use the memory layout `channels_last`."""
+    return OverrideMode({torch.conv2d: _conv2d_channels_last}, checks_copies=checks_copies)
+
+
+def vmap_mode(layout: torch.memory_format = torch.contiguous_format) -> OverrideMode:
+    """Return the mode that replaces the functions that are slow under `vmap`. `layout` is that of the images."""
+    pools = (functional.max_pool2d, functional.avg_pool2d, functional.adaptive_avg_pool2d)
+    return OverrideMode(
+        {
+            **{pool: partial(channel_groups.pool2d, pool) for pool in pools},
+            torch.conv2d: partial(channel_groups.conv2d, layout),
+            functional.group_norm: channel_groups.group_norm,
+            functional.batch_norm: channel_groups.batch_norm,
+            functional.scaled_dot_product_attention: scaled_dot_product_attention,
+            functional.multi_head_attention_forward: multi_head_attention,
+        },
+        checks_copies=True,
+    )

@@ -106,9 +106,11 @@ def fastest_training_path(problem: Problem, dtype: torch.dtype, device: torch.de
     paths = [] if isinstance(layers, str) else ["stacked" if is_stacking_faster(problem, layers) else "dense"]
     reason = layers if isinstance(layers, str) else ""
     for path in (*paths, "vectorized"):
-        failure = trial_failure(problem, partial(make_trainer, path, dtype=dtype, device=device), dtype, device)
+        make = partial(VectorizedTrainer, block_size=2) if path == "vectorized" else partial(make_trainer, path)
+        failure = trial_failure(problem, partial(make, dtype=dtype, device=device), dtype, device)
         if not failure:
-            return path, reason
+            is_slower = path == "vectorized" and not VectorizedTrainer(problem, dtype, device).is_faster_than_learners
+            return ("learners", "") if is_slower else (path, reason)
         reason = failure
     return "learners", reason
 
@@ -141,7 +143,7 @@ def allocate_learner_states(
 ) -> LearnerStateTable:
     """Allocate the per-peer state that persists between rounds, such as optimizer state and integer buffers.
 
-    Module buffers are included only for the "learners" path, because the other paths do not allow them to change.
+    Module buffers are included only if they can change on the path.
     """
     layout, optimizer_config, peers = (
         problem.recipe.model_layout(module),
@@ -152,7 +154,8 @@ def allocate_learner_states(
         custom_optimizer = ModuleOptimizer(copy_module(module), optimizer_config, schedule=problem.scheduler)
         return LearnerStateTable(module, peers, zeros, custom_optimizer=custom_optimizer)
     initial_state = initial_builtin_state(optimizer_config, module, layout, torch.device("cpu"))
-    return LearnerStateTable(module if path == "learners" else nn.Module(), peers, zeros, initial_state)
+    has_changing_buffers = path == "learners" or layout.buffers
+    return LearnerStateTable(module if has_changing_buffers else nn.Module(), peers, zeros, initial_state)
 
 
 def group_into_blocks(sizes: Sequence[int], block_size: int) -> list[list[int]]:

@@ -3,20 +3,24 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 import numpy as np
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from p2pfl.data.examples import is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.data.nested import tensors_in
 from p2pfl.errors import suppress_warnings
 from p2pfl.learning.modules import copy_module, gradient_hooks, has_only_known_layers, preserve_rng_state
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.vectors.layout import module_to_vector
 
+_BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
+_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _TRIAL_SAMPLES = 8
 _WEIGHT_NOISE = 0.01  # added to the weights, because a last layer of zeros would hide all earlier layers
 _TOLERANCE = {torch.float32: 5e-3, torch.float64: 1e-8}  # relative to the change of a tensor in the trial step
@@ -87,18 +91,44 @@ def _side_effect(trial: Problem, dtype: torch.dtype) -> str:
     inputs, targets = step.prepare(*trial.data.train.batch(torch.from_numpy(trial.parts[0])))
     watched = nn.ModuleDict({"model": module, **({"loss": step.loss} if isinstance(step.loss, nn.Module) else {})})
     before = _snapshot(watched)
-    step(inputs, targets)
+    calls = _UnsupportedCalls(module)
+    with calls:
+        step(inputs, targets)
+    if calls.reason:
+        return calls.reason
     changed = [
         name for name, (value, state) in _snapshot(watched).items() if before.get(name, (None, None))[1] != state
     ]
     return f"the forward pass modifies {changed[0]}" if changed else ""
 
 
+class _UnsupportedCalls(TorchFunctionMode):
+    """A torch function mode that notices calls whose effect a block would lose, perhaps only after the trial step."""
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self._counts = {id(count) for name, count in module.named_buffers() if name.endswith("num_batches_tracked")}
+        self.reason = ""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func in (torch.Tensor.register_hook, torch.Tensor.requires_grad.__get__):  # type: ignore[attr-defined]
+            self.reason = "the forward pass registers a gradient hook, or reads requires_grad"
+        elif func is not torch.Tensor.add_ and not self._counts.isdisjoint(map(id, tensors_in((args, kwargs)))):
+            self.reason = "the forward pass reads num_batches_tracked"
+        return func(*args, **(kwargs or {}))
+
+
 def _snapshot(module: nn.Module) -> dict[str, tuple[object, object]]:
     """Return each attribute, parameter and buffer, and a value that changes when it is replaced or written to."""
     snapshot: dict[str, tuple[object, object]] = {}
     for prefix, layer in module.named_modules():
-        for name, value in {**vars(layer), **layer._parameters, **layer._buffers}.items():
+        has_own_statistics = type(layer) in _BATCH_NORMS and layer.momentum is not None  # in each peer's row
+        buffers = {
+            name: value for name, value in layer._buffers.items() if not has_own_statistics or name not in _STATISTICS
+        }
+        for name, value in {**vars(layer), **layer._parameters, **buffers}.items():
             if isinstance(value, torch.Tensor) and value.layout == torch.strided:
                 # Keeping the tensor alive prevents a replacement from getting the same address.
                 snapshot[f"{prefix}.{name}"] = value.detach(), (value.data_ptr(), value._version)

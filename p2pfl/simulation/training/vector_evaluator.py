@@ -1,4 +1,4 @@
-"""Evaluates the flat model vectors of simulated peers with the same code as live peers."""
+"""Evaluates the flat model vectors of simulated peers with the code of live peers, but at a faster batch size."""
 
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -9,6 +9,7 @@ from p2pfl.learning.learner import Evaluation
 from p2pfl.learning.step.evaluation import Evaluator
 from p2pfl.learning.step.flat_module import FlatModule
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.training.fast_forward import fast_forward
 from p2pfl.vectors.layout import load_constants
 
 
@@ -20,7 +21,8 @@ class VectorEvaluator:
         self._flat = FlatModule(problem.build_as(dtype), device, problem.recipe.buffers)
         self._flat.leave_out_frozen(not problem.recipe.share)
         step = problem.batch_loss(self._flat.module)
-        self._evaluator = Evaluator(step, problem.test, problem.recipe.batch_size, caches=True)
+        self._forward = fast_forward(problem, problem.test, dtype, device)
+        self._evaluator = Evaluator(step, problem.test, self._forward.batch_size, caches=True)
         self._metrics = problem.task_metrics
 
     def evaluate(
@@ -34,6 +36,6 @@ class VectorEvaluator:
         self._flat.load(vector)
         if buffers:
             load_constants(self._flat.module, buffers)
-        return self._evaluator(
-            {name: f for name, f in self._metrics.items() if name == "accuracy" or not only_accuracy}
-        )
+        metrics = {name: f for name, f in self._metrics.items() if name == "accuracy" or not only_accuracy}
+        with self._forward.mode():
+            return self._evaluator(metrics)

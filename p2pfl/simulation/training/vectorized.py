@@ -1,32 +1,32 @@
 """Trains an arbitrary module for many peers at once with `torch.func`, by stacking the peers' parameters."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property
 from itertools import groupby
-from typing import Any
+from math import ceil
 
 import torch
-from torch.func import functional_call, grad_and_value, vmap
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
+from torch.func import functional_call, vmap
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
-from p2pfl.learning.learner import DEFAULT_RNG_LOCK, default_loss
+from p2pfl.learning.learner import default_loss
 from p2pfl.learning.step_correction import StepCorrector
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batches import InputGatherer, iter_epoch_indices, max_batch_size, steps_per_round
-from p2pfl.simulation.training.function_overrides import VmapOverrideMode
+from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.function_overrides import has_convolutions, image_layout, vmap_mode
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.simulation.training.traced import TracedStep, trace_step
 from p2pfl.vectors.layout import ModelLayout
 
 _MAX_BLOCK_BYTES = 3 << 20  # limit for a block's parameters and input batches, so that they fit in the CPU cache
-_MAX_ACTIVATION_BYTES = 16 << 20  # limit for the memory that a block's forward pass writes, for the same reason
+_MAX_ACTIVATION_BYTES = 16 << 20  # limit for the activations of a block's forward pass, for the same reason
 _CALL_OVERHEAD_BYTES = 64 << 10  # bytes that take as long to write as the overhead of one call, which a block amortizes
+_EFFICIENT_BLOCK_PEERS = 8  # larger blocks save so little overhead that more blocks for more workers are preferred
 _MAX_BLOCK_PEERS = 64  # maximum number of peers per block
 # block steps per run from which tracing pays off: a trace costs as much as this many torch.func calls
 _MIN_STEPS_FOR_TRACING = 400
@@ -49,28 +49,40 @@ class VectorizedTrainer:
 
         Args:
             block_size: The maximum number of peers per block, or None to choose it automatically.
-            unoptimized: Whether to use `torch.func` without further optimization. The results are then usually
-                bit-identical to a learner's. Otherwise, frequent steps are traced (see `trace_step`).
+            unoptimized: Whether to use `torch.func` without further optimization, except for convolutions. The
+                results are then usually bit-identical to a learner's. Otherwise, frequent steps are traced (see
+                `trace_step`).
             learner_states: The peers' optimizer state. It is only needed to call `train` with a stateful optimizer.
 
         Raises:
-            ValueError: The module has buffers that are part of its vector.
+            ValueError: The module has buffers that are part of its vector, and `unoptimized` is set.
         """
         self._problem = problem
         self._dtype, self._device = dtype, device
         self._parts = [torch.from_numpy(part) for part in problem.parts]
         self._module = problem.build_as(dtype).to(device).train()
         self._layout: ModelLayout = problem.recipe.model_layout(self._module)
-        if self._layout.buffers:
+        if self._layout.buffers and unoptimized:
             raise ValueError("the model has buffers that may change during training")
         self._loss = problem.batch_loss(self._module).loss or default_loss
         self._trainable_names = [name for name, p in self._module.named_parameters() if p.requires_grad]
-        self._buffers = dict(self._module.named_buffers())
-        self._gradients = vmap(grad_and_value(self._compute_loss), in_dims=(0, 0, 0, 0))
+        self._constants = dict(self._module.named_buffers())
+        for name, _ in self._layout.tensors:
+            self._constants.pop(name, None)
+        # BatchNorm counts its batches in the shared module. After each step, the count moves to the peers' own rows.
+        self._batch_counts = [
+            (count.zero_(), learner_states.buffers_of_all()[name])
+            for name, count in self._constants.items()
+            if name.endswith("num_batches_tracked") and learner_states and name in learner_states.buffers_of_all()
+        ]
+        self._image_layout = image_layout(self._module, dtype, device)
+        self._mode = (
+            nullcontext() if unoptimized and not has_convolutions(self._module) else vmap_mode(self._image_layout)
+        )
+        self._losses = vmap(self._compute_loss)
         self._traces: dict[tuple[int, int], TracedStep | None] = {}
         self._block_size = block_size
-        self._is_unoptimized = unoptimized
-        self._traced_shapes = set() if unoptimized else self._shapes_to_trace()
+        self._traced_shapes = set() if unoptimized or self._layout.buffers else self._shapes_to_trace()
         train = problem.data.train
         names, shapes = zip(*self._layout.tensors, strict=True)
         self._stack = ParameterStack(shapes, self.peers_per_block, dtype, device)
@@ -99,21 +111,16 @@ class VectorizedTrainer:
         train, size = self._problem.data.train, self._problem.recipe.batch_size
         batch_bytes = size * train.inputs[0].numel() * self._dtype.itemsize
         max_peers = _MAX_BLOCK_BYTES // (self._layout.vector_bytes + batch_bytes)
-        module = self._problem.build_as(self._dtype).train()
-        inputs, _ = train.batch(torch.from_numpy(max(self._problem.parts, key=len))[:size])
-        with (
-            DEFAULT_RNG_LOCK,
-            torch.random.fork_rng(devices=[]),
-            torch.no_grad(),
-            VmapOverrideMode(),
-            AllocationCounter() as allocations,
-        ):
-            module(inputs.to(self._dtype))
-        max_peers = min(
-            max_peers,
-            (_MAX_ACTIVATION_BYTES + _CALL_OVERHEAD_BYTES * allocations.operations) // max(1, allocations.bytes),
-        )
-        return max(1, min(max_peers, _MAX_BLOCK_PEERS, max(4, self._problem.peers // 8)))
+        cost, peers = forward_cost(self._problem, self._dtype), self._problem.peers
+        activation_peers = (_MAX_ACTIVATION_BYTES + _CALL_OVERHEAD_BYTES * cost.tensors) // max(1, cost.bytes)
+        fitting = max(1, min(max_peers, activation_peers, _MAX_BLOCK_PEERS, max(_EFFICIENT_BLOCK_PEERS, peers // 8)))
+        blocks = 2 * ceil(peers / (2 * fitting))  # an even number, so that two workers finish together
+        return max(ceil(peers / blocks), min(2, fitting, peers))  # a block of one saves nothing
+
+    @property
+    def is_faster_than_learners(self) -> bool:
+        """Whether blocks, tracing or the memory layout outweigh the overhead of `vmap`."""
+        return self.peers_per_block > 1 or bool(self._traced_shapes) or self._image_layout == torch.channels_last
 
     def train(
         self,
@@ -150,6 +157,8 @@ class VectorizedTrainer:
             self._optimizer_state.load(peers)
         self._lr = self._optimizer_config.lr_at(round)
         tensors = {name: values[: len(peers)] for name, values in self._tensors.items()}
+        for name in filter(lambda name: name.endswith("running_var"), tensors):
+            tensors[name].clamp_(min=0)  # see `clamp_running_variances`
         apply_correction = (
             None
             if steering is None
@@ -163,6 +172,9 @@ class VectorizedTrainer:
             for _, same_size in groupby(sorted(active, key=lambda item: len(item[1])), key=lambda item: len(item[1])):
                 selected, indices = zip(*same_size, strict=True)
                 self._step_selected_peers(tensors, list(selected), torch.cat(indices), totals)
+                for count, counts in self._batch_counts:
+                    counts[[peers[k] for k in selected]] += count
+                    count.zero_()
             if apply_correction is not None:
                 apply_correction([k for k, _ in active])
         self._stack.store(rows)
@@ -178,9 +190,13 @@ class VectorizedTrainer:
 
     def _batch_indices(self, round: int, peer: int, steps: int | None) -> list[torch.Tensor]:
         """Return the sample indices of each of a peer's batches in the given round."""
-        recipe = self._problem.recipe
-        epochs = iter_epoch_indices(recipe, self._problem.parts[peer], str(peer), round, steps)
-        return [batch for epoch in epochs for batch in torch.split(torch.from_numpy(epoch), recipe.batch_size)]
+        recipe, part = self._problem.recipe, self._problem.parts[peer]
+        steps = steps_per_round(recipe, len(part)) if steps is None else steps
+        # With buffers, a learner skips a last batch of one sample, and takes the step in the next epoch instead.
+        min_size = min(2, recipe.batch_size, len(part)) if self._layout.buffers else 1
+        epochs = iter_epoch_indices(recipe, part, str(peer), round, min_size * steps)
+        batches = (batch for epoch in epochs for batch in torch.split(torch.from_numpy(epoch), recipe.batch_size))
+        return [batch for batch in batches if len(batch) >= min_size][:steps]
 
     def _step_selected_peers(
         self, stack: Mapping[str, torch.Tensor], selected: list[int], indices: torch.Tensor, totals: torch.Tensor
@@ -201,8 +217,8 @@ class VectorizedTrainer:
         index = torch.tensor(selected, device=self._device)
         parameters = {name: values[index] for name, values in stack.items()}
         totals[index] += self._step(parameters, selected, inputs, targets)
-        for name in self._trainable_names:
-            stack[name][index] = parameters[name]
+        for name, values in parameters.items():
+            stack[name][index] = values
 
     def _step(
         self, stack: Mapping[str, torch.Tensor], selected: Sequence[int], inputs: torch.Tensor, targets: torch.Tensor
@@ -222,18 +238,27 @@ class VectorizedTrainer:
                 traced_gradients, losses = trace.gradients(list(trainable.values()), other_inputs)
                 self._stateful_optimizer_step(self._optimizer_state, trainable, traced_gradients, selected)
                 return losses
-        with torch.no_grad():
-            gradients, losses = self._gradients(trainable, frozen, inputs, targets)
-            if self._optimizer_state is not None:
-                self._stateful_optimizer_step(
-                    self._optimizer_state, trainable, [gradients[name] for name in trainable], selected
-                )
-                return losses  # type: ignore[no-any-return]  # untyped in torch
-            for name in self._trainable_names:
-                if decay_factor != 1:
-                    trainable[name].mul_(decay_factor)
-                trainable[name].add_(gradients[name], alpha=-self._lr)
-        return losses  # type: ignore[no-any-return]  # untyped in torch
+        *gradients, losses = self._gradients(trainable, frozen, inputs, targets)
+        if self._optimizer_state is not None:
+            self._stateful_optimizer_step(self._optimizer_state, trainable, gradients, selected)
+            return losses
+        if decay_factor != 1:
+            torch._foreach_mul_(list(trainable.values()), decay_factor)
+        torch._foreach_add_(list(trainable.values()), gradients, alpha=-self._lr)
+        return losses
+
+    def _gradients(
+        self,
+        trainable: Mapping[str, torch.Tensor],
+        frozen: Mapping[str, torch.Tensor],
+        inputs: torch.Tensor,
+        targets: torch.Tensor,
+    ) -> tuple[torch.Tensor, ...]:
+        """Return the peers' gradients [k, …] for each trainable tensor, followed by their losses [k]."""
+        leaves = {name: values.detach().requires_grad_() for name, values in trainable.items()}
+        with torch.set_grad_enabled(True):
+            losses = self._losses({**leaves, **frozen}, inputs, targets)
+            return *torch.autograd.grad(losses.sum(), list(leaves.values()), materialize_grads=True), losses.detach()
 
     def _stateful_optimizer_step(
         self,
@@ -285,8 +310,7 @@ class VectorizedTrainer:
             def gradients(*tensors: torch.Tensor) -> tuple[torch.Tensor, ...]:
                 trainable_inputs = dict(zip(trainable, tensors, strict=False))
                 frozen_inputs = dict(zip(frozen, tensors[len(trainable) :], strict=False))
-                by_name, losses = self._gradients(trainable_inputs, frozen_inputs, *tensors[-2:])
-                return (*(by_name[name] for name in trainable), losses)
+                return self._gradients(trainable_inputs, frozen_inputs, *tensors[-2:])
 
             try:
                 trace = trace_step(gradients, list(trainable.values()), [*frozen.values(), inputs, targets])
@@ -303,48 +327,14 @@ class VectorizedTrainer:
         return trainable, {name: values for name, values in tensors.items() if name not in trainable}
 
     def _compute_loss(
-        self,
-        trainable: Mapping[str, torch.Tensor],
-        frozen: Mapping[str, torch.Tensor],
-        inputs: torch.Tensor,
-        targets: torch.Tensor,
+        self, tensors: Mapping[str, torch.Tensor], inputs: torch.Tensor, targets: torch.Tensor
     ) -> torch.Tensor:
-        with nullcontext() if self._is_unoptimized else VmapOverrideMode():
-            outputs = functional_call(self._module, {**trainable, **frozen, **self._buffers}, (inputs,))
-        return self._loss(outputs, targets)
+        with self._mode:
+            outputs = functional_call(self._module, {**tensors, **self._constants}, (inputs,))
+            return self._loss(outputs, targets)
 
 
 def _slice_step_correction(steering: StepCorrection, peer_slice: slice) -> StepCorrection:
     """Return the step correction for a slice of the peers, using views of the original tensors."""
     pull, velocity = (None if rows is None else rows[peer_slice] for rows in (steering.pull, steering.velocity))
     return replace(steering, pull=pull, velocity=velocity)
-
-
-class AllocationCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]  # untyped in torch
-    """A dispatch mode that counts the operations that allocate tensors, and the bytes that they allocate.
-
-    Both counts depend only on tensor shapes.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.operations = 0
-        self.bytes = 0
-
-    def __torch_dispatch__(
-        self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        result = func(*args, **(kwargs or {}))
-        input_storages = {_storage_address(x) for x in _tensor_leaves((args, kwargs))}
-        new_bytes = sum(x.nbytes for x in _tensor_leaves(result) if _storage_address(x) not in input_storages)
-        self.operations += new_bytes > 0
-        self.bytes += new_bytes
-        return result
-
-
-def _tensor_leaves(values: object) -> list[torch.Tensor]:
-    return [value for value in tree_leaves(values) if isinstance(value, torch.Tensor)]
-
-
-def _storage_address(tensor: torch.Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()

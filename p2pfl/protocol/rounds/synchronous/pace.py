@@ -151,6 +151,8 @@ def majority_round_ahead(finished_round: int, other_rounds: Collection[int]) -> 
         other_rounds: The rounds of all other members, with 0 for members that have not reported a round.
     """
     reached_round = finished_round + 1
+    if max(other_rounds, default=0) <= reached_round + MAX_ROUNDS_AHEAD:
+        return 0
     for index, round in enumerate(sorted(other_rounds)):
         if round > reached_round + MAX_ROUNDS_AHEAD:
             ahead_count = len(other_rounds) - index

@@ -1,0 +1,56 @@
+"""Provides `torch` and `Tensor` without importing PyTorch until they are used, because that import takes seconds.
+
+The modules that validating a recipe needs import both names from here. Commands that train nothing then start quickly.
+"""
+
+import gc
+import sys
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+else:
+
+    class _LazyTorch:
+        def __getattr__(self, name: str) -> Any:
+            import torch
+
+            return getattr(torch, name)
+
+    class _TensorType(type):
+        def __instancecheck__(cls, value: object) -> bool:
+            return isinstance(value, torch.Tensor)
+
+        def __subclasscheck__(cls, subclass: type) -> bool:
+            return issubclass(subclass, torch.Tensor)
+
+        def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+            return torch.Tensor(*args, **kwargs)
+
+        def __getattr__(cls, name: str) -> Any:
+            if name.startswith("_"):  # `typing` looks for such names
+                raise AttributeError(name)
+            return getattr(torch.Tensor, name)
+
+    class Tensor(metaclass=_TensorType):
+        """A stand-in for `torch.Tensor`, which annotations can use without importing PyTorch."""
+
+    torch = _LazyTorch()
+
+__all__ = ["Tensor", "import_with_torch", "torch"]
+
+
+def import_with_torch(*modules: str) -> None:
+    """Import PyTorch and some modules for the rest of a command, without garbage collection in between."""
+    is_slow = "torch" not in sys.modules and gc.isenabled()
+    if is_slow:
+        gc.disable()
+    try:
+        for name in ("torch", *modules):
+            import_module(name)
+    finally:
+        if is_slow:
+            gc.freeze()
+            gc.enable()
