@@ -181,7 +181,9 @@ def ray_growth(name, turns):
             run = simulate(MODELS[name][0], peers, 4, engine="ray", samples=500, diagnostics=False, progress=False)
             times.append(run.rounds["wall_time_s"][1:].mean() / peers)
     few, many = map(statistics.median, seconds.values())
-    print(f"{name} ({run.summary['path']}): {1e3 * few:.1f} and {1e3 * many:.1f} ms per peer = {many / few:.2f}")
+    print(
+        f"{name} ({run.summary['facts']['path']}): {1e3 * few:.1f} and {1e3 * many:.1f} ms per peer = {many / few:.2f}"
+    )
 
 
 def compare_with_flower(python, turns):
