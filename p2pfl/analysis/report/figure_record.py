@@ -36,6 +36,7 @@ def stamp_inputs(runs: Sequence[Path]) -> _Stamps:
     files += [path for path in _PACKAGE.rglob("*.*") if path.suffix != ".pyc"]
     if (matplotlib := find_spec("matplotlib")) and matplotlib.origin:  # importing it would take longer than the rest
         files.append(Path(matplotlib.origin))
+    # The methods of `Path` would raise an error if there is no home folder, or if a folder is not readable.
     settings = [Path(os.path.expandvars(os.path.expanduser(place))) for place in _MATPLOTLIB_SETTINGS]  # noqa: PTH111
     return _stamps([*files, *(path / "matplotlibrc" if os.path.isdir(path) else path for path in settings)])  # noqa: PTH112
 
@@ -53,7 +54,7 @@ class FigureRecord:
         has_inputs = any((folder / name).exists() for name in (EVENTS_FILE, SWEEP_RESULTS_FILE))
         self._inputs = options, [stamp for stamp in inputs if has_inputs or stamp[0].parent != folder]
         record = _Record("", {})
-        with suppress(OSError, msgspec.DecodeError):
+        with suppress(OSError, UnicodeError, msgspec.DecodeError):
             record = msgspec.json.decode((folder / _RECORD_FILE).read_bytes(), type=_Record)
         self.was_up_to_date = record.digest == self._digest(record.captions)
         self.captions = record.captions

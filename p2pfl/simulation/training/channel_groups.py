@@ -87,6 +87,7 @@ def batch_norm(
     """Normalize a batch. The peers' running statistics must be contiguous, because they are updated in place."""
 
     def layer(peers: int, *tensors: Any) -> Tensor:
+        # mypy cannot know that `tensors` ends before the keyword arguments.
         return functional.batch_norm(*tensors, training=training, momentum=momentum, eps=eps)  # type: ignore[misc]
 
     return _apply_layer(layer, input, running_mean, running_var, weight, bias)
