@@ -26,6 +26,17 @@ class Attention(nn.Module):
         return functional.scaled_dot_product_attention(*self.projection(x).chunk(3, -1), **self.options)
 
 
+class CrossAttention(nn.Module):
+    """A decoder layer that attends to its own input and to a shorter sequence."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = nn.TransformerDecoderLayer(4, 2, 8, dropout=0, batch_first=True)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.layer(x, x[:, :3].sin(), tgt_mask=~MASK, tgt_is_causal=True)
+
+
 @pytest.mark.parametrize(
     "build",
     [
@@ -34,8 +45,9 @@ class Attention(nn.Module):
         lambda: Attention(attn_mask=MASK),
         lambda: Attention(attn_mask=torch.arange(25.0, dtype=torch.float64).view(5, 5) / 9),
         lambda: nn.TransformerEncoderLayer(4, 2, 8, dropout=0, batch_first=True),
+        CrossAttention,
     ],
-    ids=["plain", "causal", "mask", "numbers", "pytorch-layer"],
+    ids=["plain", "causal", "mask", "numbers", "pytorch-layer", "cross"],
 )
 def test_vectorized_attention_matches_per_peer_gradients(build: Callable[[], nn.Module]) -> None:
     torch.manual_seed(0)

@@ -8,10 +8,12 @@ from torch.func import functional_call, vmap
 from torch.nn import functional
 
 from p2pfl.data.examples import assemble
+from p2pfl.simulation.training import channel_groups
 from p2pfl.simulation.training.fast_forward import fast_forward
 from p2pfl.simulation.training.function_overrides import vmap_mode
 from p2pfl.simulation.training.trainers import fastest_training_path
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
+from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from tests.support.matrix_runs import max_difference, problem, run, run_reference
 
 CPU = torch.device("cpu")
@@ -145,3 +147,15 @@ def test_effects_that_a_block_would_lose_prevent_blocks(action, reason, dtype):
     assert reason in why
     if "view" in reason:
         assert not fast_forward(case, case.test, dtype, CPU).is_channels_last
+
+
+def test_trial_notices_a_layer_that_exchanges_the_images_of_peers(monkeypatch):
+    def apply_to_next_peer(layer, *tensors):
+        return apply_layer(lambda peers, x, *rest: layer(peers, x.roll(x.shape[1] // peers, 1), *rest), *tensors)
+
+    apply_layer = channel_groups._apply_layer
+    monkeypatch.setattr(channel_groups, "_apply_layer", apply_to_next_peer)
+    monkeypatch.setattr(VectorizedTrainer, "_peers_fitting_cache", 1)  # a block of one would hide the fault
+    path, why = fastest_training_path(problem(FunctionalModel, images()), torch.float64, CPU)
+    assert path == "learners"
+    assert "other values than plain PyTorch" in why

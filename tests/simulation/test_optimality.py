@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pfl
+from p2pfl.runtime.worker_pool import run_on_all_cores
 from tests.support.messages import mentions
 
 QUADRATIC = {"data": "quadratic:dim=5,samples=4", "peers": 6, "topology": "complete", "steps": 1, "batch_size": 4}
@@ -159,6 +160,29 @@ def test_resume_keeps_csv_columns_of_earlier_version(tmp_path):
         rows = list(csv.reader(file))
     assert {len(row) for row in rows} == {16}
     assert len(rows) == 4
+
+
+@pytest.mark.exhaustive
+def test_gradient_norm_in_parts_matches_pytorch_with_any_number_of_workers(monkeypatch):
+    def build():
+        return nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.Flatten(), nn.Linear(8, 3))
+
+    def run_parts(jobs, workers):
+        part_counts.append(len(jobs))
+        return run_on_all_cores(jobs, workers)
+
+    part_counts, generator = [], torch.Generator().manual_seed(0)
+    inputs, labels = torch.randn(2400, 1, 4, 4, generator=generator), torch.arange(2400) % 3
+    monkeypatch.setattr("p2pfl.simulation.results.optimality._MIN_PARALLEL_S", 0)
+    monkeypatch.setattr("p2pfl.simulation.results.optimality.run_on_all_cores", run_parts)
+    settings = {"train": (inputs, labels), "test": (inputs[:9], labels[:9]), "peers": 4, "rounds": 1, "steps": 2}
+    runs = [p2pfl.simulate(model=build, workers=workers, **settings) for workers in (1, 2)]
+    model = build()
+    nn.utils.vector_to_parameters(runs[0].vectors.mean(dim=0), model.parameters())
+    gradients = torch.autograd.grad(cross_entropy(model(inputs), labels), list(model.parameters()))
+    serial, parallel = (run.summary["mean_model"]["gradient_norm"] for run in runs)
+    assert part_counts == [8]
+    assert serial == parallel == pytest.approx(float(torch.cat([g.flatten() for g in gradients]).norm()), rel=1e-5)
 
 
 def test_diagnostics_can_be_turned_off_without_changing_the_models():

@@ -16,7 +16,6 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.simulation.training import channel_groups
 
 _torch_attention: Any = functional.scaled_dot_product_attention
-_NEED_WEIGHTS_POSITION = 15  # number of positional arguments before `need_weights`
 
 
 def scaled_dot_product_attention(
@@ -48,13 +47,19 @@ def scaled_dot_product_attention(
     return scores.softmax(-1) @ value
 
 
-def multi_head_attention(*args: Any, **kwargs: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Call PyTorch's `multi_head_attention_forward` with `need_weights=True`, which avoids the fused kernel."""
-    if len(args) > _NEED_WEIGHTS_POSITION:
-        result: tuple[torch.Tensor, torch.Tensor | None] = functional.multi_head_attention_forward(*args, **kwargs)
-        return result
-    outputs, weights = functional.multi_head_attention_forward(*args, **{**kwargs, "need_weights": True})
-    return outputs, weights if kwargs.get("need_weights", True) else None
+def multi_head_attention(
+    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *args: Any, **kwargs: Any
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Call PyTorch's `multi_head_attention_forward` with `need_weights=True`, which avoids the fused kernel.
+
+    The three inputs become distinct objects. PyTorch would otherwise project them together, and its way of splitting
+    the result costs more than the projection.
+    """
+    shared = query.contiguous()
+    query, key, value = [(shared if tensor is query else tensor.contiguous())[:] for tensor in (query, key, value)]
+    options = kwargs | {"need_weights": True}  # PyTorch passes all options to an override by name
+    outputs, weights = functional.multi_head_attention_forward(query, key, value, *args, **options)
+    return outputs, weights if kwargs["need_weights"] else None
 
 
 def has_convolutions(module: nn.Module) -> bool:
