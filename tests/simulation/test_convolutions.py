@@ -7,6 +7,7 @@ from torch import nn
 from torch.func import functional_call, vmap
 from torch.nn import functional
 
+import p2pfl
 from p2pfl.data.examples import assemble
 from p2pfl.simulation.training import channel_groups
 from p2pfl.simulation.training.fast_forward import fast_forward
@@ -85,6 +86,17 @@ def test_batch_norm_in_blocks_matches_learners(settings):
     assert max_difference(blocks.vectors, learners.vectors) < 1e-10
     counts = "learners/buffers/1.num_batches_tracked"
     assert blocks.memory[counts].tolist() == learners.memory[counts].tolist() == [8, 6, 6, 4, 4, 8]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", [1, 2])
+def test_rounding_in_a_bias_before_batch_norm_does_not_prevent_blocks(seed):
+    def build():
+        first = nn.Conv2d(1, 4, 3, 2), nn.BatchNorm2d(4), nn.ReLU()
+        return nn.Sequential(*first, nn.Conv2d(4, 8, 3, 2), nn.ReLU(), nn.Flatten(), nn.Linear(288, 10))
+
+    settings = {"peers": 16, "rounds": 1, "steps": 1, "alpha": 0.5, "buffers": "mix", "test_samples": 10, "workers": 1}
+    assert p2pfl.simulate(model=build, data="mnist10k", seed=seed, **settings).summary["facts"]["path"] == "vectorized"
 
 
 def test_cumulative_batch_norm_is_trained_one_peer_at_a_time():

@@ -165,7 +165,8 @@ def test_resume_keeps_csv_columns_of_earlier_version(tmp_path):
 @pytest.mark.exhaustive
 def test_gradient_norm_in_parts_matches_pytorch_with_any_number_of_workers(monkeypatch):
     def build():
-        return nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.Flatten(), nn.Linear(8, 3))
+        attention = nn.TransformerEncoderLayer(4, 2, 8, dropout=0, batch_first=True)
+        return nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(2), attention, nn.Flatten(), nn.Linear(8, 3))
 
     def run_parts(jobs, workers):
         part_counts.append(len(jobs))

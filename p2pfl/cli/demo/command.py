@@ -121,7 +121,10 @@ def command(
     verbose: options.Verbose = False,
     json: options.Json = False,
 ) -> None:
-    """Run several peers on this machine that train on different data and average their models."""
+    """Run several peers on this machine that train on different data and average their models.
+
+    Each demo has its own training settings, such as the rounds and the algorithm, which replace the defaults below.
+    """
     console = printing.console(json)
     check_finite_rounds(settings)
     if scenario.lower() not in (DIGITS, *SCENARIOS) and is_project_path(scenario):

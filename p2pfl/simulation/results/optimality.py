@@ -18,6 +18,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.training.batches import steps_per_round
 from p2pfl.simulation.training.fast_forward import ForwardSettings, fast_forward
 from p2pfl.simulation.training.forward_cost import forward_cost
+from p2pfl.simulation.training.function_overrides import attention_mode
 from p2pfl.specs import parse_name
 from p2pfl.vectors.layout import load_vector_into_module
 
@@ -166,7 +167,7 @@ class _FullGradient:
         total = [torch.zeros(parameter.shape, dtype=torch.float64) for parameter in self._trainable]
         for indices, weight in self._batches[part :: self._parts]:
             batch = self._loss.prepare(*self._examples.batch(indices))
-            with self._forward.mode():
+            with self._forward.mode(), attention_mode(self._module):
                 loss = self._loss(*batch)
             for sum_, gradient in zip(
                 total, torch.autograd.grad(loss, self._trainable, allow_unused=True), strict=True

@@ -5,6 +5,7 @@ Under `vmap`, attention is computed with basic operations, because the fused ker
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -47,19 +48,27 @@ def scaled_dot_product_attention(
     return scores.softmax(-1) @ value
 
 
-def multi_head_attention(
-    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *args: Any, **kwargs: Any
-) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Call PyTorch's `multi_head_attention_forward` with `need_weights=True`, which avoids the fused kernel.
+def multi_head_attention(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+    """Call PyTorch's `multi_head_attention_forward` with three distinct inputs.
 
-    The three inputs become distinct objects. PyTorch would otherwise project them together, and its way of splitting
-    the result costs more than the projection.
+    PyTorch projects identical inputs together, and its way of splitting the result costs more than the projection.
     """
     shared = query.contiguous()
     query, key, value = [(shared if tensor is query else tensor.contiguous())[:] for tensor in (query, key, value)]
-    options = kwargs | {"need_weights": True}  # PyTorch passes all options to an override by name
-    outputs, weights = functional.multi_head_attention_forward(query, key, value, *args, **options)
-    return outputs, weights if kwargs["need_weights"] else None
+    return functional.multi_head_attention_forward(query, key, value, *args, **kwargs)
+
+
+def _unfused_attention(*args: Any, need_weights: bool, **kwargs: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Call `multi_head_attention` with `need_weights=True`, which avoids the fused kernel."""
+    outputs, weights = multi_head_attention(*args, need_weights=True, **kwargs)
+    return outputs, weights if need_weights else None
+
+
+def attention_mode(module: nn.Module) -> AbstractContextManager[Any]:
+    """Return the mode in which the backward pass through a module's attention layers is fastest."""
+    if not any(isinstance(layer, nn.MultiheadAttention) for layer in module.modules()):
+        return nullcontext()
+    return OverrideMode({functional.multi_head_attention_forward: multi_head_attention}, checks_copies=False)
 
 
 def has_convolutions(module: nn.Module) -> bool:
@@ -136,7 +145,7 @@ def vmap_mode(layout: torch.memory_format = torch.contiguous_format) -> Override
             functional.group_norm: channel_groups.group_norm,
             functional.batch_norm: channel_groups.batch_norm,
             functional.scaled_dot_product_attention: scaled_dot_product_attention,
-            functional.multi_head_attention_forward: multi_head_attention,
+            functional.multi_head_attention_forward: _unfused_attention,
         },
         checks_copies=True,
     )

@@ -24,6 +24,7 @@ _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _TRIAL_SAMPLES = 8
 _WEIGHT_NOISE = 0.01  # added to the weights, because a last layer of zeros would hide all earlier layers
 _TOLERANCE = {torch.float32: 5e-3, torch.float64: 1e-8}  # relative to the change of a tensor in the trial step
+_BIAS_SCALE = 0.1
 
 
 class _Trainer(Protocol):
@@ -63,6 +64,8 @@ def trial_failure(
         text = str(error).strip().partition("\n")[0] or type(error).__name__
         if "randomness" in text:
             return "the model's forward pass uses random numbers (for example, dropout)"
+        if "Batching rule not implemented for aten::" in text:
+            return f"torch.func.vmap does not support the operation {text.partition('::')[2].partition('.')[0]}"
         return text.rstrip(".")
 
 
@@ -151,6 +154,9 @@ def _difference(trial: Problem, trainer: _Trainer, dtype: torch.dtype, device: t
     rounding = 10 * torch.finfo(dtype).eps * float(expected.norm())
     errors, changes = layout.views(actual.cpu() - expected), layout.views(expected - start)
     for name, error in errors.items():
-        if not float(error.norm()) <= _TOLERANCE[dtype] * float(changes[name].norm()) + rounding:
+        # A bias before BatchNorm has the gradient 0, but rounding errors in proportion to the gradient of its weight.
+        weight_change = changes.get(name.removesuffix("bias") + "weight", torch.zeros(()))
+        change = float(changes[name].norm() + _BIAS_SCALE * weight_change.norm())
+        if not float(error.norm()) <= _TOLERANCE[dtype] * change + rounding:
             return f"in a trial step, batched training gave {name!r} other values than plain PyTorch"
     return ""
