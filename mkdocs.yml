@@ -180,6 +180,7 @@ nav:
           - reference/grid.md
           - reference/policies.md
           - reference/fits.md
+          - reference/study_plans.md
           - reference/remote_tensors.md
       - Output:
           - reference/run_files.md

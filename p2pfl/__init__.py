@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from p2pfl.errors import P2pflError
     from p2pfl.fits.peers import secure_fit
     from p2pfl.fits.result import FitResult
+    from p2pfl.fits.study.result import StudyResult
     from p2pfl.graphs.schedule import Schedule
     from p2pfl.graphs.topology import Topology
     from p2pfl.grid.client import connect
@@ -72,6 +73,7 @@ _HOMES = {
     "FederatedDataLoader": "p2pfl.grid.remote.loader",
     "FederatedDataset": "p2pfl.grid.remote.loader",
     "FitResult": "p2pfl.fits.result",
+    "StudyResult": "p2pfl.fits.study.result",
     "Learner": "p2pfl.learning.learner",
     "Ledger": "p2pfl.budget.ledger",
     "Local": "p2pfl.averaging.algorithms.algorithm",
@@ -140,6 +142,7 @@ __all__ = [
     "Statistics",
     "Steering",
     "StepCorrection",
+    "StudyResult",
     "Topology",
     "TorchLearner",
     "Verdict",

@@ -251,6 +251,7 @@ TRAINING: Mapping[str, str] = {
     "no question": "The data owner has no open question about the proposal, or has since asked a different question.",
     "not allowed": "The data owner's policy or privacy budget does not allow this release.",
     "data changed": "The dataset has changed since it was published. Its owner must update the publication.",
+    "not approved": "The data owner has not decided on the plan of the study yet.",
     "not ready": "The data owner's machine is missing a required file, library or dataset. The details are shown on "
     "that machine.",
     "broke down": "The task failed on the data owner's machine, for example because it ran out of memory. The output "

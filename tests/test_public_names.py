@@ -19,6 +19,7 @@ NAMES = [
     "FederatedDataLoader",
     "FederatedDataset",
     "FitResult",
+    "StudyResult",
     "Learner",
     "Ledger",
     "Local",

@@ -33,8 +33,11 @@ def load_queried_groups(network: str, columns: Iterable[str]) -> list[Group]:
     return [group for column in columns for group in history.get(column, [])]
 
 
-def record_query(network: str, columns: Iterable[str], group: Group) -> None:
+def record_query(network: str, columns: Iterable[str], group: Group, *, allows_amendments: bool = False) -> None:
     """Record on disk that a group of peers is about to be queried for statistics on the given columns.
+
+    Args:
+        allows_amendments: Whether to compare only the peers, because the query itself hides changes of their rows.
 
     Raises:
         UsageError: An almost identical group was already queried for one of the columns, or the file cannot be written.
@@ -45,7 +48,10 @@ def record_query(network: str, columns: Iterable[str], group: Group) -> None:
         for column in columns:
             earlier_groups = history.setdefault(column, [])
             for earlier in earlier_groups:
-                if not are_safe_to_compare(earlier.keys(), group.keys()):
+                units = (
+                    {key.partition("/")[0] if allows_amendments else key for key in each} for each in (earlier, group)
+                )
+                if not are_safe_to_compare(*units):
                     raise UsageError(_differencing_message(column, earlier, group))
             if all(earlier.keys() != group.keys() for earlier in earlier_groups):
                 earlier_groups.append(dict(group))

@@ -4,18 +4,23 @@ Each variable is summarized over the rows in which it has a value.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, combinations, compress
 
 import numpy as np
-import numpy.typing as npt
 
+from p2pfl.fits.categories import merge_small_categories
 from p2pfl.fits.columns import Mask
-from p2pfl.fits.disclosure import DisclosureGuard, Subset, is_small
-from p2pfl.fits.formula import Formula, Variable
+from p2pfl.fits.disclosure import DisclosureGuard, is_small
+from p2pfl.fits.formula import Formula, Term, Variable
+from p2pfl.fits.history import Subset
+from p2pfl.fits.leverage import find_revealing
+from p2pfl.fits.plan import source_columns
 from p2pfl.fits.quartiles import QUARTILES, QuartileSearch, find_quartiles
 from p2pfl.fits.request import Cell, FitReport, to_columns
-from p2pfl.fits.sums import Program, add, exact_moments, mean_and_scatter
+from p2pfl.fits.sums import Program, add, exact_moments, mean_and_scatter, together
 from p2pfl.fits.survival import find_groups
+from p2pfl.fits.survival_curve import Counts
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QUARTILES, "precision")
@@ -23,31 +28,36 @@ _COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QU
 
 def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
     """Compute the baseline table. A variable whose summary could reveal individual rows is withheld."""
-    rows, variables = guard.rows, [variable for (variable,) in formula.terms]
+    cut_columns = {each.name for each in guard.rows.derived if each.kind == "cut"}
+    formula = yield from merge_small_categories(formula, [formula.outcome] if formula.outcome else [], [], guard)
     groups = yield from find_groups(guard, (formula.outcome,) if formula.outcome else ())
+    cuts = [variable for (variable,) in formula.terms if variable.column in cut_columns]
+    formula = yield from merge_small_categories(formula, cuts, [*groups.values()], guard)
+    rows, variables = guard.rows, [variable for (variable,) in formula.terms]
     members = {name: guard.select(cell) for name, cell in groups.items()} | {"all": guard.mask}
     levels = {variable: rows.levels(variable) for variable in variables}
-    present = {variable: rows.has_values([variable.column]) for variable in variables}
-    # For each variable: the rows with a value, then those of each level. The last column counts owners.
-    masks = [mask for v in variables for mask in (present[v], *(rows.matches([level]) for level in levels[v]))]
-    sizes = [[int((mask & member).sum()) for member in members.values()] for mask in (guard.mask, *masks)]
-    totals = iter((yield from add([[*size, int(size[-1] >= MIN_ROWS)] for size in sizes])).astype(int))
-    group_sizes = next(totals)[:-1]
+    among = yield from _find_common_rows(guard, variables, is_grouped=len(groups) > 1)
+    present = {variable: rows.matches(among[variable]) for variable in variables}
+    # For each variable: the rows with a value, then those of each level, then those of no known level.
+    masks = [guard.mask]
+    for variable in variables:
+        by_level = [present[variable] & rows.matches([level]) for level in levels[variable]]
+        masks += [present[variable], *by_level, present[variable] & ~np.any(by_level, axis=0)]
+    local = [[(int((mask & each).sum()), rows.count(mask & each)) for each in members.values()] for mask in masks]
+    # Each total has the rows and the patients of each group, and then the number of owners.
+    totals = iter((yield from add([[*sizes, (int(sizes[-1][1] >= MIN_ROWS), 0)] for sizes in local])).astype(int))
+    group_sizes = next(totals)[:-1, 0]
 
     summaries: dict[Variable, list[dict[str, Cell]]] = {}
-    numeric = []
-    subsets = [
-        Subset(formula.outcome.column, cell, guard.complete) for cell in ((), *groups.values()) if formula.outcome
-    ]
+    subsets = [guard.subset(formula.outcome.column, cell) for cell in ((), *groups.values()) if formula.outcome]
+    empty_cells = {}
     for variable in variables:
-        *with_value, owners = next(totals)
-        counts = {level: next(totals)[:-1] for level in levels[variable]}
-        # The sizes of the groups would reveal the groups of a few rows with an empty cell.
-        has_few_empty = len(groups) > 1 and is_small(guard.count - with_value[-1])
-        if owners < guard.min_owners or any(map(is_small, with_value)) or has_few_empty:
-            continue
-        shown = _merge_rare_levels(counts, np.array(with_value)) if counts else {}
-        if counts and (list(shown) == [None] or (rows.is_threshold(variable) and len(shown) < 2)):
+        with_value = next(totals)
+        counts = {level: next(totals)[:-1] for level in (*levels[variable], None)}
+        shown = _merge_rare_levels(counts) if levels[variable] else {}
+        is_hidden = list(shown) == [None] or (rows.is_threshold(variable) and len(shown) < 2)
+        is_hidden |= variable.column in cut_columns and len(shown) < len(levels[variable])
+        if with_value[-1, 0] < guard.min_owners or any(map(is_small, with_value[:-1, 1])) or is_hidden:
             continue
         summaries[variable] = [
             {
@@ -57,55 +67,113 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
                 "percent": 100 * int(count) / int(total) if total else None,
             }
             for level, by_group in shown.items()
-            for group, count, total in zip(members, by_group, with_value, strict=True)
+            for group, count, total in zip(members, by_group[:, 0], with_value[:-1, 0], strict=True)
         ]
-        numeric += [variable] * (not counts)
-        complete = tuple(sorted({*guard.complete, *[variable.column] * bool(rows.missing[variable.column])}))
-        conditions = [(), *((level,) for level in shown if level and variable.operation)]
-        subsets += [
-            Subset(variable.column, (*cell, *more), complete) for cell in ((), *groups.values()) for more in conditions
-        ]
-        if formula.outcome:  # the counts of a level also describe the group column
-            subsets += [Subset(formula.outcome.column, more, complete) for more in conditions[1:]]
-    yield from guard.check_subsets(subsets)
+        empty_cells[variable.column] = guard.count - with_value[-2, 0]
+        subsets += _described_subsets(
+            guard, formula, variable, among[variable], groups.values(), [*filter(None, shown)]
+        )
+    numeric = [variable for variable in summaries if not levels[variable]]
+    # The count, mean and standard deviation of a variable in each group are three totals of the groups' column.
+    moments = {
+        v: [guard.subset(formula.outcome.column, among=among[v], factors=(v,) * power) for power in range(3)]
+        for v in numeric
+        if formula.outcome and len(groups) > 1
+    }
+    verdicts, _ = yield from together(
+        find_revealing(guard.answers, [*moments.values()], rows.patients), guard.check_subsets(subsets)
+    )
+    without_std = list(compress(moments, verdicts))
+    for variable, totals_of_groups in moments.items():
+        guard.add(totals_of_groups[: 2 if variable in without_std else 3])
+    yield from guard.finish_checks(is_safe_alone=False)
+
     selections = [(v, group, present[v] & member) for v in numeric for group, member in members.items()]
     numbers = (yield from _summarize_numbers(guard, [(v, mask) for v, _, mask in selections])) if selections else []
     for (variable, group, _), summary in zip(selections, numbers, strict=True):
-        summaries[variable].append({"group": group, **summary})
-
+        summaries[variable].append({"group": group, **summary} | ({"std": None} if variable in without_std else {}))
     table: list[dict[str, Cell]] = [
         dict.fromkeys(_COLUMNS) | {"variable": "rows", "group": group, "count": int(size)}
         for group, size in zip(members, group_sizes, strict=True)
     ]
     table += [{"variable": str(variable), **row} for variable, summary in summaries.items() for row in summary]
-    notes = []
-    if numeric:
-        notes.append(f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows.")
-    if any(row.get("level") == _level_name(None) for row in table):
-        notes.append(f"'others' merges the smallest categories, so that no count is between 1 and {MIN_ROWS - 1}.")
-    if incomplete := [
-        f"{name} ({rows.missing[name]})" for name in dict.fromkeys(v.column for v in summaries) if rows.missing[name]
-    ]:
-        notes.append(f"Each variable is summarized without its empty cells: {', '.join(incomplete)}.")
-    if withheld := [str(variable) for variable in variables if variable not in summaries]:
-        notes.append(
-            f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values: "
-            f"{', '.join(withheld)}. For a column with only a few empty cells, add complete(NAME) to the formula."
+    notes = {
+        f"The {guard.count} rows belong to {guard.patients} patients. The table describes rows, so a patient with "
+        "several rows counts several times.": guard.patients < guard.count,
+        f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows.": numeric,
+        f"'others' merges the smallest and the undeclared categories, so that no count is between 1 and "
+        f"{MIN_ROWS - 1}.": any(row.get("level") == _level_name(None) for row in table),
+    }
+    lists = {
+        "Each variable is summarized without its empty cells": [
+            f"{name} ({n})" for name, n in empty_cells.items() if n
+        ],
+        "Variables that are empty in nearly the same rows use a common set of rows": list(
+            dict.fromkeys(" and ".join(each.column for each in term) for term in among.values() if len(term) > 1)
+        ),
+        "The standard deviation is withheld, because it would single out a few rows": [*map(str, without_std)],
+        f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values": [
+            str(variable) for variable in variables if variable not in summaries
+        ],
+    }
+    listed = [f"{text}: {', '.join(names)}." for text, names in lists.items() if names]
+    return FitReport(table=to_columns(table), notes=(*(text for text, applies in notes.items() if applies), *listed))
+
+
+def _find_common_rows(
+    guard: DisclosureGuard, variables: Sequence[Variable], *, is_grouped: bool
+) -> Program[dict[Variable, Term]]:
+    """Return the comparisons that select the rows over which each variable is summarized.
+
+    If two variables are empty in nearly the same rows, their counts would reveal the groups of the rows in between.
+    Both then use only the rows that have both values.
+    """
+    rows = guard.rows
+    among: dict[Variable, Term] = {each: (Variable(each.column, "!=", ""),) for each in variables}
+    incomplete = [v for v in variables if any(rows.missing[name] for name in source_columns([v.column], rows.derived))]
+    while is_grouped and (pairs := list(combinations(dict.fromkeys(among[each] for each in incomplete), 2))):
+        differences = yield from add(
+            [rows.count(guard.select(first) ^ guard.select(second)) for first, second in pairs]
         )
-    return FitReport(table=to_columns(table), notes=tuple(notes))
+        near = list(compress(pairs, map(is_small, differences)))
+        if not near:
+            break
+        for pair in near:
+            common = tuple(sorted({each for term in among.values() if {*term} & {*chain(*pair)} for each in term}))
+            among = {variable: common if {*term} <= {*common} else term for variable, term in among.items()}
+    return among
 
 
-def _merge_rare_levels(
-    counts: dict[Variable, npt.NDArray[np.int64]], totals: npt.NDArray[np.int64]
-) -> dict[Variable | None, npt.NDArray[np.int64]]:
-    """Return the counts by group, with rare and unknown levels merged under the key None.
+def _described_subsets(
+    guard: DisclosureGuard,
+    formula: Formula,
+    variable: Variable,
+    among: Term,
+    groups: Iterable[Term],
+    shown: Sequence[Variable],
+) -> Iterator[Subset]:
+    """Yield the subsets in which the counts of a variable describe its own column, and the column of the groups."""
+    conditions = [(), *((level,) for level in shown if variable.operation)]
+    for cell in ((), *groups):
+        yield from (guard.subset(variable.column, cell + more, among=among) for more in conditions)
+    if formula.outcome:
+        yield from (guard.subset(formula.outcome.column, more, among=among) for more in conditions)
+        yield from (guard.subset(formula.outcome.column, among=among, factors=(level,)) for level in shown)
+
+
+def _merge_rare_levels(counts: dict[Variable | None, Counts]) -> dict[Variable | None, Counts]:
+    """Return the rows and patients by group, with the rare levels added to the unknown ones under the key None.
 
     All groups merge the same levels. Otherwise, a hidden count would follow from the other groups and the total.
     """
-    shown = {level: count for level, count in counts.items() if count.any() and not any(map(is_small, count))}
-    while any(map(is_small, others := totals - sum(shown.values()))):
-        del shown[min(shown, key=lambda level: shown[level][-1])]
-    merged: dict[Variable | None, npt.NDArray[np.int64]] = dict(shown.items())
+    shown = {
+        level: count for level, count in counts.items() if level and count.any() and not any(map(is_small, count[:, 1]))
+    }
+    while any(
+        map(is_small, (others := np.sum([c for level, c in counts.items() if level not in shown], axis=0))[:, 1])
+    ):
+        del shown[min(shown, key=lambda level: shown[level][-1, 0])]
+    merged: dict[Variable | None, Counts] = dict(shown.items())
     return merged | {None: others} if others.any() else merged
 
 
@@ -120,16 +188,18 @@ def _summarize_numbers(
 ) -> Program[list[dict[str, Cell]]]:
     """Return the count, mean, sample standard deviation and rounded quartiles of variables in selected rows."""
     local = [guard.rows.numbers(variable, mask) for variable, mask in selections]
-    moments = yield from add([exact_moments(values[:, None]) for values in local])
+    patients = [guard.rows.count(mask) for _, mask in selections]
+    totals = yield from add([[*exact_moments(each[:, None]).flat, n] for each, n in zip(local, patients, strict=True)])
+    moments = totals[:, :4].reshape(-1, 2, 2)
     summaries: list[dict[str, Cell]] = [{"count": int(total[0, 0])} for total in moments]
     searches: dict[QuartileSearch, dict[str, Cell]] = {}
-    for values, total, summary in zip(local, moments, summaries, strict=True):
+    for values, total, size, summary in zip(local, moments, totals[:, 4], summaries, strict=True):
         if not (count := int(total[0, 0])):
             continue
         [mean], [[scatter]] = mean_and_scatter(total)
         std = math.sqrt(max(scatter, 0) / (count - 1))
         summary |= {"mean": float(mean), "std": std}
-        if count >= 4 * MIN_ROWS and std > 1e-12 * abs(mean):  # each quarter has the minimum number of rows
+        if size >= 4 * MIN_ROWS and std > 1e-12 * abs(mean):  # each quarter has the minimum number of rows
             searches[QuartileSearch(values, count, mean, std)] = summary
     for summary, quartiles in zip(searches.values(), (yield from find_quartiles(list(searches))), strict=True):
         summary |= quartiles

@@ -1,33 +1,35 @@
-"""Lets the owners agree on the types and categories of the columns of a fit, and evaluates its variables."""
+"""Evaluates the variables of a fit in one owner's rows."""
 
 import operator
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypeAlias
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from p2pfl.data.schema.agreement import ColumnConflict, merge_column, unify_columns
-from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.encoding.preprocessing import MISSING, category_indices
-from p2pfl.data.tables.interpreting.column_types import merge_spellings
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
-from p2pfl.fits.formula import COMPARISONS, Formula, Operation, Variable, quote, to_number
+from p2pfl.fits.formula import COMPARISONS, Operation, Variable, quote, to_number
+from p2pfl.fits.plan import DerivedColumn
 from p2pfl.fits.request import FitError
-from p2pfl.fits.sums import Floats, Program, add_and_share
+from p2pfl.fits.sums import Floats
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key
 
 Mask: TypeAlias = npt.NDArray[np.bool_]  # shape [rows]
 
+# A formula cannot contain these names.
+UNDECLARED = "\0undeclared"  # the category of the values that an owner has not declared
+DRAW = "\0draw"  # a column of secret random numbers from 0 to 1, one per patient
+TRAINED = "\0trained"  # a column that is 1 in the rows that training uses, to which earlier releases limited all fits
+
 _OPERATORS = dict(zip(COMPARISONS, (operator.lt, operator.le, operator.gt, operator.ge), strict=False))
 _OPPOSITES: dict[str, Operation] = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "==": "!=", "!=": "=="}
-_YES_NO = (("0", "1"), ("no", "yes"), ("false", "true"), ("n", "y"))
-_NUMERIC_TYPES = ("integer", "floating", "mixed-integer-float", "decimal", "boolean", "empty")
+YES_NO = (("0", "1"), ("no", "yes"), ("false", "true"), ("n", "y"))
 
 
 class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
@@ -36,54 +38,121 @@ class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         kind: "binary" for numbers with at most two different values, and "empty" for a column without any value.
         values: The categories that the owner has declared, or else the values that occur in at least `MIN_ROWS` rows.
-            Empty for a numeric column that is not used as a category.
+            Empty for a numeric column, unless it is used as a category or has only a few whole numbers.
         coding: The spelling of "no" and "yes", if the column has no other value. Either value may be rare or absent.
+        unit: The unit that the owner has declared.
     """
 
     kind: Literal["number", "binary", "category", "empty"]
     values: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CATEGORIES)] = ()
     coding: tuple[str, ...] = ()
+    unit: str = ""
 
-    def to_column(self, name: str) -> Column:
-        return Column(name=name, kind="category" if self.kind == "category" else "number", categories=self.values)
+
+class _Cells(NamedTuple):
+    """A column as arrays. A text column has the index of each cell in its distinct `texts`."""
+
+    numbers: Floats
+    is_present: Mask
+    codes: Any
+    texts: "pd.Series[Any] | None"
 
 
 @dataclass(frozen=True)
 class LocalRows:
-    """One owner's rows, with the descriptions of a formula's columns that all owners share.
+    """One owner's rows, with the descriptions of a plan's columns that all owners share.
 
     Attributes:
-        missing: The number of empty cells in each column of the formula, over all owners.
+        missing: The number of cells without a usable value in each column of the plan, over all owners.
+        patients: The index of each row's patient, or None if each row is another patient.
+        derived: The definitions of the columns that were added to `frame`.
     """
 
     frame: pd.DataFrame
     columns: Mapping[str, ColumnDescription]
     missing: Mapping[str, int]
+    patients: npt.NDArray[np.intp] | None = None
+    derived: tuple[DerivedColumn, ...] = ()
+    _cells: dict[str, _Cells] = field(default_factory=dict, init=False)
+    _masks: dict[Variable, Mask] = field(default_factory=dict, init=False)
+
+    def count(self, mask: Mask) -> int:
+        """Return the number of patients with a selected row. All minimums apply to this number."""
+        return int(mask.sum()) if self.patients is None else len(np.unique(self.patients[mask]))
+
+    def with_derived(self, definitions: Iterable[DerivedColumn]) -> "LocalRows":
+        """Return the rows with further derived columns, which replace any of the same name."""
+        rows = self
+        for new in (each for each in definitions if each not in self.derived):
+            kind: Any = "number" if new.kind == "days" else "category"
+            rows = replace(
+                rows,
+                frame=rows.frame.assign(**{new.name: rows._derive(new)}),
+                columns={**rows.columns, new.name: ColumnDescription(kind, new.labels)},
+                derived=(*(each for each in rows.derived if each.name != new.name), new),
+            )
+        return rows
 
     def has_values(self, columns: Iterable[str]) -> Mask:
-        """Return which rows have a value in all of the columns."""
-        mask = np.ones(len(self.frame), dtype=bool)
-        for column in columns:
-            mask &= _cells(self.frame, column).notna().to_numpy()
-        return mask
+        """Return which rows have a usable value in all of the columns."""
+        return self.matches(Variable(column, "!=", UNDECLARED) for column in columns)
 
     def matches(self, conditions: Iterable[Variable]) -> Mask:
-        """Return which rows meet all of the comparisons. An empty cell meets no comparison."""
+        """Return which rows meet all of the comparisons. An empty cell meets none, and all others meet `!= ""`."""
         mask = np.ones(len(self.frame), dtype=bool)
         for condition in conditions:
-            cells, value = _cells(self.frame, condition.column), condition.argument
-            if condition.operation in _OPERATORS:
-                numbers = pd.to_numeric(cells.astype(object), errors="coerce") if _is_text(cells) else cells
-                mask &= _OPERATORS[condition.operation](numbers.to_numpy(float), float(value))
-                continue
+            if condition not in self._masks:
+                self._masks[condition] = self._compare(condition)
+            mask &= self._masks[condition]
+        return mask
+
+    def value(self, variable: Variable) -> Floats:
+        """Return a variable in all rows, with 0 where it is undefined. Its column need not be one of the plan."""
+        if variable.operation in COMPARISONS:
+            return self.matches([variable]).astype(float)
+        values = self._column(variable.column).numbers
+        if variable.operation == "^":
+            values = values ** int(variable.argument)
+        return np.nan_to_num(np.log(values) if variable.operation == "log" else values, posinf=0, neginf=0)
+
+    def _column(self, name: str) -> _Cells:
+        if name not in self._cells:
+            cells = find_cells(self.frame, name)
+            if is_text(cells):
+                codes, values = pd.factorize(cells)
+                texts = pd.Series(np.asarray(values, object))
+                numbers = np.array([*(to_number(str(text)) for text in texts), None], float)[codes]
+                self._cells[name] = _Cells(numbers, codes >= 0, codes, texts)
+            else:
+                self._cells[name] = _Cells(numbers := cells.to_numpy(), ~np.isnan(numbers), None, None)
+        return self._cells[name]
+
+    def _compare(self, condition: Variable) -> Mask:
+        cells, value = self._column(condition.column), condition.argument
+        if condition.operation in _OPERATORS:
+            return np.asarray(_OPERATORS[condition.operation](cells.numbers, float(value)))
+        if cells.texts is None:
+            is_equal = cells.numbers == (np.nan if (number := to_number(value)) is None else number)
+        else:
             known = self.columns[condition.column].values if condition.column in self.columns else ()
             names = known if value in known else (value,)
-            if _is_text(cells):
-                is_equal = category_indices(cells, names) == names.index(value)
-            else:
-                is_equal = cells.to_numpy() == to_number(value)
-            mask &= cells.notna().to_numpy() & (is_equal == (condition.operation == "=="))
-        return mask
+            is_equal = np.append(category_indices(cells.texts, names) == names.index(value), False)[cells.codes]
+        return np.asarray(cells.is_present & (is_equal == (condition.operation == "==")))
+
+    def _derive(self, column: DerivedColumn) -> Any:
+        if column.kind == "days":
+            return self._column(column.sources[1]).numbers - self._column(column.sources[0]).numbers
+        return pd.Categorical.from_codes(self.categorize(column).tolist(), pd.Index(column.labels))
+
+    def categorize(self, column: DerivedColumn) -> npt.NDArray[np.intp]:
+        """Return the index of each row's label in a cut or merged column, or -1 if the row has no value."""
+        if column.kind == "cut":
+            codes = np.searchsorted(column.points, self._column(column.sources[0]).numbers, side="right")
+        else:
+            codes = np.full(len(self.frame), column.others)
+            for value, index in column.targets:
+                codes[self.matches([Variable(column.sources[0], "==", value)])] = index
+        return np.where(self.has_values(column.sources), codes, -1)
 
     def is_factor(self, variable: Variable) -> bool:
         """Return whether a variable is encoded as one indicator per category."""
@@ -125,7 +194,7 @@ class LocalRows:
     def event(self, variable: Variable) -> Variable:
         """Return the comparison that selects the rows in which a binary outcome occurred."""
         levels = self.levels(variable)
-        if variable.operation in COMPARISONS or tuple(match_key(level.argument) for level in levels) in _YES_NO:
+        if variable.operation in COMPARISONS or tuple(match_key(level.argument) for level in levels) in YES_NO:
             return levels[-1]
         values = f" (its values are {format_names([level.argument for level in levels])})" if levels else ""
         example = quote(variable.column) + (f" == {quote(levels[-1].argument)}" if levels else " > 0")
@@ -140,7 +209,7 @@ class LocalRows:
             return self.matches(self.levels(variable)[-1:])[mask].astype(float)
         if self.columns[variable.column].kind == "category" or variable.operation == "C":
             raise FitError(f"column {variable.column!r} is categorical, but this place in the formula needs numbers")
-        values: Floats = _cells(self.frame, variable.column)[mask].to_numpy(float)
+        values: Floats = self._column(variable.column).numbers[mask]
         match variable.operation:
             case "log" if (values <= 0).any():
                 raise FitError(f"{variable} is undefined, because the column contains values that are not positive")
@@ -158,7 +227,7 @@ class LocalRows:
         if description.kind != "category" and variable.operation != "C":
             if number is None:
                 raise FitError(f"column {variable.column!r} is numeric, so {variable.argument!r} must be a number")
-            return _format_number(number)
+            return format_code(number)
         if variable.operation in _OPERATORS:
             raise FitError(f"column {variable.column!r} is categorical, so it can only be compared with == or !=")
         [index] = category_indices(pd.Series([variable.argument]), description.values)
@@ -171,85 +240,21 @@ class LocalRows:
 
 
 def with_declared_categories(cells: "pd.Series[Any]", declared: Sequence[str]) -> "pd.Series[Any]":
-    """Return a column with declared categories, which the other owners may learn. Other values become empty."""
-    names = [name for name in declared if name != MISSING or (cells == MISSING).any()]
-    codes = np.where(cells.isna(), -1, category_indices(cells, names))
+    """Return a column with declared categories, which the other owners may learn. Others become `UNDECLARED`."""
+    names = [*(name for name in declared if name != MISSING or (cells == MISSING).any()), UNDECLARED]
+    codes = np.where(cells.isna(), -1, category_indices(cells, names) % len(names))
     return pd.Series(pd.Categorical.from_codes(codes.tolist(), pd.Index(names)), index=cells.index)
 
 
-def agree_on_columns(frame: pd.DataFrame, formula: Formula, revision: int) -> Program[LocalRows]:
-    """Combine the owners' descriptions of the columns of a formula, and compare their revisions, in one sum."""
-    frame = pd.DataFrame({name: _normalize(str(name), frame[name]) for name in frame.columns}, index=frame.index)
-    factors = {variable.column for variable in formula.variables if variable.operation == "C"}
-    local = {name: _describe(name, _cells(frame, name), name in factors) for name in formula.columns}
-    empty_cells = [int(_cells(frame, name).isna().sum()) for name in formula.columns]
-    totals, described = yield from add_and_share([*empty_cells, revision], local, dict[str, ColumnDescription])
-    *missing, revisions = totals  # release 0.2.0 sends no revision, which makes this total negative
-    if revision and revisions != revision * len(described):
-        raise FitError("the owners run releases of p2pfl that compute this fit differently. All owners must upgrade.")
-    columns = {name: _combine(name, [owner[name] for owner in described if name in owner]) for name in local}
-    return LocalRows(frame, columns, dict(zip(local, map(int, missing), strict=True)))
-
-
-def _cells(frame: pd.DataFrame, column: str) -> "pd.Series[Any]":
+def find_cells(frame: pd.DataFrame, column: str) -> "pd.Series[Any]":
     """Return a column regardless of its letter case. A column that only an earlier fit had is empty."""
-    name = find_name(column, frame.columns)
+    name = column if column in frame else find_name(column, frame.columns)
     return pd.Series(np.nan, index=frame.index) if name is None else frame[name]
 
 
-def _is_text(cells: "pd.Series[Any]") -> bool:
+def is_text(cells: "pd.Series[Any]") -> bool:
     return cells.dtype != np.float64
 
 
-def _normalize(name: str, cells: "pd.Series[Any]") -> "pd.Series[Any]":
-    """Convert a column to floats, or else to strings with one spelling for each value."""
-    if isinstance(cells.dtype, pd.CategoricalDtype):
-        return cells
-    if pd.api.types.infer_dtype(cells, skipna=True) in _NUMERIC_TYPES or cells.isna().all():
-        return pd.Series(cells.to_numpy(object, na_value=np.nan).astype(np.float64), index=cells.index)
-    return merge_spellings(name, cells.astype(object).map(str, na_action="ignore"))[0]
-
-
-def _describe(name: str, cells: "pd.Series[Any]", is_factor: bool) -> ColumnDescription:
-    counts = cells.value_counts()
-    common = list(counts.index if isinstance(cells.dtype, pd.CategoricalDtype) else counts.index[counts >= MIN_ROWS])
-    if not counts.any():
-        return ColumnDescription("empty")
-    if not _is_text(cells) and len(counts) > 2 and not is_factor:
-        return ColumnDescription("number")
-    if len(counts) > MAX_CATEGORIES:
-        raise FitError(
-            f"column {name!r} has more than {MAX_CATEGORIES} different values, so it cannot be used as a category. If "
-            "it should be numeric, its owner must remove the text from it."
-        )
-    spell: Callable[[Any], str] = str if _is_text(cells) else _format_number
-    coding = next((pair for pair in _YES_NO if {match_key(spell(value)) for value in counts.index} <= set(pair)), ())
-    values = tuple(sorted(map(spell, common)))
-    return ColumnDescription(
-        "category" if _is_text(cells) else "number" if len(counts) > 2 else "binary", values, coding
-    )
-
-
-def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDescription:
-    kinds = {description.kind for description in descriptions} - {"empty"}
-    if not kinds:
-        raise FitError(f"column {name!r} is empty at all owners")
-    known = sorted((each for each in descriptions if each.kind != "empty"), key=lambda each: each.values)
-    try:
-        merged = merge_column([table[0] for table in unify_columns([[each.to_column(name)] for each in known])])
-    except ColumnConflict:
-        raise FitError(
-            f"column {name!r} is numeric at some owners and categorical at others. The owners must code it in the same "
-            "way, for example with --recode."
-        ) from None
-    values = set(merged.categories or ())
-    codings = {description.coding for description in known}
-    if len(codings) == 1:
-        values |= set(codings.pop()) - set(map(match_key, values))
-    ordered = tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))
-    is_binary = kinds == {"binary"} and len(ordered) <= 2
-    return ColumnDescription("category" if "category" in kinds else "binary" if is_binary else "number", ordered)
-
-
-def _format_number(number: float) -> str:
+def format_code(number: float) -> str:
     return repr(float(number) + 0.0).removesuffix(".0")  # adding 0.0 turns -0.0 into 0.0

@@ -2,7 +2,7 @@
 
     formula    = [outcome] "~" part {"+" part}
     outcome    = condition | "Surv(" condition "," condition ")"
-    part       = "1" | "offset(log(" NAME "))" | "complete(" NAME ")" | product
+    part       = "1" | "offset(log(" NAME "))" | "complete(" NAME ")" | "strata(" variable ")" | product
     product    = crossing {"*" crossing}
     crossing   = variable {":" variable}
     variable   = NAME | "C(" NAME ["," ["ref" "="] VALUE] ")" | "log(" NAME ")" | "I(" NAME operator VALUE ")"
@@ -74,6 +74,7 @@ class Formula:
         time: The follow-up time of a survival outcome.
         offset: The logarithm of the exposure in a Poisson regression.
         complete: Further columns in which a row must have a value to be used.
+        strata: The discrete variables whose combinations have separate baseline hazards in a Cox model.
         text: The formula with uniform spacing and quoting.
     """
 
@@ -83,11 +84,12 @@ class Formula:
     offset: Variable | None
     complete: tuple[Variable, ...]
     text: str
+    strata: Term = ()
 
     @property
     def variables(self) -> tuple[Variable, ...]:
         """All variables, without repetitions."""
-        predictors = (variable for term in self.terms for variable in term)
+        predictors = (variable for term in (*self.terms, self.strata) for variable in term)
         return tuple(dict.fromkeys(filter(None, (self.time, self.outcome, *predictors, self.offset, *self.complete))))
 
     @property
@@ -115,13 +117,17 @@ def make_request(method: str, formula: str, times: tuple[float, float, int] | No
     return request
 
 
-def parse_request(request: FitRequest) -> Formula:
-    """Parse the formula of a request. Raises `FitError` if it is malformed or does not suit the method."""
+def parse_request(request: FitRequest, spellings: dict[str, str] | None = None) -> Formula:
+    """Parse the formula of a request. Raises `FitError` if it is malformed or does not suit the method.
+
+    Args:
+        spellings: The first spelling of each column so far, by `match_key`. New columns are added.
+    """
     method = request.method
     if len(request.formula) > MAX_FORMULA_LENGTH:
         raise FitError(f"the formula has more than {MAX_FORMULA_LENGTH} characters. Use fewer terms.")
-    formula = _Parser(request.formula, _EXAMPLES[method]).parse()
-    predictors = {variable.column for term in formula.terms for variable in term}
+    formula = _Parser(request.formula, _EXAMPLES[method], {} if spellings is None else spellings).parse()
+    predictors = {variable.column for term in (*formula.terms, formula.strata) for variable in term}
     responses = {variable.column for variable in (formula.time, formula.outcome) if variable}
     is_survival = method in ("cox", "kaplan-meier")
     problems = {
@@ -131,6 +137,7 @@ def parse_request(request: FitRequest) -> Formula:
         "needs a column as its time, or a column divided by a number": formula.time is not None
         and formula.time.operation not in ("", "/"),
         "cannot have an offset": formula.offset is not None and method != "poisson",
+        "cannot have strata": bool(formula.strata) and method != "cox",
         "needs a column after the ~": not formula.terms and method in ("cox", "baseline"),
         "cannot have interactions": method == "baseline" and any(len(term) > 1 for term in formula.terms),
         "has one term after the ~: a column, a combination such as arm:sex, or 1": method == "kaplan-meier"
@@ -152,6 +159,17 @@ def parse_request(request: FitRequest) -> Formula:
             "60 intervals from 0 to 60, use --times 0:60:60 (times=(0, 60, 60) in Python)."
         )
     return formula
+
+
+def parse_criterion(text: str, spellings: dict[str, str]) -> Variable:
+    """Parse an inclusion criterion, such as "age >= 18". Raises `FitError` if it is malformed."""
+    try:
+        return _Parser(text if len(text) <= MAX_FORMULA_LENGTH else "", "", spellings).parse_criterion()
+    except FitError:
+        raise FitError(
+            f"the criterion {printable(text[:100])!r} is invalid. Each criterion compares one column with one value, "
+            "as in age >= 18 or arm != 'Lev+5FU'."
+        ) from None
 
 
 def to_number(text: str) -> float | None:
@@ -177,11 +195,11 @@ def _is_power(term: Term) -> bool:
 class _Parser:
     """A parser for the grammar in the module's docstring."""
 
-    def __init__(self, text: str, example: str) -> None:
+    def __init__(self, text: str, example: str, spellings: dict[str, str]) -> None:
         self._tokens = [{"**": "^", "=": "=="}.get(token, token) for token in _TOKEN.findall(printable(text))]
         self._position = 0
         self._example = example
-        self._spellings: dict[str, str] = {}
+        self._spellings = spellings
 
     def parse(self) -> Formula:
         time = outcome = offset = None
@@ -194,7 +212,7 @@ class _Parser:
             outcome = self._condition()
         self._expect("~")
         terms: list[Term] = []
-        complete = []
+        complete, strata = [], []
         while True:
             if offset is None and self._accept("offset", "("):
                 self._expect("log", "(")
@@ -202,6 +220,10 @@ class _Parser:
                 self._expect(")", ")")
             elif self._accept("complete", "("):
                 complete.append(Variable(self._column()))
+                self._expect(")")
+            elif self._accept("strata", "("):
+                variable = self._variable()
+                strata.append(variable if variable.operation else Variable(variable.column, "C"))
                 self._expect(")")
             elif not self._accept("1"):
                 terms += self._product()
@@ -212,7 +234,13 @@ class _Parser:
         unique: dict[frozenset[Variable], Term] = {}
         for term in sorted(terms, key=len):
             unique.setdefault(frozenset(term), term)
-        return Formula(outcome, time, tuple(unique.values()), offset, tuple(complete), self._text())
+        return Formula(outcome, time, tuple(unique.values()), offset, tuple(complete), self._text(), tuple(strata))
+
+    def parse_criterion(self) -> Variable:
+        criterion = self._condition()
+        if criterion.operation not in COMPARISONS or self._peek():
+            raise FitError("it is not one comparison")
+        return criterion
 
     def _product(self) -> list[Term]:
         terms = [self._crossing()]
@@ -248,8 +276,8 @@ class _Parser:
             column = self._column()
             if self._peek() == "(":
                 raise FitError(
-                    f"the formula uses the unknown function {column!r}. The functions are C, I, log, offset, complete "
-                    "and Surv. Put a column name with parentheses in quotes."
+                    f"the formula uses the unknown function {column!r}. The functions are C, I, log, offset, complete, "
+                    "strata and Surv. Put a column name with parentheses in quotes."
                 )
             return Variable(column)
         self._expect(")")

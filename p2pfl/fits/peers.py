@@ -6,10 +6,12 @@ from typing import Any
 import pandas as pd
 
 from p2pfl.errors import UsageError
-from p2pfl.fits.disclosure import SubsetHistory
+from p2pfl.fits.agreement import LocalTable
 from p2pfl.fits.formula import make_request, parse_request
+from p2pfl.fits.history import SubsetHistory
+from p2pfl.fits.plan import StudyPlan
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import FitReport
+from p2pfl.fits.request import StudyReport
 from p2pfl.fits.result import FitResult, to_result
 from p2pfl.live.statistics.peer_query import PeerQuery, QueryScope, run_query
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SumRun
@@ -31,6 +33,7 @@ async def secure_fit_async(
     min_peers: int,
     times: tuple[float, float, int] | None = None,
     min_rows: int = MIN_ROWS,
+    group: str | None = None,
     **options: Any,
 ) -> FitResult:
     """Compute a regression, survival curves or a baseline table over the rows of all participating peers.
@@ -47,6 +50,8 @@ async def secure_fit_async(
         min_peers: The number of peers to wait for, at least 3. All peers must use the same value.
         times: The time grid of a Kaplan-Meier estimate, as (start, end, number of intervals).
         min_rows: The minimum number of local rows. With fewer rows, this peer refuses to take part.
+        group: The column that identifies the patient, if a patient can have several rows. The standard errors are
+            then cluster-robust, and all minimums count patients.
         options: The arguments of `secure_statistics` that select the network and name the data, such as `network`,
             `name`, `peers`, `wait_s` and `dataset`.
 
@@ -61,11 +66,12 @@ async def secure_fit_async(
     if not frame.columns.is_unique:
         raise UsageError("the table has several columns with the same name. Rename them.")
     columns = []
-    for name in parse_request(request).columns:
+    for name in (*parse_request(request).columns, *filter(None, [group])):
         if (found := find_name(name, frame.columns)) is None:
             suggestion = did_you_mean_suffix(name, frame.columns) or "."
             raise UsageError(f"the table has no column {name!r}{suggestion} It has: {format_names([*frame.columns])}.")
         columns.append(found)
+    table = LocalTable(frame, frame[columns.pop()] if group else None)
     if len(frame) < min_rows:
         raise UsageError(
             f"this peer has only {pluralize(len(frame), 'row')}, but requires at least {min_rows} (--min-rows, or "
@@ -74,13 +80,15 @@ async def secure_fit_async(
 
     def make_run(
         scope: QueryScope, tracker: ParticipantTracker, record: Callable[[], None], peer_options: dict[str, Any]
-    ) -> SumRun[FitReport]:
-        sums = FitSums(request, frame, SubsetHistory(*scope), owners=min_peers, min_owners=MIN_SENDERS_FOR_TOTALS + 1)
+    ) -> SumRun[StudyReport]:
+        sums = FitSums(
+            StudyPlan((request,)), table, SubsetHistory(*scope), owners=min_peers, min_owners=MIN_SENDERS_FOR_TOTALS + 1
+        )
         return SequenceRun(sums, tracker, record, **peer_options)
 
     query = PeerQuery(str(request), tuple(columns), f"the {request}", len(frame), make_run)
     report, members = await run_query(query, min_peers=min_peers, **options)
-    return to_result(request, report, members, {})
+    return to_result(request, report.only_fit(), members, {})
 
 
 secure_fit = keep_python_rng()(make_sync(secure_fit_async))

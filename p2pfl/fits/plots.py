@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from p2pfl.analysis.formats.numbers import typeset_numbers
 from p2pfl.analysis.plots import style, ticks
 from p2pfl.fits.request import Method
-from p2pfl.fits.tables import RATIO_NAMES, estimate_columns, format_count, format_table, to_records
+from p2pfl.fits.tables import INTERCEPT, RATIO_NAMES, estimate_columns, format_count, format_table, to_records
 from p2pfl.printable import printable
 
 _FONT_SIZE = 7
@@ -21,7 +21,7 @@ _MAX_NAME_LINES = 6
 @style.with_style
 def forest_plot(method: Method, table: pd.DataFrame) -> Figure:
     """Draw each term except the intercept with its 95% interval. Ratios use a logarithmic axis."""
-    first = int(method != "cox")
+    first = int(table["term"].iloc[0] == INTERCEPT)
     text, is_ratio = format_table(method, table)[first:], method in RATIO_NAMES
     estimate, low, high = table[estimate_columns(method)][first:].to_numpy(float).T
     figure = style.figure(style.PAGE * 0.7)

@@ -1,54 +1,154 @@
-"""Builds the sequence of secure sums that one owner computes for a fit."""
+"""Builds the sequence of secure sums that one owner computes for a plan.
 
-from collections.abc import Generator
+All fits are checked first. Their subsets are then recorded, and only then are the results computed.
+"""
+
+from collections.abc import Generator, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
 
 import msgspec
-import pandas as pd
 
+from p2pfl.fits.agreement import LocalTable, agree_on_columns, compare_columns
 from p2pfl.fits.baseline import summarize_groups
-from p2pfl.fits.columns import agree_on_columns
-from p2pfl.fits.disclosure import DisclosureGuard, SubsetHistory
-from p2pfl.fits.formula import parse_request
+from p2pfl.fits.columns import DRAW, TRAINED, LocalRows
+from p2pfl.fits.disclosure import DisclosureGuard, RowConflict, Selection
+from p2pfl.fits.formula import Variable
+from p2pfl.fits.history import LOG_RANK_PREFIX, Answers, Subset, SubsetHistory
+from p2pfl.fits.plan import ParsedFit, StudyPlan, naming, parse_plan, source_columns
 from p2pfl.fits.regression import fit_regression
-from p2pfl.fits.request import REVISIONS, FitReport, FitRequest
-from p2pfl.fits.sums import Program, add, contribution_bits, encode_program
+from p2pfl.fits.request import FitReport, StudyReport
+from p2pfl.fits.selection import choose_selections, count_exclusions, explain_flow, find_alternatives
+from p2pfl.fits.sums import CHECKED, Program, add, contribution_bits, encode_program, share_list, together
 from p2pfl.fits.survival import estimate_survival
 from p2pfl.privacy.aggregation.totals import Bins
+from p2pfl.specs.matching import match_key
+
+
+@dataclass(frozen=True, eq=False)
+class _CheckedFit:
+    """A fit that has passed its checks. `remainder` computes its result."""
+
+    fit: ParsedFit
+    guard: DisclosureGuard
+    remainder: Program[FitReport]
 
 
 class FitSums:
-    """One owner's part of a fit, as a `live.statistics.sum_sequence.SumSequence`."""
+    """One owner's part of a plan, as a `live.statistics.sum_sequence.SumSequence`."""
 
     def __init__(
-        self, request: FitRequest, frame: pd.DataFrame, history: SubsetHistory, *, owners: int, min_owners: int
+        self, plan: StudyPlan, table: LocalTable, history: SubsetHistory, *, owners: int, min_owners: int
     ) -> None:
-        """Prepare the fit.
+        """Prepare the plan.
 
         Args:
-            frame: The owner's rows, including the columns of earlier fits. A column with a categorical dtype declares
-                that the other owners may learn its categories.
-            owners: The number of owners that the fit waits for.
+            table: The owner's rows, including the columns of earlier fits.
+            owners: The number of owners that the plan waits for.
             min_owners: The minimum number of owners with usable rows that this owner requires.
         """
         self.num_bits = contribution_bits(owners)
-        self._request, self._frame, self._history, self._min_owners = request, frame, history, min_owners
+        self._plan, self._history, self._min_owners = parse_plan(plan), history, min_owners
+        self._table = replace(table, frame=table.frame.assign(**{DRAW: history.draw(table.patient_ids())}))
 
-    def start(self, position: int, peers: int) -> Generator[int, int, FitReport]:
+    def start(self, position: int, peers: int) -> Generator[int, int, StudyReport]:
         """Return the generator that yields this owner's contributions, receives the totals and returns the report."""
         return encode_program(self._run(), position, peers, self.num_bits)
 
-    def _run(self) -> Program[FitReport]:
-        method, times, formula = self._request.method, self._request.times, parse_request(self._request)
-        rows = yield from agree_on_columns(self._frame, formula, REVISIONS.get(method, 0))
-        required = (formula.outcome, *formula.complete) if method == "baseline" else formula.variables
-        guard = DisclosureGuard(rows, [v.column for v in required if v], self._history, self._min_owners)
-        if method in ("baseline", "kaplan-meier"):
-            report = yield from (
-                estimate_survival(formula, Bins(*times), guard) if times else summarize_groups(formula, guard)
-            )
-            guard.record()
+    def _run(self) -> Program[StudyReport]:
+        rows = yield from agree_on_columns(self._table, self._plan)
+        notes, (answers, checked) = yield from together(compare_columns(self._table, rows), self._check_plan(rows))
+        self._history.record(subset for each in checked for subset in each.guard.subsets)
+        curves = [each for each in checked if each.fit.request.times]
+        others = [each for each in checked if not each.fit.request.times]
+        # The empty sum tells all owners if one could not record.
+        _, *results = yield from together(add([]), *(_complete(each, notes) for each in others))
+        reports = dict(zip(others, results, strict=True))
+        for curve in curves:  # the times that one curve releases limit those of the next
+            reports[curve] = yield from _complete(curve, notes)
+            answers.subsets += curve.guard.subsets
+        if curves:
+            self._history.record(subset for each in curves for subset in each.guard.subsets)
             yield from add([])
-        else:
-            report = yield from fit_regression(method, formula, guard)
-        notes = (*dict.fromkeys(guard.notes), *report.notes)
-        return msgspec.structs.replace(report, rows=guard.count, dropped=guard.dropped, notes=notes)
+        return StudyReport(tuple(reports[each] for each in checked))
+
+    def _check_plan(self, table_rows: LocalRows) -> Program[tuple[Answers, list[_CheckedFit]]]:
+        plan, keys = self._plan, _keys(self._plan.columns) | _keys(each.name for each in self._plan.derived)
+        own = [self._upgrade(subset) for subset in self._history.subsets if subset.key in keys]
+        rows = table_rows.with_derived(plan.derived)
+        earlier, selections = yield from together(share_list(own, list[Subset]), choose_selections(plan, rows))
+        answers = Answers(table_rows, earlier, self._table.version)
+        # A fit can use the rows of one with more empty cells, but not the other way around.
+        gaps = [sum(rows.missing[name] for name in selection.complete) for selection in selections]
+        checked: dict[int, _CheckedFit] = {}
+        for index in sorted(range(len(gaps)), key=lambda index: -gaps[index]):
+            with naming(plan.fits[index].request.name):
+                checked[index] = yield from self._check(plan.fits[index], selections[index], rows, answers)
+            answers.subsets += checked[index].guard.subsets
+        return answers, [each for _, each in sorted(checked.items())]
+
+    def _upgrade(self, subset: Subset) -> Subset:
+        """Add what the subsets of earlier releases leave implicit in the grid."""
+        if subset.version or not self._table.version:
+            return subset
+        criteria = (Variable(TRAINED, "==", "1"),)
+        return msgspec.structs.replace(subset, criteria=criteria, version=self._table.first_version)
+
+    def _check(self, fit: ParsedFit, own: Selection, rows: LocalRows, answers: Answers) -> Program[_CheckedFit]:
+        """Check a fit on its own rows, and then on fewer rows until it is safe."""
+        try:
+            return (yield from _run_checks(fit, DisclosureGuard(rows, own, answers, self._min_owners)))
+        except RowConflict as conflict:
+            columns = source_columns((variable.column for variable in fit.formula.variables), rows.derived)
+            earlier = answers.about(_keys(columns))
+            incomplete = [name for name in columns if rows.missing[name] and name not in own.complete]
+            rows_used = {(s.complete, tuple(c for c in s.criteria if c.argument), s.version) for s in earlier}
+            has_other_rows = bool(rows_used - {(*own, answers.version)})
+            if has_other_rows or incomplete or len(self._plan.fits) > 1:  # otherwise, the terms are at fault
+                for selection in (yield from find_alternatives(own, earlier, incomplete, rows)):
+                    try:
+                        return (
+                            yield from _run_checks(fit, DisclosureGuard(rows, selection, answers, self._min_owners))
+                        )
+                    except RowConflict:
+                        continue
+            raise conflict from None
+
+
+def _keys(columns: Iterable[str]) -> set[str]:
+    """Return the `Subset.key`s under which answers about some columns of the table are recorded."""
+    return {prefix + match_key(name) for name in columns for prefix in ("", LOG_RANK_PREFIX)}
+
+
+def _run_checks(fit: ParsedFit, guard: DisclosureGuard) -> Program[_CheckedFit]:
+    request, formula = fit.request, fit.formula
+    if request.times:
+        program = estimate_survival(formula, Bins(*request.times), guard)
+    else:
+        program = (
+            summarize_groups(formula, guard)
+            if request.method == "baseline"
+            else fit_regression(request, formula, guard)
+        )
+    received: Any = None
+    while (contribution := program.send(received)) is not CHECKED:
+        received = yield contribution
+    return _CheckedFit(fit, guard, program)
+
+
+def _complete(checked: _CheckedFit, column_notes: Mapping[str, list[str]]) -> Program[FitReport]:
+    """Compute the result of a fit, and add its patient flow and all notes."""
+    fit, guard = checked.fit, checked.guard
+    with naming(fit.request.name):
+        report, flow = yield from together(checked.remainder, count_exclusions(fit, guard))
+    columns = source_columns((variable.column for variable in fit.variables), guard.rows.derived)
+    warnings = [note for name in columns for note in column_notes.get(name, ())]
+    completed: FitReport = msgspec.structs.replace(
+        report,
+        rows=guard.count,
+        dropped=sum(exclusion.rows for exclusion in flow),
+        flow=flow,
+        clusters=guard.patients * (guard.patients < guard.count),
+        notes=tuple(dict.fromkeys((*warnings, *explain_flow(flow), *guard.notes, *report.notes))),
+    )
+    return completed

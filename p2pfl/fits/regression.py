@@ -1,48 +1,41 @@
 """Fits linear, logistic, Poisson and Cox regressions by Newton's method, with one secure sum per iteration.
 
-The log-likelihood, its gradient and its Hessian are sums over rows, or over owners for a Cox model that is stratified
-by owner. Their totals therefore equal those of the pooled rows. The design matrix is centered and decorrelated first,
-so that the units of the columns do not affect the accuracy.
+The design matrix is centered and decorrelated first, so that the units of the columns do not affect the accuracy.
 
-Sources: McCullagh and Nelder, "Generalized linear models", 1989, section 2.5; Breslow, "Covariance analysis of censored
-survival data", 1974.
+Source of the cluster-robust errors: Cameron and Miller, "A practitioner's guide to cluster-robust inference", 2015.
 """
 
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import product
-from typing import NamedTuple
+from itertools import chain, product
+from typing import TypeAlias
 
 import numpy as np
 from scipy import linalg, special
 
-from p2pfl.fits.disclosure import DisclosureGuard, Subset, warn_of_selection
-from p2pfl.fits.formula import MAX_PARAMETERS, Formula, Term, Variable
-from p2pfl.fits.request import Cell, FitError, FitReport, Method, to_columns
+from p2pfl.fits import likelihoods
+from p2pfl.fits.categories import merge_small_categories
+from p2pfl.fits.disclosure import DisclosureGuard, warn_of_selection
+from p2pfl.fits.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
+from p2pfl.fits.leverage import singles_out
+from p2pfl.fits.request import Cell, FitError, FitReport, FitRequest, Method, to_columns
 from p2pfl.fits.sums import Floats, Program, add, exact_moments, mean_and_scatter
 from p2pfl.fits.survival import follow_up_times
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
+# Returns the local derivatives at some coefficients. Given None, it returns those that lead to a good starting point.
+_Evaluate: TypeAlias = Callable[[Floats | None], likelihoods.Derivatives]
+
 MAX_ITERATIONS = 30
-MAX_LEVERAGE = 0.499  # a combination of terms that singles out one or two rows gives one a leverage of 0.5 or more
-_MAX_CONCENTRATION = 0.99  # the largest share of a combination's sum of squares in fewer than `MIN_ROWS` local rows
 _TOLERANCE = 1e-9  # the largest remaining step, in units of the linear predictor
 _MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a smaller fraction of its variance
 _PERFECT_FIT = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
-_MAX_LOG_RATE = 70.0  # keeps the totals finite after a step that is too long
 _OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
 _MILD_OVERDISPERSION = 1.15  # raises the false positives from 5% to 7%
 _MAX_TIE_BIAS = 0.3  # in standard errors; such a bias lowers the coverage of a 95% interval to 94%
-
-
-class _Derivatives(NamedTuple):
-    log_likelihood: float
-    misfit: float  # the sum of squared Pearson residuals; for Cox, of the share of each event's risk set tied with it
-    gradient: Floats
-    information: Floats  # the negative Hessian
 
 
 @dataclass(frozen=True)
@@ -53,94 +46,147 @@ class _Design:
     z: Floats  # the transformed local design matrix, [rows, parameters]
     to_original: Floats  # converts coefficients of `z` to those of the terms
     scales: Floats  # the standard deviation of each term, and 0 for the intercept
+    has_intercept: bool  # otherwise each owner has its own intercept or baseline hazard
 
 
-def fit_regression(method: Method, formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
+def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
     """Fit a regression. Raises `FitError` if it could reveal individual rows or has no unique finite solution."""
     assert formula.outcome is not None  # checked by `parse_request`
-    rows, mask = guard.rows, guard.mask
-    event = rows.event(formula.outcome) if method in ("logistic", "cox") else None
-    y = rows.numbers(formula.outcome, mask) if event is None else rows.matches([event])[mask].astype(float)
+    method, outcome, rows, mask = request.method, formula.outcome, guard.rows, guard.mask
+    event = rows.event(outcome) if method in ("logistic", "cox") else None
+    y = rows.numbers(outcome, mask) if event is None else rows.matches([event])[mask].astype(float)
     if method == "poisson" and ((y < 0) | (y != np.round(y))).any():
-        raise FitError(f"a Poisson regression needs counts, but {formula.outcome} has negative or fractional values")
-    time = follow_up_times(formula, guard) if method == "cox" else None
-    offset = rows.numbers(formula.offset, mask) if formula.offset else np.zeros(len(y))
-
-    counts = yield from _check_disclosure(method, formula, guard, event)
+        raise FitError(f"a Poisson regression needs counts, but {outcome} has negative or fractional values")
+    # A coefficient reveals the number of events in its cell: exactly, or in a Cox model through its standard error.
+    revealed = [event] if event and method == "cox" else rows.levels(outcome) or [_nonzero(outcome)]
+    covariates = [*chain(*formula.terms), *formula.strata]
+    formula = yield from merge_small_categories(formula, covariates, [(level,) for level in revealed], guard)
+    is_by_site = request.adjust_for_site and method != "cox" and bool(formula.terms)
+    counts = yield from _check_disclosure(method, formula, guard, revealed, is_centered=is_by_site)
+    if event is not None and (not counts[event,] or (method != "cox" and not counts[revealed[0],])):
+        raise FitError(f"{'all' if counts[event,] else 'no'} rows have {event}, so there is nothing to estimate")
     parameters, references = _expand_terms(formula, guard, counts)
-    design = yield from _build_design(parameters, guard, has_intercept=time is None)
-    guard.record()
-    evaluate = partial(_glm, method, design.z, y, offset) if time is None else partial(_cox, design.z, y, time)
-    solution, covariance, misfit = yield from _maximize(evaluate, design, method)
+    design = yield from _build_design(parameters, guard, has_intercept=method != "cox" and not is_by_site)
+    evaluate = _local_likelihood(request, formula, guard, design, y)
+    # The other terms are cells, whose subsets are already recorded.
+    numeric = (term for term in parameters if any(each.operation not in COMPARISONS for each in term))
+    guard.add(guard.subset(outcome.column, factors=term, is_centered=is_by_site) for term in numeric)
+    yield from guard.finish_checks(is_safe_alone=not is_by_site)
 
-    if method == "linear" and misfit <= _PERFECT_FIT * guard.count * (solution @ solution):
-        raise FitError(
-            f"{formula.outcome} is constant or follows exactly from the terms, so there are no standard errors. Remove "
-            "the terms from which it was calculated."
-        )
-    residual_df = guard.count - len(solution)
+    solution, covariance, misfit = yield from _maximize(evaluate, design, method)
+    if method == "linear":
+        [magnitude] = (yield from add([y @ y])).astype(float) if is_by_site else [guard.count * solution @ solution]
+        if misfit <= _PERFECT_FIT * magnitude:
+            raise FitError(
+                f"{outcome} is constant or follows exactly from the terms, so there are no standard errors. Remove "
+                "the terms from which it was calculated."
+            )
+    residual_df = guard.count - len(solution) - guard.sites * is_by_site
     dispersion = misfit / residual_df
-    covariance = design.to_original @ covariance @ design.to_original.T * (dispersion if method == "linear" else 1)
-    coefficients, errors = design.to_original @ solution, np.sqrt(np.diag(covariance))
+    if is_clustered := guard.patients < guard.count:
+        covariance = yield from _sandwich(covariance, evaluate(solution).scores, guard)
+        covariance *= 1 if method == "cox" else guard.patients / (guard.patients - 1) * (guard.count - 1) / residual_df
+        residual_df = guard.patients - 1
+    elif method == "linear":
+        covariance *= dispersion
+    coefficients = design.to_original @ solution
+    errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
     estimates = zip(design.names, coefficients, errors, strict=True)
     table = [_table_row(*estimate, residual_df if method == "linear" else None) for estimate in estimates]
-    notes = [f"The event is {event} ({counts[event,]} rows)."] if event else []
-    if references:
-        notes.append(f"Reference categories: {', '.join(map(str, references))}.")
-    if method == "cox":
-        notes.append("Each owner has its own baseline hazard. Tied times are handled by Breslow's method.")
-    if method == "poisson" and dispersion > _OVERDISPERSION:
-        notes.append(
-            f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals are too "
-            "narrow and the p-values too small."
-        )
+    notes = [f"The event is {event} ({counts[event,]} {guard.unit})."] if event else []
+    notes += [f"Reference categories: {', '.join(map(str, references))}."] * bool(references)
+    notes += _describe_model(request, formula, guard, design)
     # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
-    tie_bias = misfit / counts[event,] / 2 * np.abs(coefficients / errors).max() if event else 0.0
-    caveats = list(_caveats(method, dispersion, tie_bias))
-    if method != "linear" or rows.levels(formula.outcome):  # the count of a continuous outcome is the group's size
-        caveats += warn_of_selection(n for cell, n in counts.items() if cell[-1].column == formula.outcome.column)
-    return FitReport(table=to_columns(table), notes=tuple(notes), caveats=tuple(caveats))
+    tied = (misfit / counts[event,]) ** (1 + (request.ties == "efron")) if event else 0.0
+    notes += _caveats(method, dispersion, tied / 2 * np.abs(coefficients / errors).max(), is_clustered=is_clustered)
+    if method != "linear" or rows.levels(outcome):  # the count of a continuous outcome is the group's size
+        notes += warn_of_selection(count for cell, count in counts.items() if cell[-1].column == outcome.column)
+    return FitReport(table=to_columns(table), notes=tuple(notes))
 
 
-def _caveats(method: Method, dispersion: float, tie_bias: float) -> Iterator[str]:
+def _local_likelihood(
+    request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design, y: Floats
+) -> _Evaluate:
+    if request.method == "cox":
+        strata = [guard.select(cell)[guard.mask] for cell in guard.cells(formula.strata) or [()]]
+        return partial(likelihoods.cox, design.z, y, follow_up_times(formula, guard), strata, request.ties)
+    offset = guard.rows.numbers(formula.offset, guard.mask) if formula.offset else np.zeros(len(y))
+    model = likelihoods.glm if design.has_intercept else likelihoods.glm_with_own_intercept
+    return partial(model, request.method, design.z, y, offset)
+
+
+def _sandwich(covariance: Floats, scores: Floats, guard: DisclosureGuard) -> Program[Floats]:
+    """Return the covariance of the estimate that allows any correlation among the rows of a patient."""
+    patients = guard.rows.patients
+    by_patient = np.zeros((len(guard.mask), scores.shape[1]))
+    np.add.at(by_patient, np.flatnonzero(guard.mask) if patients is None else patients[guard.mask], scores)
+    return np.asarray(covariance @ (yield from add(by_patient.T @ by_patient)).astype(float) @ covariance)
+
+
+def _describe_model(request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design) -> Iterator[str]:
+    if request.method == "cox":
+        strata = f" for each value of {format_names([*map(str, formula.strata)], conjunction='and')}"
+        yield (
+            f"Each owner has its own baseline hazard{strata * bool(formula.strata)}. Tied times are handled by "
+            f"{request.ties.title()}'s method."
+        )
+    elif not design.has_intercept:
+        yield "The model adjusts for site: each owner has its own intercept, which is not released."
+    elif formula.terms:
+        yield (
+            "The model does not adjust for site, so it is confounded if both the outcome and a term differ between "
+            "the owners. The regressions of a study plan adjust for site by default."
+        )
+    if guard.patients < guard.count:
+        yield f"The {guard.count} rows belong to {guard.patients} patients, so the standard errors are cluster-robust."
+
+
+def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered: bool) -> Iterator[str]:
     """Yield the notes on the known limits of a method's intervals and p-values."""
-    if method == "linear":
+    if method == "linear" and not is_clustered:
         yield "The intervals and p-values assume that the residuals have the same variance in all rows."
     if method == "cox" and tie_bias > _MAX_TIE_BIAS:
         yield (
             "Many events have tied times, so the hazard ratios and their intervals are biased toward 1. Use more "
             "precise times, such as days."
         )
-    if method == "poisson" and _MILD_OVERDISPERSION < dispersion <= _OVERDISPERSION:
-        yield f"The counts vary {dispersion:.1f} times as much as assumed, so the intervals may be too narrow."
+    if method == "poisson" and not is_clustered and dispersion > _MILD_OVERDISPERSION:
+        effect = "are too narrow and the p-values too small" if dispersion > _OVERDISPERSION else "may be too narrow"
+        yield f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals {effect}."
+
+
+def _nonzero(variable: Variable) -> Variable:
+    """Return the comparison that describes a column that is 0 in nearly all rows, like a rare category."""
+    return Variable(variable.column, "!=", "0")
 
 
 def _check_disclosure(
-    method: Method, formula: Formula, guard: DisclosureGuard, event: Variable | None
+    method: Method, formula: Formula, guard: DisclosureGuard, revealed: Sequence[Variable], *, is_centered: bool
 ) -> Program[dict[Term, int]]:
-    """Apply the disclosure checks that need only counts, and return the number of rows in each cell."""
+    """Apply the disclosure checks that need only counts, and return the number of patients in each cell."""
     assert formula.outcome is not None
-    outcome, predictors = formula.outcome, [variable for term in formula.terms for variable in term]
-    terms = [*((variable,) for variable in predictors), *formula.terms]
+    outcome, predictors = formula.outcome, [*chain(*formula.terms), *formula.strata]
+    terms = [*((variable,) for variable in predictors), *formula.terms, formula.strata]
     cells = [cell for term in terms for cell in guard.cells(term)]
-    # A column that is 0 in nearly all rows describes the few others, like a rare category.
-    nonzero = {v: Variable(v.column, "!=", "0") for v in (outcome, *predictors) if not guard.rows.levels(v)}
-    outcomes = guard.rows.levels(outcome) or [nonzero[outcome]]
-    # A coefficient reveals the number of events in its cell: exactly, or in a Cox model through its standard error.
-    revealed = [event] if event and method == "cox" else outcomes
+    continuous = [variable for variable in predictors if not guard.rows.levels(variable)]
+    if unusable := [variable for variable in formula.strata if variable in continuous]:
+        raise FitError(f"{unusable[0]} is continuous, so it does not define strata. Use a threshold or categories.")
+    outcomes = guard.rows.levels(outcome) or [_nonzero(outcome)]
     crossed = [(*cell, level) for term in formula.terms for cell in guard.cells(term) for level in revealed]
-    is_exact = method == "linear" or (method != "cox" and not nonzero.keys() - {outcome})
-    subsets = [Subset(outcome.column, (), guard.complete)]
-    subsets += [Subset(outcome.column, cell, guard.complete, is_exact) for cell in (*guard.cells((outcome,)), *cells)]
+    is_exact = not is_centered and (method == "linear" or (method != "cox" and not continuous))
+    subsets = [guard.subset(outcome.column)]
+    subsets += [guard.subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
+    subsets += [guard.subset(outcome.column, cell, is_exact=is_exact, is_centered=is_centered) for cell in cells]
+    if method == "linear":  # the standard errors follow from the sums of the terms
+        subsets += [guard.subset(variable.column) for variable in predictors]
     if guard.rows.is_threshold(outcome):  # moving it changes each predictor's counts by the rows in between
-        columns = [variable.column for variable in predictors]
-        subsets += [Subset(column, (level,), guard.complete, is_exact) for column in columns for level in outcomes]
-    singles = [(level,) for level in (*outcomes, *nonzero.values())]
+        subsets += [guard.subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes]
+    singles = [(level,) for level in (*outcomes, *map(_nonzero, continuous))]
     counts = yield from guard.check_cells([*singles, *cells, *crossed], [outcome, *predictors], subsets)
-    if method == "poisson" and counts.get((Variable(outcome.column, "==", "0"),)) == guard.count:
+    if method == "poisson" and not any(
+        counts[level,] for level in outcomes if level != Variable(outcome.column, "==", "0")
+    ):
         raise FitError(f"{outcome} is 0 in all rows, so there is nothing to estimate")
-    if event is not None and counts[event,] in ((0,) if method == "cox" else (0, guard.count)):
-        raise FitError(f"{'all' if counts[event,] else 'no'} rows have {event}, so there is nothing to estimate")
     return counts
 
 
@@ -166,11 +212,11 @@ def _expand_terms(
                     references[levels.pop(0)] = None
             choices.append(levels)
         parameters += product(*choices)
-    allowed = min(MAX_PARAMETERS, guard.count // MIN_ROWS)
+    allowed = min(MAX_PARAMETERS, guard.patients // MIN_ROWS)
     if (needed := len(parameters) + (formula.time is None)) > allowed:
         raise FitError(
-            f"the model has {needed} parameters, but {guard.count} rows allow at most {allowed} (one per {MIN_ROWS} "
-            f"rows, up to {MAX_PARAMETERS}). More parameters could reveal individual rows. Use fewer terms."
+            f"the model has {needed} parameters, but {guard.patients} {guard.unit} allow at most {allowed} (one per "
+            f"{MIN_ROWS}, up to {MAX_PARAMETERS}). More parameters could reveal individual rows. Use fewer terms."
         )
     return parameters, list(references)
 
@@ -190,23 +236,17 @@ def _build_design(parameters: Sequence[Term], guard: DisclosureGuard, *, has_int
     whitening = np.linalg.inv(np.linalg.cholesky(scatter / guard.count / np.outer(scales, scales))).T / scales[:, None]
     z = (x - means) @ whitening
     with_intercept = np.column_stack([np.ones(len(z)), z])
-    _check_leverage(with_intercept / math.sqrt(guard.count))
-    if not has_intercept:
-        return _Design(names, z, whitening, scales)
-    to_original = linalg.block_diag(1.0, whitening)[: len(names) + 1]
-    to_original[0, 1:] = -means @ whitening
-    return _Design(["intercept", *names], with_intercept, to_original, np.array([0.0, *scales]))
-
-
-def _check_leverage(basis: Floats) -> None:
-    """Raise `FitError` if few local rows dominate a combination of columns that are orthonormal over all owners."""
-    leverages = np.square(basis).sum(axis=1)
-    extreme = basis[np.argsort(-leverages)[: MIN_ROWS - 1]]
-    if leverages.max(initial=0) > MAX_LEVERAGE or np.linalg.eigvalsh(extreme.T @ extreme)[-1] > _MAX_CONCENTRATION:
+    patients = guard.rows.patients
+    if singles_out(with_intercept / math.sqrt(guard.count), None if patients is None else patients[guard.mask]):
         raise FitError(
             f"the terms together single out fewer than {MIN_ROWS} rows, whose outcomes the result would reveal. Remove "
             "terms that are nearly equal, or take the logarithm of a column with extreme values."
         )
+    if not has_intercept:
+        return _Design(names, z, whitening, scales, has_intercept)
+    to_original = linalg.block_diag(1.0, whitening)[: len(names) + 1]
+    to_original[0, 1:] = -means @ whitening
+    return _Design(["intercept", *names], with_intercept, to_original, np.array([0.0, *scales]), has_intercept)
 
 
 def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, covariance: Floats) -> None:
@@ -223,33 +263,27 @@ def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, cov
             )
 
 
-def _maximize(
-    evaluate: Callable[[Floats | None], _Derivatives], design: _Design, method: Method
-) -> Program[tuple[Floats, Floats, float]]:
-    """Return the maximum likelihood estimate, the inverse of its information, and its `misfit`.
-
-    Args:
-        evaluate: Returns the local derivatives at some coefficients. Given None, it returns a system of equations
-            whose solution is a good starting point.
-    """
+def _maximize(evaluate: _Evaluate, design: _Design, method: Method) -> Program[tuple[Floats, Floats, float]]:
+    """Return the maximum likelihood estimate, the inverse of its information, and its `misfit`."""
     size = design.z.shape[1]
     upper = np.triu_indices(size)
     estimate, step, best = np.zeros(size), np.zeros(size), -math.inf
     for iteration in range(MAX_ITERATIONS):
         local = evaluate(estimate + step if iteration else None)
-        totals = (yield from add([*local[:2], *local.gradient, *local.information[upper]])).astype(float)
+        totals = (yield from add([*local[:2], *local.scores.sum(axis=0), *local.information[upper]])).astype(float)
         log_likelihood, misfit, gradient = totals[0], totals[1], totals[2 : 2 + size]
         if log_likelihood < best - 1e-9 * abs(best):
             step /= 2
             continue
-        estimate, best = estimate + step, log_likelihood if iteration or method == "cox" else best
+        estimate, best = estimate + step, log_likelihood if iteration or not design.has_intercept else best
         information = np.zeros((size, size))
         information[upper] = information.T[upper] = totals[2 + size :]
         eigenvalues, eigenvectors = np.linalg.eigh(information)
-        if method == "cox" and not iteration and eigenvalues[0] <= 1e-10 * max(eigenvalues[-1], 1):
+        if not (design.has_intercept or iteration) and eigenvalues[0] <= 1e-10 * max(eigenvalues[-1], 1):
             raise FitError(
                 f"the effect of '{_dominant_term(design, eigenvectors[:, 0])}' cannot be estimated, because each owner "
-                "has its own baseline hazard and the term does not vary within any owner with events. Remove it."
+                f"has its own {'baseline hazard' if method == 'cox' else 'intercept'} and the term does not vary "
+                "within any owner or stratum whose outcomes vary. Remove it."
             )
         covariance = eigenvectors / eigenvalues @ eigenvectors.T
         step = covariance @ gradient
@@ -272,44 +306,6 @@ def _maximize(
 def _dominant_term(design: _Design, direction: Floats) -> str:
     """Return the term that changes the linear predictor most along a direction in the transformed coefficients."""
     return design.names[int(np.argmax(np.abs(design.to_original @ direction) * design.scales))]
-
-
-def _glm(method: Method, z: Floats, y: Floats, offset: Floats, coefficients: Floats | None) -> _Derivatives:
-    """Return the derivatives of a generalized linear model with its canonical link."""
-    if method == "linear":  # subtracting the intercept first keeps the precision of outcomes that are far from 0
-        residuals = y if coefficients is None else y - coefficients[0] - z[:, 1:] @ coefficients[1:]
-        return _Derivatives(
-            0.0, 0.0 if coefficients is None else float(residuals @ residuals), z.T @ residuals, z.T @ z
-        )
-    if coefficients is not None:
-        predictor = z @ coefficients + offset
-    else:  # start from the outcomes, moved away from the edges of their range
-        predictor = special.logit((y + 0.5) / 2) if method == "logistic" else np.log(y + 0.5)
-    if method == "logistic":
-        mean, variance = special.expit(predictor), special.expit(predictor) * special.expit(-predictor)
-        log_likelihood, pearson = y @ predictor - np.logaddexp(0, predictor).sum(), 0.0
-    else:
-        predictor = np.clip(predictor, -_MAX_LOG_RATE, _MAX_LOG_RATE)
-        mean = variance = np.exp(predictor)
-        log_likelihood, pearson = y @ predictor - mean.sum(), (np.square(y - mean) / variance).sum()
-    residuals = y - mean if coefficients is not None else y - mean + variance * (predictor - offset)
-    return _Derivatives(log_likelihood, pearson, z.T @ residuals, z.T * variance @ z)
-
-
-def _cox(z: Floats, events: Floats, time: Floats, coefficients: Floats | None) -> _Derivatives:
-    """Return the derivatives of the partial likelihood of one stratum."""
-    order = np.argsort(-time, kind="stable")
-    z, events, time = z[order], events[order], time[order]
-    predictor = np.zeros(len(z)) if coefficients is None else z @ coefficients
-    predictor = np.maximum(predictor - predictor.max(initial=-math.inf), -700.0)
-    risk = np.exp(predictor)
-    first_tied, last_tied = np.searchsorted(-time, -time, side="left"), np.searchsorted(-time, -time, side="right") - 1
-    total_risk = risk.cumsum()[last_tied]
-    mean_at_risk = (z * risk[:, None]).cumsum(axis=0)[last_tied] / total_risk[:, None]
-    expected = risk * (events / total_risk)[::-1].cumsum()[::-1][first_tied]  # each row's cumulative hazard
-    information = z.T * expected @ z - mean_at_risk.T * events @ mean_at_risk
-    tied = float(events @ ((np.bincount(first_tied, events)[first_tied] - 1) / (last_tied + 1)))
-    return _Derivatives(events @ (predictor - np.log(total_risk)), tied, events @ (z - mean_at_risk), information)
 
 
 def _table_row(term: str, coefficient: float, error: float, residual_df: int | None) -> dict[str, Cell]:

@@ -9,6 +9,7 @@ from msgspec import Meta
 from p2pfl.errors import UsageError
 
 Method: TypeAlias = Literal["linear", "logistic", "poisson", "cox", "kaplan-meier", "baseline"]
+Ties: TypeAlias = Literal["breslow", "efron"]
 Cell: TypeAlias = str | int | float | None
 
 METHOD_TITLES: dict[Method, str] = {
@@ -19,8 +20,7 @@ METHOD_TITLES: dict[Method, str] = {
     "kaplan-meier": "Kaplan-Meier estimate",
     "baseline": "baseline table",
 }
-# Owners can compute a method together only if they have the same revision of its sums. Other methods have revision 0.
-REVISIONS: dict[Method, int] = {"kaplan-meier": 2, "baseline": 2}
+REVISION = 3  # owners can compute a fit together only if they have the same revision of its sums
 MAX_FORMULA_LENGTH = 1000
 MAX_INTERVALS = 200
 _TOLERANCE = 1e-7  # owners with different processors round differently
@@ -37,15 +37,40 @@ class FitRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         method: The kind of fit.
         formula: The outcome and the terms, such as "ill ~ age + sex". It is parsed, and never evaluated as code.
         times: The time grid of a Kaplan-Meier estimate, as (start, end, number of equal intervals).
+        name: The name of the fit within a study.
+        include: The comparisons that a row must meet, in addition to those of the study.
+        adjust_for_site: Whether each owner has its own intercept in a linear, logistic or Poisson model.
+        ties: How a Cox model handles tied times.
     """
 
     method: Method
     formula: Annotated[str, Meta(max_length=MAX_FORMULA_LENGTH)]
     times: tuple[float, float, int] | None = None
+    name: str = ""
+    include: tuple[str, ...] = ()
+    adjust_for_site: bool = False
+    ties: Ties = "breslow"
 
     def __str__(self) -> str:
         grid = " at times {:.15g}:{:.15g}:{}".format(*self.times) if self.times else ""
-        return f"{METHOD_TITLES[self.method]} {self.formula}{grid}"
+        criteria = f", in the rows with {' and '.join(self.include)}" if self.include else ""
+        return f"{METHOD_TITLES[self.method]} {self.formula}{grid}{criteria}"
+
+
+class Exclusion(msgspec.Struct, frozen=True):
+    """One step of a patient flow: the number of remaining rows that were excluded for a reason."""
+
+    reason: str
+    rows: Annotated[int, Meta(ge=1)]
+
+
+class MedianSurvival(msgspec.Struct, frozen=True):
+    """The median survival time of a group and its 95% interval, on the time grid. None means "not reached"."""
+
+    group: str
+    median: float | None
+    low: float | None
+    high: float | None
 
 
 class LogRankTest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -69,13 +94,15 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         rows: The number of rows that the fit used.
-        dropped: The number of rows that were dropped because of empty cells.
+        dropped: The number of rows that were excluded.
         table: The result table, by column. None is a value that is undefined or withheld.
         notes: Sentences that a reader needs to interpret the table.
         log_rank: The comparison of the groups of a Kaplan-Meier estimate.
         sums: The number of secure sums that the owners computed.
         refusal: The reason why there is no result, or an empty string.
-        caveats: Further notes, which owners of release 0.2.0 omit. The owners need not agree on them.
+        flow: The reasons for the excluded rows.
+        medians: The median survival of each group of a Kaplan-Meier estimate.
+        clusters: The number of patients, if some have several used rows. Otherwise 0.
     """
 
     rows: int = 0
@@ -85,15 +112,29 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     log_rank: LogRankTest | None = None
     sums: int = 0
     refusal: str = ""
-    caveats: tuple[str, ...] = ()
+    flow: tuple[Exclusion, ...] = ()
+    medians: tuple[MedianSurvival, ...] = ()
+    clusters: int = 0
 
     def __post_init__(self) -> None:
         if len(set(map(len, self.table.values()))) > 1:
             raise ValueError("the columns of the table differ in length")
 
-    def agrees_with(self, other: "FitReport") -> bool:
-        """Return whether another owner's report is the same, apart from rounding errors and caveats."""
-        return _are_close(*(msgspec.to_builtins(msgspec.structs.replace(each, caveats=())) for each in (self, other)))
+
+class StudyReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The reports of all fits of a plan in its order, or else the `refusal`. `sums` is as in `FitReport`."""
+
+    fits: tuple[FitReport, ...] = ()
+    sums: int = 0
+    refusal: str = ""
+
+    def agrees_with(self, other: "StudyReport") -> bool:
+        """Return whether another owner's report is the same, apart from rounding errors."""
+        return _are_close(msgspec.to_builtins(self), msgspec.to_builtins(other))
+
+    def only_fit(self) -> FitReport:
+        """Return the report of a plan with one fit."""
+        return msgspec.structs.replace(next(iter(self.fits), FitReport()), sums=self.sums, refusal=self.refusal)
 
 
 def to_columns(rows: list[dict[str, Cell]]) -> dict[str, tuple[Cell, ...]]:

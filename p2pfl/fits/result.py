@@ -9,13 +9,23 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pandas as pd
+from msgspec.structs import astuple
 
 from p2pfl.analysis.formats import latex
 from p2pfl.analysis.formats.numbers import format_p_value
 from p2pfl.errors import DataError, NetworkError, UsageError
 from p2pfl.fits.formula import parse_request
-from p2pfl.fits.request import METHOD_TITLES, FitError, FitReport, FitRequest, LogRankTest, Method
-from p2pfl.fits.tables import estimate_columns, format_table, to_records
+from p2pfl.fits.request import (
+    METHOD_TITLES,
+    Exclusion,
+    FitError,
+    FitReport,
+    FitRequest,
+    LogRankTest,
+    MedianSurvival,
+    Method,
+)
+from p2pfl.fits.tables import INTERCEPT, estimate_columns, format_table, to_records
 from p2pfl.printable import escape_html, format_columns, html_table, pluralize, printable, without_period
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 
@@ -42,12 +52,15 @@ class FitResult:
         formula: The formula.
         table: The numeric result. The manual page "Fits" lists its columns. Intervals have 95% confidence.
         rows: The number of rows that the fit used.
-        dropped: The number of rows that were dropped because of empty cells.
+        dropped: The number of rows that were excluded.
         notes: Sentences that a reader needs to interpret the table, such as the reference categories.
         log_rank: The comparison of the groups of a Kaplan-Meier estimate, or None.
         sums: The number of secure sums that the owners computed.
         owners: The names of the owners that took part.
         without: The reason why each excluded owner was excluded, keyed by owner name.
+        flow: The `reason` and the number of `rows` of each exclusion, in the order in which they were applied.
+        medians: The `group`, `median`, `low` and `high` of each Kaplan-Meier curve. None means "not reached".
+        clusters: The number of patients, if some have several used rows. Otherwise 0.
     """
 
     method: Method
@@ -60,6 +73,9 @@ class FitResult:
     sums: int
     owners: tuple[str, ...]
     without: Mapping[str, str]
+    flow: tuple[Exclusion, ...] = ()
+    medians: tuple[MedianSurvival, ...] = ()
+    clusters: int = 0
 
     @property
     def title(self) -> str:
@@ -70,7 +86,17 @@ class FitResult:
     @property
     def has_plot(self) -> bool:
         """Whether `plot` has anything to draw. A baseline table and a model with only an intercept do not."""
-        return self.method in ("cox", "kaplan-meier") or (self.method != "baseline" and len(self.table) > 1)
+        return self.method == "kaplan-meier" or (self.method != "baseline" and not all(self.table["term"] == INTERCEPT))
+
+    def flow_table(self) -> pd.DataFrame:
+        """Return the patient flow, with the columns `step` and `rows`: all rows, each exclusion, and the used rows."""
+        excluded = [(printable(f"Excluded: {each.reason}"), each.rows) for each in self.flow]
+        steps = [("All rows", self.rows + self.dropped), *excluded, ("Analyzed", self.rows)]
+        return pd.DataFrame(steps, columns=["step", "rows"])
+
+    def flow_lines(self) -> list[str]:
+        """Return the patient flow as sentences."""
+        return [f"{step} ({rows})." for step, rows in self.flow_table().to_numpy()]
 
     def summary_lines(self) -> list[str]:
         """Return the sentences that accompany the table: rows, owners, excluded owners, notes and log-rank test."""
@@ -78,6 +104,9 @@ class FitResult:
         lines = [f"{pluralize(self.rows, 'row')} from {owners}."]
         lines += [f"Without {owner}: {without_period(reason)}." for owner, reason in self.without.items()]
         lines += self.notes
+        for each in self.medians:
+            median, low, high = ("not reached" if time is None else f"{time:g}" for time in astuple(each)[1:])
+            lines.append(f"Median survival, {each.group}: {median} (95% CI {low} to {high}).")
         if test := self.log_rank:
             degrees = f"{pluralize(test.degrees_of_freedom, 'degree')} of freedom"
             lines.append(f"{_test_name(test)} test: chi-squared = {test.statistic:.2f}, {degrees}, {_format_p(test)}.")
@@ -89,7 +118,7 @@ class FitResult:
 
     def to_latex(self) -> str:
         """Return the formatted table as LaTeX, with the title and the summary as its caption."""
-        caption = " ".join([f"{self.title}.", *self.summary_lines()])
+        caption = " ".join([f"{self.title}.", *self.flow_lines(), *self.summary_lines()])
         is_regression = self.method not in ("baseline", "kaplan-meier")  # the other tables need the page width
         return latex.to_latex(self.formatted(), caption, compact=is_regression).replace(r"\textasciitilde{}", r"$\sim$")
 
@@ -104,6 +133,9 @@ class FitResult:
             "formula": self.formula,
             "rows": self.rows,
             "dropped": self.dropped,
+            "flow": msgspec.to_builtins(list(self.flow)),
+            "clusters": self.clusters,
+            "medians": msgspec.to_builtins(list(self.medians)),
             "owners": list(self.owners),
             "without": dict(self.without),
             "notes": list(self.notes),
@@ -149,12 +181,17 @@ class FitResult:
 
     def __repr__(self) -> str:
         table = self.formatted()
-        return "\n".join([self.title, format_columns([list(table), *table.to_numpy()]), *self.summary_lines()])
+        return "\n".join(
+            [self.title, *self.flow_lines(), format_columns([list(table), *table.to_numpy()]), *self.summary_lines()]
+        )
 
     def _repr_html_(self) -> str:
-        table, summary = self.formatted(), "<br>".join(map(escape_html, self.summary_lines()))
+        table = self.formatted()
+        flow, summary = ("<br>".join(map(escape_html, lines)) for lines in (self.flow_lines(), self.summary_lines()))
         html = html_table(self.title, list(table.columns), table.to_numpy().tolist())
-        return f'<div class="tex2jax_ignore mathjax_ignore">{html}<p>{summary}</p></div>'  # "$" in a name is not math
+        return (
+            f'<div class="tex2jax_ignore mathjax_ignore"><p>{flow}</p>{html}<p>{summary}</p></div>'  # "$" is not math
+        )
 
 
 def check_save_path(path: str | os.PathLike[str], method: Method) -> Path:
@@ -190,11 +227,14 @@ def to_result(request: FitRequest, report: FitReport, owners: Sequence[str], wit
         table,
         report.rows,
         report.dropped,
-        report.notes + report.caveats,
+        report.notes,
         report.log_rank,
         report.sums,
         tuple(owners),
         without,
+        report.flow,
+        report.medians,
+        report.clusters,
     )
 
 
@@ -205,7 +245,7 @@ def _find_problem(method: Method, report: FitReport) -> str:
     for column, types in _COLUMN_TYPES.get(method, regression).items():
         if not table.get(column) or not all(isinstance(cell, types) for cell in table[column]):
             return f"the column '{column}' is missing or has values of the wrong type"
-    test = msgspec.structs.astuple(report.log_rank) if report.log_rank else ()
+    test = astuple(report.log_rank) if report.log_rank else ()
     if any(isinstance(cell, float) and not math.isfinite(cell) for cells in (test, *table.values()) for cell in cells):
         return "a number is not finite"
     if method == "baseline":

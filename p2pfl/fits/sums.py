@@ -5,12 +5,14 @@ totals. All decisions depend only on totals, so the owners stay in step. `encode
 one large integer, which secure aggregation adds exactly.
 """
 
+import hashlib
 import operator
 import secrets
 import zlib
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from itertools import chain
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -18,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import NetworkError
-from p2pfl.fits.request import FitError, FitReport
+from p2pfl.fits.request import FitError, StudyReport
 
 _T = TypeVar("_T")
 Floats: TypeAlias = npt.NDArray[np.float64]
@@ -31,6 +33,7 @@ _MAX_MAGNITUDE = 2.0**150
 _OFFSET = 1 << 326  # makes every encoded value nonnegative
 _NOISE_BITS = 370  # hides any total, and leaves room for the sum over 4,096 owners
 _MESSAGE_BYTES = 4096  # per owner
+_ITEMS_PER_MESSAGE = 100
 _MAX_DECOMPRESSED_BYTES = 1 << 20
 
 
@@ -43,6 +46,8 @@ class Contribution:
 
 
 Program: TypeAlias = Generator[Contribution, tuple[list[Fraction], list[object]], _T]
+
+CHECKED = Contribution(())  # is never sent; a fit yields it to wait until all fits of its plan have been checked
 
 
 def add(values: npt.ArrayLike) -> Program[Exact]:
@@ -73,6 +78,41 @@ def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]
         raise _malformed(error) from error
 
 
+def together(*programs: Program[Any]) -> Program[list[Any]]:
+    """Run independent programs in the same sums, and return their results."""
+    results: list[Any] = [None] * len(programs)
+    received: dict[int, Any] = dict.fromkeys(range(len(programs)))
+    while True:
+        pending = {}
+        for index, answer in received.items():
+            try:
+                pending[index] = programs[index].send(answer)
+            except StopIteration as finished:
+                results[index] = finished.value
+        if not pending:
+            return results
+        values = np.array([value for each in pending.values() for value in each.values], dtype=object)
+        totals, messages = yield from add_and_share(values, {k: c.message for k, c in pending.items()}, dict[str, Any])
+        remaining = iter(totals)
+        received = {
+            index: ([next(remaining) for _ in each.values], [message.get(str(index)) for message in messages])
+            for index, each in pending.items()
+        }
+
+
+def share_list(items: Sequence[_T], list_type: type[list[_T]]) -> Program[list[_T]]:
+    """Return the distinct items of all owners in a common order. This takes one sum if all have the same list."""
+    digest = hashlib.blake2b(msgspec.json.encode(items), digest_size=16).hexdigest()
+    _, summaries = yield from add_and_share([], (len(items), digest), tuple[int, str])
+    if len(set(summaries)) == 1:
+        return list(items)
+    shared: list[_T] = []
+    for start in range(0, max(summaries)[0], _ITEMS_PER_MESSAGE):
+        _, lists = yield from add_and_share([], items[start : start + _ITEMS_PER_MESSAGE], list_type)
+        shared += chain(*lists)
+    return list(dict.fromkeys(shared))
+
+
 def exact_moments(values: Floats) -> Exact:
     """Return the matrix [1 X]ᵀ[1 X] for values X of shape [rows, columns].
 
@@ -99,8 +139,8 @@ def contribution_bits(owners: int) -> int:
 
 
 def encode_program(
-    program: Program[FitReport], position: int, owners: int, bits: int
-) -> Generator[int, int, FitReport]:
+    program: Program[StudyReport], position: int, owners: int, bits: int
+) -> Generator[int, int, StudyReport]:
     """Run a program, yielding its contributions as integers and receiving the sums of all owners' integers.
 
     If the program raises `FitError` at any owner, that owner sends the reason and random values. The totals of that sum
@@ -129,7 +169,7 @@ def encode_program(
             fields = [round(Fraction(value) * (1 << _FRACTION_BITS)) + _OFFSET for value in contribution.values]
             packed = pack(fields, contribution.message, "")
         except StopIteration as finished:
-            report: FitReport = finished.value
+            report: StudyReport = finished.value
             return msgspec.structs.replace(report, sums=sums)
         except FitError as error:
             packed = pack([secrets.randbits(_NOISE_BITS) for _ in range(_VALUES_PER_SUM)], None, str(error)[:2000])
@@ -137,7 +177,7 @@ def encode_program(
         sums += 1
         slots = [_decode_slot(total[values_bytes + index * slot_bytes :][:slot_bytes]) for index in range(owners)]
         if refusal := next((refusal for refusal, _ in slots if refusal), ""):
-            return FitReport(refusal=refusal, sums=sums)
+            return StudyReport(refusal=refusal, sums=sums)
         starts = range(0, len(fields) * _VALUE_BYTES, _VALUE_BYTES)
         numbers = (int.from_bytes(total[start : start + _VALUE_BYTES], "little") - owners * _OFFSET for start in starts)
         received = [Fraction(number, 1 << _FRACTION_BITS) for number in numbers], [message for _, message in slots]

@@ -1,12 +1,16 @@
 """Pools the counts of events and censored rows on a time grid, and reports survival curves with a log-rank test."""
 
+from itertools import chain
+
 import numpy as np
 
+from p2pfl.fits.categories import merge_small_categories
 from p2pfl.fits.columns import Mask
-from p2pfl.fits.disclosure import DisclosureGuard, Subset, is_small, warn_of_selection
+from p2pfl.fits.disclosure import DisclosureGuard, is_small, warn_of_selection
 from p2pfl.fits.formula import Formula, Term, Variable
+from p2pfl.fits.history import LOG_RANK_PREFIX, Subset
 from p2pfl.fits.log_rank import compare_groups
-from p2pfl.fits.request import MAX_INTERVALS, Cell, FitError, FitReport, to_columns
+from p2pfl.fits.request import MAX_INTERVALS, Cell, FitError, FitReport, MedianSurvival, to_columns
 from p2pfl.fits.sums import Floats, Program, add
 from p2pfl.fits.survival_curve import MAX_ERROR, Counts, SurvivalCurve
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
@@ -55,7 +59,18 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     assert formula.outcome is not None  # checked by `parse_request`
     assert formula.time is not None
     event, time = guard.rows.event(formula.outcome), follow_up_times(formula, guard)
-    groups = yield from find_groups(guard, formula.terms[0] if formula.terms else (), formula.outcome)
+    outcome, column = formula.outcome, formula.time.column
+    divisor = float(formula.time.argument or 1)  # the time is a column, or a column divided by a number
+    terms = (yield from merge_small_categories(formula, [*chain(*formula.terms)], [(event,)], guard)).terms
+    groups = yield from find_groups(guard, terms[0] if terms else (), outcome)
+    if guard.patients < guard.count:
+        raise FitError(
+            f"the {guard.count} rows belong to {guard.patients} patients, but a survival curve needs independent rows. "
+            "Select one row per patient with an inclusion criterion of a study plan."
+        )
+    yield from guard.check_subsets(guard.subset(outcome.column, cell) for cell in ((), *groups.values()))
+    yield from guard.finish_checks()
+
     # In units of intervals, and rounded so that floating-point errors do not move a time across a grid point.
     position = np.round((time - grid.low) / (grid.high - grid.low) * grid.count, 9)
     is_event = guard.rows.matches([event])[guard.mask] & (position <= grid.count)
@@ -66,18 +81,16 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     candidates = {name: _candidate_times(name, curve, grid) for name, curve in curves.items()}
     has_small_counts = any(map(is_small, counts.ravel()))
 
-    ends, column = np.array(grid.edges[1:]), formula.time.column
-    divisor = float(formula.time.argument or 1)  # the time is a column, or a column divided by a number
+    ends = np.array(grid.edges[1:])
 
-    def until(name: str, index: int, outcome: Variable = event, described: str = column) -> Subset:
+    def until(name: str, index: int, level: Variable = event, described: str = column) -> Subset:
         limit = Variable(column, "<=", f"{ends[index] * divisor:.14g}")
-        return Subset(described, (*groups[name], outcome, limit), guard.complete)
+        return guard.subset(described, (*groups[name], level, limit))
 
     # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
-    outcomes = [event] if has_small_counts else guard.rows.levels(formula.outcome)
-    periods = [until(name, index, outcome) for name in groups for index in candidates[name] for outcome in outcomes]
-    tested = [until(name, -1, described=f"log-rank test of {column}") for name in groups if len(groups) > 1]
-    yield from guard.check_subsets(Subset(formula.outcome.column, c, guard.complete) for c in ((), *groups.values()))
+    outcomes = [event] if has_small_counts else guard.rows.levels(outcome)
+    periods = [until(name, index, level) for name in groups for index in candidates[name] for level in outcomes]
+    tested = [until(name, -1, described=LOG_RANK_PREFIX + column) for name in groups if len(groups) > 1]
     withheld = yield from guard.find_near_earlier(periods + tested)
     is_rounded = has_small_counts or bool(withheld)
     notes = _describe_curves(curves, event, grid, is_rounded)
@@ -88,15 +101,14 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
             raise FitError(f"in the group '{name}', {_EARLIER_FIT} Use the same times as in the earlier fit.")
         if released != curve.release_times(candidates[name]):
             notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
-        guard.add(
-            until(name, index, outcome) for index in released for outcome in ([event] if is_rounded else outcomes)
-        )
+        guard.add(until(name, index, level) for index in released for level in ([event] if is_rounded else outcomes))
         table += [{"group": name, **row} for row in curve.table(ends, released, is_rounded=is_rounded)]
     test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
     if withheld.isdisjoint(tested):
         guard.add(tested)
         test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
-    return FitReport(table=to_columns(table), notes=tuple(dict.fromkeys(notes + test_notes)), log_rank=test)
+    medians = tuple(MedianSurvival(name, *curve.median(np.array(grid.edges))) for name, curve in curves.items())
+    return FitReport(table=to_columns(table), notes=(*notes, *test_notes), log_rank=test, medians=medians)
 
 
 def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list[Counts]:

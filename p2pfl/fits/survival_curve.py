@@ -83,6 +83,23 @@ class SurvivalCurve:
             for step, index in enumerate(times)
         ]
 
+    def median(self, edges: Floats) -> tuple[float | None, ...]:
+        """Return the median and its 95% interval, given the edges of the grid. A time that is not reached is None.
+
+        The median is the end of the interval in which the estimate falls to 0.5. The limits are where the pointwise
+        intervals do so (Brookmeyer and Crowley, 1982), rounded outward to the grid.
+        """
+        estimates = {index: self._estimate(index, None) for index in range((self._at_start >= MIN_ROWS).sum())}
+
+        def crossing(name: str, offset: int) -> float | None:
+            for index, row in estimates.items():
+                value = row["survival"] if row[name] is None else row[name]
+                if isinstance(value, float) and value <= 0.5 + 1e-12:
+                    return float(edges[index + offset]) if index + offset else 0.0
+            return None
+
+        return crossing("survival", 1), crossing("low", 0), crossing("high", 1)
+
     def _estimate(self, index: int, precision: float | None) -> dict[str, Cell]:
         """Return survival, Greenwood's standard error, and a 95% interval that includes grid and rounding errors.
 

@@ -9,6 +9,7 @@ from p2pfl.analysis.formats.numbers import format_p_value, format_significant
 from p2pfl.fits.request import Method
 from p2pfl.printable import printable
 
+INTERCEPT = "intercept"
 RATIO_NAMES: dict[Method, str] = {"logistic": "Odds ratio", "poisson": "Rate ratio", "cox": "Hazard ratio"}
 _INTERCEPT_NAMES = {"logistic": "intercept (baseline odds)", "poisson": "intercept (baseline rate)"}
 _MISSING = "–"
@@ -48,7 +49,7 @@ def _regression_lines(method: Method, table: pd.DataFrame) -> list[list[str]]:
         decimals = max(2, -math.floor(math.log10(half_width)))  # enough to tell the limits from the estimate
         estimate, low, high = (_format_number(value, decimals, method in RATIO_NAMES) for value in values)
         lines.append([row["term"], estimate, f"{low} to {high}", format_p_value(row["p_value"])])
-    if method in _INTERCEPT_NAMES:  # the exponent of the intercept is not a ratio, so a test against 1 means nothing
+    if method in _INTERCEPT_NAMES and lines[1][0] == INTERCEPT:  # its exponent is no ratio, so a test means nothing
         lines[1][0], lines[1][-1] = _INTERCEPT_NAMES[method], _MISSING
     return lines
 

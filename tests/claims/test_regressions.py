@@ -3,10 +3,10 @@
 import numpy as np
 import pandas as pd
 import pytest
-from scipy import special
+from scipy import special, stats
 
 from tests.support.claims import assert_coverage, assert_valid_test, repeated
-from tests.support.fits import fit_study
+from tests.support.fits import fit_study, independently, run_study
 
 ROWS = 240
 TRUTH = {"intercept": -0.2, "treated": -0.5, "dose": 0.4, "placebo": 0.0, "noise": 0.0}
@@ -69,3 +69,60 @@ def test_only_few_events_get_the_note_on_selection(method, is_noted):
     row = np.arange(ROWS)
     columns = {"arm": row < 100, "y": (row < 12) | (row > 200)} if is_noted else {"arm": row < 12, "y": np.cos(row)}
     assert ("only by chance" in " ".join(fit_study(pd.DataFrame(columns), method, "y ~ arm").notes)) == is_noted
+
+
+def simulate_visits(method, seed):
+    """Fit a plan to two visits each of 120 patients, at two sites that differ in both treatment and outcome."""
+    rng, patients = np.random.default_rng(seed), ROWS // 2
+    site = np.arange(patients) % 2
+    table = {"patient": np.arange(patients), "hospital": site, "treated": rng.random(patients) < 0.3 + 0.4 * site}
+    table = pd.DataFrame(table | {"placebo": rng.normal(size=patients)})
+    # Both visits share a patient's random number, so the model is true for each row but the rows are dependent.
+    chance = np.where(rng.random((patients, 2)) < 0.8, rng.random((patients, 1)), rng.random((patients, 2))).ravel()
+    table = table.loc[table.index.repeat(2)]
+    predictor = table["hospital"] + TRUTH["treated"] * table["treated"]
+    if method == "cox":  # a tenth of the rows at risk are tied
+        table = table.assign(time=np.ceil(np.minimum(-np.log(chance) / np.exp(predictor), 2) / 0.06))
+    outcomes = {
+        "linear": predictor + special.ndtri(chance),
+        "logistic": chance < special.expit(predictor - 0.25),
+        "poisson": stats.poisson.ppf(chance, np.exp(predictor)),
+        "cox": -np.log(chance) / np.exp(predictor) < 2,
+    }
+    formula = f"{'Surv(time, y)' if method == 'cox' else 'y'} ~ treated + placebo"
+    options = independently(table.assign(y=outcomes[method]))
+    return run_study(options.pop("parts"), (method, formula), **options)["0"].table.set_index("term")
+
+
+@repeated(8)
+@pytest.mark.parametrize("method", ["linear", "logistic", "poisson", "cox"])
+def test_adjustment_for_site_with_cluster_robust_errors_and_ties(method, studies):
+    tables = pd.concat(simulate_visits(method, seed) for seed in range(studies))
+    treated = tables.loc["treated"]
+    assert_coverage((treated["low"] <= TRUTH["treated"]) & (TRUTH["treated"] <= treated["high"]), f"{method}, visits")
+    assert_valid_test(tables.loc["placebo", "p_value"], f"{method}, visits")
+
+
+@repeated(8)
+def test_strata_remove_the_confounding_by_their_column(studies):
+    def simulate_strata(seed):
+        rng, stage = np.random.default_rng(seed), np.arange(ROWS) % 3
+        table = pd.DataFrame({"stage": stage, "treated": rng.random(ROWS) < 0.2 + 0.3 * stage, "died": True})
+        hazard = rng.exponential(size=ROWS) * np.exp(-TRUTH["treated"] * table["treated"])
+        table["time"] = hazard ** (1 + stage) / 9**stage
+        return fit_study(table, "cox", "Surv(time, died) ~ treated + strata(stage)").table
+
+    rows = pd.concat(map(simulate_strata, range(studies)))
+    assert_coverage((rows["low"] <= TRUTH["treated"]) & (TRUTH["treated"] <= rows["high"]), "cox, strata")
+
+
+@repeated(8)
+def test_interval_of_the_median_survival(studies):
+    def covers(seed):
+        rng = np.random.default_rng(seed)
+        death, leaves = rng.exponential(20, 150), rng.uniform(5, 80, 150)
+        table = pd.DataFrame({"time": np.minimum(death, leaves), "died": death < leaves})
+        [median] = fit_study(table, "kaplan-meier", "Surv(time, died) ~ 1", (0, 60, 120)).medians
+        return median.low <= 20 * np.log(2) <= (median.high or np.inf)
+
+    assert_coverage([*map(covers, range(studies))], "median survival")

@@ -1,14 +1,21 @@
 """Checks that formulas that isolate a few rows are refused, and that ordinary analyses are not."""
 
+import json
+
 import numpy as np
+import pandas as pd
 import pytest
 
-from p2pfl.fits.disclosure import SubsetHistory
-from p2pfl.fits.formula import make_request
+from p2pfl.fits.agreement import LocalTable
+from p2pfl.fits.columns import TRAINED
+from p2pfl.fits.formula import make_request, parse_request
+from p2pfl.fits.history import SubsetHistory
+from p2pfl.fits.plan import StudyPlan
 from p2pfl.fits.program import FitSums
 from p2pfl.fits.request import FitError
-from tests.support.fits import by_hospital, heart_table, run_fit, run_programs, survival_table
-from tests.support.messages import naming
+from p2pfl.storage.files.home import network_folder
+from tests.support.fits import MemoryHistory, by_hospital, heart_table, run_fit, run_programs, survival_table
+from tests.support.messages import mentions, naming
 
 SURVIVAL = "Surv(months, died)"
 
@@ -44,7 +51,6 @@ def fit(method, formula, times=(0, 60, 30), table=None):
 @pytest.mark.parametrize(
     ("method", "formula", "facts"),
     [
-        ("linear", "age ~ rare_text", ("'rare_text'", "rare value")),
         ("linear", "age ~ rare_flag", ("fewer than 10 rows have rare_flag = 1",)),
         ("linear", "age ~ rare_code", ("fewer than 10 rows have rare_code != 1",)),
         ("linear", "age ~ rare_dose", ("fewer than 10 rows have rare_dose != 0",)),
@@ -97,11 +103,8 @@ def test_parameters_are_limited_by_rows():
         (("linear", "age ~ I(rank > 100)"), ("linear", "AGE ~ I(rank <= 101)")),
         (("linear", "age ~ smoker"), ("linear", "age ~ smoker2")),
         (("logistic", "died ~ age + I(rank > 100)"), ("cox", f"{SURVIVAL} ~ I(rank > 101)")),
-        (("linear", "age ~ gaps"), ("linear", "age ~ more_gaps")),
         (("logistic", "rank > 200 ~ smoker"), ("logistic", "smoker ~ I(rank > 201)")),
         (("baseline", "I(rank > 100) ~ age"), ("baseline", "I(rank > 101) ~ age")),
-        (("baseline", "~ age + complete(gaps)"), ("linear", "age ~ more_gaps")),
-        (("baseline", "died ~ age + complete(gaps)"), ("baseline", "died ~ smoker + complete(more_gaps)")),
         (("baseline", "died ~ I(rank > 100)"), ("logistic", "died ~ I(rank > 101)")),
         (("kaplan-meier", f"{SURVIVAL} ~ I(rank > 200)"), ("kaplan-meier", f"{SURVIVAL} ~ I(rank > 201)")),
     ],
@@ -112,12 +115,78 @@ def test_nearly_equal_subsets_in_successive_fits_are_refused(first, second):
         fit(*second)
 
 
-def test_suggested_complete_term_allows_the_fit():
-    table = trial().rename(columns={"more_gaps": "x-ray"})
-    fit("linear", "age ~ `x-ray`", table=table)
-    with pytest.raises(FitError, match=naming("+ complete(`x-ray`)")):
-        fit("linear", "age ~ gaps", table=table)
-    assert fit("linear", "age ~ gaps + complete(`x-ray`)", table=table).rows == 349
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (("linear", "age ~ gaps"), ("linear", "age ~ more_gaps")),
+        (("baseline", "~ age + complete(gaps)"), ("linear", "age ~ more_gaps")),
+        (("baseline", "died ~ age + complete(gaps)"), ("baseline", "died ~ smoker + complete(more_gaps)")),
+        (("linear", "visits ~ age + complete(gaps)"), ("linear", "months ~ age + complete(more_gaps)")),
+    ],
+)
+def test_fit_on_one_row_fewer_withholds_further_rows(first, second):
+    assert fit(*first).rows == 350
+    result = fit(*second)
+    assert 310 <= result.rows <= 339
+    assert [each.reason for each in result.flow] == ["no value for more_gaps", "withheld at random"]
+    assert mentions(" ".join(result.notes), "withheld", "regardless of their values")
+    assert fit(*second).to_json()["table"] == result.to_json()["table"]
+
+
+def test_fit_on_one_row_more_uses_the_earlier_rows():
+    fit("linear", "age ~ more_gaps")
+    result = fit("linear", "age ~ gaps")
+    assert result.rows == 349
+    assert mentions(" ".join(result.notes), "common set of rows")
+
+
+@pytest.mark.parametrize("second", ["I(count > 0)", "I(count ^ 2)", "C(count)"])
+def test_two_forms_of_a_column_do_not_reveal_its_one_rare_value(second):
+    table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
+    fit("linear", "age ~ count", table=table)
+    with pytest.raises(FitError, match=naming("'age'", "single out fewer than 10")):
+        fit("linear", f"age ~ {second}", table=table)
+
+
+def test_standard_deviation_does_not_reveal_the_group_of_a_rare_value():
+    table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
+    rows = fit("baseline", "died ~ count + age", table=table).table.groupby("variable")
+    assert rows["std"].count().to_dict() == {"age": 3, "count": 0, "rows": 0}
+    assert rows["mean"].count()["count"] == 3
+
+
+def test_withheld_rows_depend_on_the_key_and_not_on_the_values():
+    draws = [SubsetHistory(network, "data").draw(["a", "b", "a"]).tolist() for network in ("one", "one", "other")]
+    assert draws[0] == draws[1] != draws[2]
+    assert draws[0][0] == draws[0][2] != draws[0][1]
+
+
+def test_history_of_one_owner_applies_to_all():
+    first, others = MemoryHistory(), [MemoryHistory(seed) for seed in range(3)]
+    run_fit(trial(), "linear", "age ~ more_gaps", histories=[first, *(MemoryHistory() for _ in others)])
+    assert run_fit(trial(), "linear", "age ~ gaps", histories=[*others, first]).rows == 349
+
+
+def test_history_of_an_earlier_release_counts_with_its_rows():
+    """That release stored four fields, and its fits in the grid omitted the rows without a training target."""
+    folder = network_folder("fits")
+    folder.mkdir(parents=True)
+    (folder / "fits.json").write_text(json.dumps({f"owner {k}": [["age", [], [], True]] for k in range(4)}))
+    parts = by_hospital(trial().assign(**{TRAINED: np.arange(400) > 1}))
+    result = run_fit([LocalTable(part, version="v", first_version="v") for part in parts], "linear", "age ~ smoker")
+    assert result.rows == 398
+    assert mentions(result.flow[0].reason, "earlier release")
+
+
+@pytest.mark.parametrize("change", ["correct", "delete"])
+def test_amendment_is_hidden_among_withheld_rows(change):
+    table = trial()
+    before = run_fit(table, "linear", "age ~ smoker", version="1")
+    table = table.drop(index=5) if change == "delete" else table.assign(age=table["age"].where(table.index != 5, 61))
+    after = run_fit(table, "linear", "age ~ smoker", version="2")
+    assert before.rows == 400
+    assert 360 <= after.rows <= len(table) - 10
 
 
 def test_invalid_model_does_not_block_later_fits():
@@ -129,9 +198,10 @@ def test_invalid_model_does_not_block_later_fits():
 def run_with(method, formula, histories, minimums=(3, 3, 3, 3)):
     table = trial()
     table = table.assign(three_sites=table["age"].where(table["hospital"] > "a"))
-    owners = zip(by_hospital(table), histories, minimums, strict=True)
-    fits = [FitSums(make_request(method, formula), *owner, owners=4, min_owners=least) for *owner, least in owners]
-    return run_programs([sums.start(position, 4) for position, sums in enumerate(fits)])
+    plan = StudyPlan((make_request(method, formula),))
+    owners = zip(map(LocalTable, by_hospital(table)), histories, minimums, strict=True)
+    fits = [FitSums(plan, *owner, owners=4, min_owners=least) for *owner, least in owners]
+    return run_programs([sums.start(position, 4) for position, sums in enumerate(fits)]).only_fit()
 
 
 @pytest.mark.parametrize("method", ["linear", "baseline"])
@@ -168,7 +238,9 @@ def test_ordinary_study_is_not_refused(has_small_owner):
         ("linear", "top heart rate ~ age + sex + ill"),
         ("linear", "log(cholesterol) ~ age + sex"),
     ]:
-        assert run_fit(parts, method, formula).sums <= 11, formula
+        result = run_fit(parts, method, formula)
+        complete = pd.concat(parts)[list(parse_request(make_request(method, formula)).columns)].dropna()
+        assert result.rows >= 0.85 * len(complete), formula
 
 
 @pytest.mark.exhaustive
@@ -176,4 +248,4 @@ def test_fine_grids_with_a_small_owner_are_not_refused():
     table = survival_table(12000)
     parts = [*by_hospital(table), table[:15]]
     for group in ("1", "arm", "smoker", "arm:smoker"):
-        assert run_fit(parts, "kaplan-meier", f"{SURVIVAL} ~ {group}", (0, 60, 30)).sums <= 11
+        assert run_fit(parts, "kaplan-meier", f"{SURVIVAL} ~ {group}", (0, 60, 30)).rows == 12015

@@ -77,7 +77,7 @@ def test_baseline_table_has_one_column_per_group():
 def test_names_stay_text_in_tables(tmp_path):
     result = make_result("cox", [term(HOSTILE)], notes=(HOSTILE,))
     assert "\x1b" not in repr(result)
-    assert len(repr(result).splitlines()) == 6
+    assert len(repr(result).splitlines()) == 8
     assert "<b>" not in result._repr_html_()
     assert result._repr_html_().count("&lt;b&gt;") == 2
     tex = result.save(tmp_path / "new" / "fit.TEX").read_text()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.fits.request import FitError, FitReport
+from p2pfl.fits.request import FitError, FitReport, StudyReport
 from p2pfl.fits.sums import add, add_counts, contribution_bits, encode_program
 from tests.support.fits import run_programs
 
@@ -15,9 +15,9 @@ def test_totals_are_exact_across_several_sums():
     def program(position):
         values = yield from add([[1e30, 1.0, -1e30][position], *range(1500)])
         counts = yield from add_counts([4095, position, 0] * 3000)
-        return FitReport(table={"totals": (*map(float, values), *counts)})
+        return StudyReport((FitReport(table={"totals": (*map(float, values), *counts)}),))
 
-    report = run(program)
+    report = run(program).only_fit()
     assert report.table["totals"] == (1, *range(0, 4500, 3), *[12285, 3, 0] * 3000)
     assert report.sums == 4
 
@@ -28,7 +28,7 @@ def test_refusal_by_one_owner_hides_the_totals(refuses):
         if refuses and position == 1:
             raise FitError("too revealing")
         yield from add([7.0] * 1024)
-        return FitReport()
+        return StudyReport()
 
     totals = []
     assert run(program, totals).refusal == "too revealing" * refuses

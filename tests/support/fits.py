@@ -6,10 +6,14 @@ import numpy as np
 import pandas as pd
 from scipy import stats
 
-from p2pfl.fits.disclosure import SubsetHistory
+from p2pfl.fits.agreement import LocalTable
 from p2pfl.fits.formula import make_request
+from p2pfl.fits.history import SubsetHistory
+from p2pfl.fits.plan import StudyPlan
 from p2pfl.fits.program import FitSums
 from p2pfl.fits.result import FitResult, to_result
+from p2pfl.fits.study.plan_file import load_plan
+from p2pfl.fits.study.result import StudyResult, to_study_result
 
 
 def heart_table() -> pd.DataFrame:
@@ -41,34 +45,69 @@ def by_hospital(table: pd.DataFrame) -> list[pd.DataFrame]:
     return [part for _, part in table.groupby("hospital")]
 
 
-def run_fit(parts, method, formula, times=None, *, totals=None) -> FitResult:
-    """Fit a table that is split by hospital, or a list of tables. The history of subsets is kept in `P2PFL_HOME`.
+class MemoryHistory:
+    """A history that is not stored, and whose withheld rows depend only on a seed."""
+
+    def __init__(self, seed=0):
+        self.subsets, self._seed = [], seed
+
+    def record(self, subsets):
+        self.subsets = list(dict.fromkeys((*self.subsets, *subsets)))
+
+    def draw(self, patients):
+        codes = pd.factorize(pd.Series(patients))[0]
+        return np.random.default_rng([self._seed, 99]).random(len(codes))[codes]
+
+
+class SeededHistory(SubsetHistory):
+    """The history in `P2PFL_HOME`, with seeded withheld rows."""
+
+    def draw(self, patients):
+        return MemoryHistory(int(self._dataset[-1], 36)).draw(patients)
+
+
+def run_plan(parts, plan: StudyPlan, *, histories=None, min_owners=3, totals=None, version=""):
+    """Run a plan on a table that is split by hospital, or on a list of tables. A column `patient` is the group.
 
     Args:
+        histories: The history of each owner. By default, they are kept in `P2PFL_HOME`.
         totals: A list to which the total of every sum is appended.
     """
     parts = by_hospital(parts) if isinstance(parts, pd.DataFrame) else parts
-    request, count = make_request(method, formula, times), len(parts)
-    programs = [
-        FitSums(request, part, SubsetHistory("fits", f"owner {k}"), owners=count, min_owners=3).start(k, count)
-        for k, part in enumerate(parts)
+    tables = [p if isinstance(p, LocalTable) else LocalTable(p, p.get("patient"), version=version) for p in parts]
+    histories = histories or [SeededHistory("fits", f"owner {k}") for k in range(len(parts))]
+    owners = zip(tables, histories, strict=True)
+    sums = [FitSums(plan, *owner, owners=len(parts), min_owners=min_owners) for owner in owners]
+    report = run_programs([each.start(k, len(parts)) for k, each in enumerate(sums)], totals)
+    return report, [f"owner {k}" for k in range(len(parts))], {}
+
+
+def run_fit(parts, method, formula, times=None, **options) -> FitResult:
+    """Run a single fit. See `run_plan`."""
+    request = make_request(method, formula, times)
+    report, *owners = run_plan(parts, StudyPlan((request,)), **options)
+    return to_result(request, report.only_fit(), *owners)
+
+
+def run_study(parts, *analyses, include=(), derive=None, **options) -> StudyResult:
+    """Run a plan whose analyses, named "0", "1" and so on, are given as (method, formula) or with a dict of keys."""
+    analysis = [
+        {"name": str(k), "method": method, "formula": formula, **dict(*more)}
+        for k, (method, formula, *more) in enumerate(analyses)
     ]
-    return to_result(request, run_programs(programs, totals), [f"owner {k}" for k in range(count)], {})
+    plan, text = load_plan({"title": "trial", "include": list(include), "derive": derive or {}, "analysis": analysis})
+    return to_study_result(plan, text, *run_plan(parts, plan, **options))
 
 
-class _NoHistory:
-    subsets = ()
-
-    def record(self, subsets):
-        pass
+def independently(table):
+    """Return the arguments for one of many independent studies. Without a column `hospital`, there is one owner."""
+    parts = by_hospital(table) if "hospital" in table else [table]
+    return {"parts": parts, "histories": [MemoryHistory() for _ in parts], "min_owners": 1}
 
 
 def fit_study(table, method, formula, times=None) -> FitResult:
-    """Fit one of many independent studies. A table without a column `hospital` has one owner, which is faster."""
-    parts = by_hospital(table) if "hospital" in table else [table]
-    request, count = make_request(method, formula, times), len(parts)
-    sums = [FitSums(request, part, _NoHistory(), owners=count, min_owners=1) for part in parts]
-    return to_result(request, run_programs([each.start(k, count) for k, each in enumerate(sums)]), [], {})
+    """Run a single fit in one of many independent studies."""
+    return run_fit(method=method, formula=formula, times=times, **independently(table))
 
 
 def pooled_survival(rows: pd.DataFrame, times) -> np.ndarray:

@@ -321,7 +321,13 @@ def _owner_advice(dataset: "PublishedDataset") -> Iterable[str]:
             "The policy does not allow any requests yet. To allow private training and statistics, run: p2pfl "
             f"dataset update {shell_quote(dataset.name)} --policy {RECOMMENDED_PRESET}"
         )
-    if dataset.schema.columns:
+    if dataset.schema.columns and not dataset.schema.target:
+        if texts := [each.name for each in dataset.schema.columns if not (each.width or each.is_date)]:
+            yield (
+                f"Not available for statistics and fits: {', '.join(texts)}. To use a text column, declare it with "
+                f"p2pfl dataset update {dataset.name} --column NAME=A,B,… or --column NAME=date."
+            )
+    elif dataset.schema.columns:
         with suppress(DataError):  # `show` already reports a missing file
             table = analyze_table(
                 Path(dataset.source.data), dataset.source.options, legacy=dataset.source.reading is None

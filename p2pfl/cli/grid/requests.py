@@ -1,4 +1,4 @@
-"""Implements `p2pfl requests`, which lists incoming training requests and records the owner's decisions."""
+"""Implements `p2pfl requests`, which lists incoming training requests and plans, and records the owner's decisions."""
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
@@ -19,9 +19,10 @@ if TYPE_CHECKING:
     from p2pfl.budget.log import ReleaseLogEntry
     from p2pfl.desk.requests.summary import RequestStage, RequestSummary
     from p2pfl.grid.policy.queue import TrainingRequest
+    from p2pfl.grid.policy.study_queue import StudyRequest
 
 app = CommandApp(
-    help="List, approve or deny requests to train on your data.",
+    help="List, approve or deny requests to train or to run a study on your data.",
     epilog="Examples:\n\np2pfl requests\n\np2pfl requests show ju43\n\np2pfl requests approve ju43",
     invoke_without_command=True,
 )
@@ -35,20 +36,28 @@ def list_(
     all: Annotated[bool, typer.Option("--all", help="Include finished and denied requests.")] = False,
     json: options.Json = False,
 ) -> None:
-    """List, approve or deny requests to train on your data."""
+    """List, approve or deny requests to train or to run a study on your data."""
     if context.invoked_subcommand is not None:
         return
     from p2pfl.budget.log import open_release_log
     from p2pfl.desk.requests.summary import OPEN_STAGES, request_stage
     from p2pfl.grid.policy.queue import RequestQueue
+    from p2pfl.grid.policy.study_queue import read_study_requests
 
     log, now = open_release_log().entries, datetime.now(UTC)
     requests = [(request, request_stage(request, log, now)) for request in RequestQueue().all()]
     shown = [(request, stage) for request, stage in requests if all or stage in OPEN_STAGES]
+    all_studies = read_study_requests()
+    studies = [study for study in all_studies if all or study.state(now) in OPEN_STAGES]
     if json:
-        printing.print_json({"requests": [_request_to_json(request, stage, log, now) for request, stage in shown]})
+        trainings = [_request_to_json(request, stage, log, now) for request, stage in shown]
+        printing.print_json({"requests": trainings, "studies": [_study_to_json(study, now) for study in studies]})
         return
     console = printing.console(json)
+    if studies:
+        cells_by_study = [(s.id[:8], s.state(now), s.scientist_name, s.dataset, s.plan.title) for s in studies]
+        headings = ("id", "state", "scientist", "data", text_column("study"))
+        print_table(console, headings, [tuple(map(printable, each)) for each in cells_by_study])
     if shown:
         columns = (
             "id",
@@ -76,9 +85,9 @@ def list_(
             )
             rows.append(tuple(map(printable, cells)))
         print_table(console, columns, rows)
-    hidden_count = len(requests) - len(shown)
+    hidden_count = len(requests) + len(all_studies) - len(shown) - len(studies)
     hint = f"use --all to include finished or denied requests ({hidden_count} hidden)" if hidden_count else ""
-    if not shown:
+    if not shown and not studies:
         console.print(Text("no requests are waiting for your decision" + (f"; {hint}" if hint else "")))
     elif hint:
         console.print(Text(hint))
@@ -89,10 +98,14 @@ def show(id: _RequestId, json: options.Json = False) -> None:
     """Show the proposer, purpose, privacy risk, budget cost and result of a request."""
     from p2pfl.desk.requests.details import privacy_loss_by_recipient, request_details
     from p2pfl.desk.requests.summary import load_owner_records, request_stage, summarize_request
+    from p2pfl.grid.policy.owner_decisions import find_study
     from p2pfl.grid.policy.queue import RequestQueue
     from p2pfl.grid.policy.release_counts import count_releases
 
     now = datetime.now(UTC)
+    if study := find_study(id):
+        _show_study(study, now, json=json)
+        return
     request, records = RequestQueue().get(id), load_owner_records(now)
     learned, outcome = (
         privacy_loss_by_recipient(request, records.log, records.ledger),
@@ -144,20 +157,22 @@ def approve(
         typer.Option(min=1, help="Maximum number of models to release \\[default: enough for the requested rounds]."),
     ] = None,
 ) -> None:
-    """Approve a request, allowing its model to be trained on your data for this proposer only."""
+    """Approve a request, allowing its model to be trained or its study to be run, for this proposer only."""
     from p2pfl.desk.requests.tab import parse_expiry
-    from p2pfl.grid.policy.queue import RequestQueue
+    from p2pfl.grid.policy.owner_decisions import approve_request
+    from p2pfl.grid.policy.study_queue import StudyRequest
 
     now = datetime.now(UTC)
     until = parse_expiry(expires, now) if expires is not None else None
-    request = RequestQueue().approve(id, now, releases=releases, expires=until)
-    assert request.approval is not None
-    for warning in request.asked.risks:
-        print_line(printing.console(False), printable(f"warning: {warning}"))
-    message = (
-        f"request {request.id[:8]} is approved until {request.approval.expires:%Y-%m-%d}. To see what is released, "
-        "run: p2pfl log"
-    )
+    request = approve_request(id, now, releases=releases, expires=until)
+    if isinstance(request, StudyRequest):
+        until = request.expires
+    else:
+        assert request.approval is not None
+        until = request.approval.expires
+        for warning in request.asked.risks:
+            print_line(printing.console(False), printable(f"warning: {warning}"))
+    message = f"request {request.id[:8]} is approved until {until:%Y-%m-%d}. To see what is released, run: p2pfl log"
     print_line(printing.console(False), message)
 
 
@@ -169,9 +184,9 @@ def deny(
     ],
 ) -> None:
     """Deny a request permanently."""
-    from p2pfl.grid.policy.queue import RequestQueue
+    from p2pfl.grid.policy.owner_decisions import deny_request
 
-    print_line(printing.console(False), f"request {RequestQueue().deny(id, reason).id[:8]} is denied")
+    print_line(printing.console(False), f"request {deny_request(id, reason).id[:8]} is denied")
 
 
 @app.command(epilog="Example:\n\np2pfl requests ask ju43 'Has an ethics committee approved the study?'")
@@ -197,13 +212,32 @@ def revoke(id: _RequestId) -> None:
 
     Recipients keep the models that were already released.
     """
-    from p2pfl.grid.policy.queue import RequestQueue
+    from p2pfl.grid.policy.owner_decisions import revoke_request
 
-    revoked = RequestQueue().revoke(id)
+    revoked = revoke_request(id)
     print_line(
         printing.console(False),
-        f"revoked the approval of request {revoked.id[:8]}. No more models will be released for it.",
+        f"revoked the approval of request {revoked.id[:8]}. Nothing more will be released for it.",
     )
+
+
+def _show_study(study: "StudyRequest", now: datetime, *, json: bool) -> None:
+    from p2pfl.desk.requests.studies import summarize_study
+    from p2pfl.desk.requests.summary import load_owner_records
+
+    if json:
+        printing.print_json(_study_to_json(study, now))
+        return
+    console, summary = printing.console(json), summarize_study(study, load_owner_records(now))
+    _print_summary(console, summary)
+    if summary.decisions:
+        _print_section(console, "Available actions", _available_actions(summary))
+
+
+def _study_to_json(study: "StudyRequest", now: datetime) -> dict[str, Any]:
+    import msgspec
+
+    return {"id": study.id, "state": study.state(now), **msgspec.to_builtins(study)}
 
 
 def _print_summary(console: Console, summary: "RequestSummary") -> None:
@@ -232,7 +266,7 @@ def _print_section(console: Console, heading: str, fields: Iterable[tuple[str, s
 def _available_actions(summary: "RequestSummary") -> Iterable[tuple[str, str]]:
     """Yield a (label, command) pair for each action that the owner can take on a request."""
     id = summary.id[:8]
-    if summary.stage == "waiting":
+    if summary.stage == "waiting" and not summary.is_study:
         yield "audit the privacy risk", f"p2pfl audit {id}"
     commands = {
         "approve": ("approve", f"approve {id}"),

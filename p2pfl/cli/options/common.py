@@ -24,7 +24,8 @@ Column = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAME=LOW:HIGH|NAME=A,B,…",
-        help="Declare a .csv column's range or categories instead of inferring them from the rows. Can be repeated.",
+        help="Declare a .csv column's range or categories instead of inferring them from the rows. For a "
+        "published table, NAME=date declares dates. Can be repeated.",
         show_default=False,
         rich_help_panel=DATA,
     ),

@@ -36,10 +36,12 @@ def parse_column_declarations(declarations: Iterable[str]) -> dict[str, tuple[fl
             columns[name] = (float(low), float(high)) if colon else parse_names(values)
         except ValueError:
             columns[name] = ()
-        if not (name and len(columns[name]) > 1):
+        if values.strip().lower() == "date":
+            columns[name] = ("date",)
+        if not name or (len(columns[name]) < 2 and columns[name] != ("date",)):
             raise UsageError(
-                f"--column {text!r} is malformed. Use NAME=LOW:HIGH for a range (such as age=0:120), or NAME=A,B,… "
-                "for categories (such as sex=f,m)."
+                f"--column {text!r} is malformed. Use NAME=LOW:HIGH for a range (such as age=0:120), NAME=A,B,… for "
+                "categories (such as sex=f,m), or NAME=date."
             )
         if colon and not -math.inf < float(low) < float(high) < math.inf:
             raise UsageError(f"--column {text!r} has an invalid range. The first number must be lower than the second.")

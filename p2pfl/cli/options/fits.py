@@ -15,6 +15,7 @@ from p2pfl.printable import printable
 if TYPE_CHECKING:
     from p2pfl.fits.request import FitRequest
     from p2pfl.fits.result import FitResult
+    from p2pfl.fits.study.result import StudyResult
 
 Fit = Annotated[
     str | None,
@@ -69,6 +70,8 @@ def report_fit(console: Console, result: "FitResult", network: str, save: Sequen
     else:
         table = result.formatted().map(printable).rename(columns=printable)
         printing.print_line(console, printable(result.title), style="bold")
+        for line in result.flow_lines():
+            printing.print_line(console, line)
         keys = 2 if result.method == "kaplan-meier" else 1  # the group and the interval
         headings: tuple[str | TableColumn, ...] = (table.columns[0], *map(number_column, table.columns[1:]))
         print_table(console, headings, list(table.itertuples(index=False, name=None)), keys=keys)
@@ -76,3 +79,16 @@ def report_fit(console: Console, result: "FitResult", network: str, save: Sequen
             printing.print_line(console, printable(line))
     for path in save:
         printing.print_line(console, printable(f"saved {result.save(path)}"))
+
+
+def report_study(console: Console, study: "StudyResult", network: str, folder: Path, *, json: bool) -> None:
+    """Save the results of a study in a folder, and print them."""
+    study.save(folder)
+    if json:
+        printing.print_json({"network": network, "folder": str(folder), **study.to_json()})
+        return
+    for name, result in study.results.items():
+        printing.print_line(console, printable(name), style="bold")
+        report_fit(console, result, network, (), json=False)
+        console.print()
+    printing.print_line(console, printable(f"saved the study in {folder}. Open {folder / 'report.html'}"))

@@ -90,7 +90,7 @@ def command(
     request = fits.parse_fit_options(fit, formula, times, save, has_columns=bool(column or bins))
     if request is None and not column:
         raise UsageError("nothing to compute. Add --column NAME, or --fit METHOD with --formula.")
-    frame = _read_columns(data, request or column, missing, read_options(settings))
+    frame, group = _read_columns(data, request or column, missing, read_options(settings))
     ring, peers = load_or_join_network(console, network, join, name=name, interface=interface, peers=peer or ())
     column_bins = parse_bins(bins or (), column)
     with console.status("loading PyTorch …"):
@@ -116,7 +116,7 @@ def command(
     if request is not None:
         from p2pfl.fits.peers import secure_fit
 
-        result = secure_fit(frame, request.method, request.formula, times=request.times, **arguments)
+        result = secure_fit(frame, request.method, request.formula, times=request.times, group=group, **arguments)
         fits.report_fit(console, result, ring.name, save or (), json=json)
         return
     columns = {name: frame[find_name(name, frame.columns)].dropna().to_numpy() for name in column}
@@ -129,8 +129,8 @@ def command(
 
 def _read_columns(
     path: Path, asked: "Sequence[str] | FitRequest", missing: str, reading: ReadOptions
-) -> "pd.DataFrame":
-    """Read the input and target columns of a table file, and check those that a query or a fit uses.
+) -> "tuple[pd.DataFrame, str | None]":
+    """Read the columns of a table file, check those that a query or a fit uses, and return the name of its group.
 
     Raises:
         UsageError: A column does not exist, or it has empty cells and `missing` is "refuse".
@@ -169,7 +169,8 @@ def _read_columns(
     for column in table.schema.columns:
         if is_fit and column.categories and column.name in frame.columns:
             frame[column.name] = with_declared_categories(frame[column.name], column.categories)
-    return frame
+    group = next(iter(table.schema.names("group")), None)
+    return frame.assign(**{group: table.frame[group]} if group else {}), group
 
 
 def parse_bins(specs: Sequence[str], columns: Sequence[str]) -> dict[str, tuple[float, float, int]]:

@@ -49,6 +49,7 @@ class RequestSummary(msgspec.Struct, frozen=True, kw_only=True):
         reasons: Suggested reasons for a denial.
         until: The last valid day of an approval granted now, such as "2027-03-31".
         latest: The last day that the policy allows, or "" if the policy does not expire.
+        is_study: Whether the request is the plan of a study instead of a training run.
     """
 
     id: str
@@ -67,6 +68,7 @@ class RequestSummary(msgspec.Struct, frozen=True, kw_only=True):
     reasons: tuple[str, ...] = ()
     until: str = ""
     latest: str = ""
+    is_study: bool = False
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The console tab that lists training requests and applies the data owner's decisions."""
+"""The console tab that lists training requests and study plans, and applies the data owner's decisions."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -9,17 +9,26 @@ import msgspec
 
 from p2pfl.desk.requests.audits import AuditRunner
 from p2pfl.desk.requests.details import privacy_loss_by_recipient, request_details
+from p2pfl.desk.requests.studies import summarize_study
 from p2pfl.desk.requests.summary import OPEN_STAGES, OwnerRecords, load_owner_records, request_stage, summarize_request
 from p2pfl.desk.shared.cached_loader import CachedLoader
 from p2pfl.desk.shared.console_tab import ConsoleContext, TabAction
 from p2pfl.errors import UsageError
+from p2pfl.grid.policy.owner_decisions import approve_request, deny_request, revoke_request
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
+from p2pfl.grid.policy.study_queue import StudyRequest, read_study_requests
 from p2pfl.printable import printable
 from p2pfl.storage.files.home import home
 
 _MAX_CLOSED_REQUESTS = 50  # maximum number of closed requests listed, newest first
 # The files that request summaries depend on.
-_WATCHED_FILES = ("log/*.jsonl", "ledger/*.json*", "trainings/*/training.json", "catalog/*/dataset.json")
+_WATCHED_FILES = (
+    "log/*.jsonl",
+    "ledger/*.json*",
+    "trainings/*/training.json",
+    "catalog/*/dataset.json",
+    "requests/studies/*.json",
+)
 
 
 class _DecisionPayload(msgspec.Struct, frozen=True):
@@ -36,11 +45,11 @@ class RequestsTab:
     def __init__(self, context: ConsoleContext) -> None:
         self.actions: Mapping[str, TabAction] = {
             "approve": _decision_action(_approve),
-            "deny": _decision_action(lambda decision: RequestQueue().deny(decision.id, decision.text)),
+            "deny": _decision_action(lambda decision: deny_request(decision.id, decision.text)),
             "ask": _decision_action(
                 lambda decision: RequestQueue().add_question(decision.id, decision.text, datetime.now(UTC))
             ),
-            "revoke": _decision_action(lambda decision: RequestQueue().revoke(decision.id)),
+            "revoke": _decision_action(lambda decision: revoke_request(decision.id)),
             "audit": self._start_audit,
             "stop-audit": self._stop_audit,
         }
@@ -89,7 +98,7 @@ def parse_expiry(text: str, now: datetime) -> datetime:
     return expiry
 
 
-def _decision_action(decide: Callable[[_DecisionPayload], TrainingRequest]) -> TabAction:
+def _decision_action(decide: Callable[[_DecisionPayload], TrainingRequest | StudyRequest]) -> TabAction:
     """Wrap a decision function as a console action that returns the updated request for immediate display."""
 
     def act(payload: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -99,16 +108,17 @@ def _decision_action(decide: Callable[[_DecisionPayload], TrainingRequest]) -> T
     return act
 
 
-def _approve(decision: _DecisionPayload) -> TrainingRequest:
+def _approve(decision: _DecisionPayload) -> TrainingRequest | StudyRequest:
     now = datetime.now(UTC)
-    return RequestQueue().approve(
-        decision.id, now, expires=parse_expiry(decision.until, now) if decision.until else None
-    )
+    return approve_request(decision.id, now, expires=parse_expiry(decision.until, now) if decision.until else None)
 
 
 def _read_requests(now: datetime) -> Mapping[str, Any]:
     records = load_owner_records(now)
-    staged = [(request, request_stage(request, records.log, now)) for request in RequestQueue().all()]
+    staged: list[tuple[TrainingRequest | StudyRequest, str]] = [
+        *((request, request_stage(request, records.log, now)) for request in RequestQueue().all()),
+        *((request, request.state(now)) for request in read_study_requests()),
+    ]
     open_requests = [request for request, stage in staged if stage in OPEN_STAGES]
     closed_requests = [request for request, stage in reversed(staged) if stage not in OPEN_STAGES]
     return {
@@ -120,7 +130,9 @@ def _read_requests(now: datetime) -> Mapping[str, Any]:
     }
 
 
-def _request_state(request: TrainingRequest, records: OwnerRecords) -> Mapping[str, Any]:
+def _request_state(request: TrainingRequest | StudyRequest, records: OwnerRecords) -> Mapping[str, Any]:
+    if isinstance(request, StudyRequest):
+        return {**msgspec.to_builtins(summarize_study(request, records)), "details": [("Plan ID", request.id)]}
     summary = summarize_request(request, records)
     privacy_losses = privacy_loss_by_recipient(request, records.log, records.ledger) if summary.decisions else ()
     details = [(title, printable(text)) for title, text in request_details(request, records.log, privacy_losses)]

@@ -179,7 +179,7 @@ def describe_group(
 def _describe_contents(schema: Schema) -> str:
     if schema.columns:
         inputs = f"a table with the columns {format_names([column.name for column in schema.columns if column.width])}"
-        return f"{inputs}, to predict {schema.target}"
+        return f"{inputs}, to predict {schema.target}" if schema.target else inputs
     if schema.is_image:
         inputs = (
             f"{'grayscale' if schema.shape[0] == 1 else 'color'} images of {schema.shape[2]}×{schema.shape[1]} pixels"

@@ -50,7 +50,7 @@ def describe_fit(result: "FitResult") -> dict[str, Any]:
         files["svg"] = as_svg(result.plot()).decode()
     return {
         "title": printable(result.title),
-        "notes": list(map(printable, result.summary_lines())),
+        "notes": [*result.flow_lines(), *result.summary_lines()],
         "header": list(map(printable, table.columns)),
         "rows": [list(map(printable, row)) for row in table.to_numpy()],
         "files": files,

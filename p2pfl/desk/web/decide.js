@@ -67,14 +67,15 @@ function Form({ button, busyLabel, send, children }) {
 
 function Approve({ request, submitDecision }) {
   const [until, setUntil] = useState(request.until);
+  const released = request.is_study ? "results" : "models";
   return html`
     <${Form} button="Approve it" busyLabel="Approving …" send=${() => submitDecision({ until })}>
       <p>
-        The approval allows only this model to be trained on your data. Released models cannot be recalled, but you can
-        stop further releases at any time.
+        The approval allows only this ${request.is_study ? "plan to be run" : "model to be trained"} on your data.
+        Released ${released} cannot be recalled, but you can stop further releases at any time.
       </p>
       <label>
-        Last day on which models may be released
+        Last day on which ${released} may be released
         <input type="date" required value=${until} max=${request.latest}
           onInput=${(event) => setUntil(event.target.value)} />
       </label>

@@ -26,6 +26,7 @@ export function Request({ given, audit, act }) {
       ${inquiries.length > 0 && html`<${Inquiries} who=${who} inquiries=${inquiries} />`}
       ${
         request.decisions.length > 0 &&
+        !request.is_study &&
         html`
           <section aria-labelledby="audit">
             <h4 id="audit">What this training could reveal about individuals</h4>

@@ -83,6 +83,7 @@ class DatasetCard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         description: A free-text description written by the owner.
         policy: The name of the owner's access policy preset, or "custom".
         mock: Mock rows provided by the owner. If None, every node generates the same rows from the schema.
+        amendments: How often the owner has changed the rows of a table since its first answer.
     """
 
     owner: PeerId
@@ -94,6 +95,7 @@ class DatasetCard(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     description: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)] = ""
     policy: Annotated[str, Meta(max_length=32)] = "locked"
     mock: MockSample | None = None
+    amendments: _Count = 0
 
     def __post_init__(self) -> None:
         if self.mock is None:

@@ -15,6 +15,7 @@ from p2pfl.data.sources.load import NAMES, load_data
 from p2pfl.data.tables.declarations.column import ColumnDeclaration
 from p2pfl.data.tables.declarations.schema_file import NO_GROUP
 from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing, encode_inputs
+from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.errors import DataError, UsageError
 from p2pfl.grid.catalog.cards import MAX_DATASETS, MAX_NAME_LENGTH, MAX_TAG_LENGTH, MAX_TAGS, DatasetCard
 from p2pfl.grid.catalog.mocks import count_copied_rows, encode_mock, encode_mock_sample
@@ -27,10 +28,11 @@ from p2pfl.grid.catalog.published_datasets import (
     read_published_datasets,
 )
 from p2pfl.grid.catalog.published_models import check_catalog_size, read_published_models
-from p2pfl.grid.catalog.schema_inference import infer_schema
+from p2pfl.grid.catalog.schema_inference import infer_schema, infer_schema_without_target
 from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.grid.catalog.source_options import with_options
-from p2pfl.grid.policy.policy import parse_policy, policy_text
+from p2pfl.grid.catalog.table_rows import with_row_version
+from p2pfl.grid.policy.policy import DatasetPolicy, parse_policy, policy_text
 from p2pfl.printable import pluralize
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.storage.files import atomic_files
@@ -147,20 +149,20 @@ def _validate_and_save(
     if not NAME_PATTERN.fullmatch(name):
         raise UsageError(f"{name!r} is not a valid dataset name. Use lowercase letters, digits, '.', '_' and '-'.")
     policy_toml = None if policy is None else policy_text(policy)
-    if policy_toml is not None and policy is not None:
-        parse_policy(policy_toml, policy)
-    source, schema, full_data = infer_schema(msgspec.structs.replace(source, preparation=None))
-    if on_note is not None:
-        for note in full_data.notes:
-            on_note(f"{Path(source.data).name}: {note}")
-    samples = len(full_data.train) if source.part is None else len(source.load().train)
-    previous = read_published_datasets().get(name)
-    if mock is not None:
-        mock_samples = None if mock == "auto" else _load_mock(mock, source, full_data)
+    previous, source = read_published_datasets().get(name), msgspec.structs.replace(source, preparation=None)
+    rules = None if policy_toml is None or policy is None else parse_policy(policy_toml, policy)
+    examples: tuple[Examples, ...] = ()
+    if _needs_no_target(source, rules, previous) and mock in (None, "auto"):
+        source, schema, table = infer_schema_without_target(source)
+        notes, samples, mock_samples = table.notes, len(table.frame), None
     else:
-        mock_samples = previous.load_mock() if previous is not None and previous.mocked else None
-        if mock_samples is not None:  # check again, because the data may have changed
-            _reject_private_rows(mock_samples, full_data, source, "the mock data")
+        source, schema, data = infer_schema(source)
+        notes, examples = data.notes, (data.train, data.test)
+        samples = len(data.train) if source.part is None else len(source.load().train)
+        mock_samples = _choose_mock(mock, source, data, previous)
+    if on_note is not None:
+        for note in notes:
+            on_note(f"{Path(source.data).name}: {note}")
     dataset = PublishedDataset(
         name=name,
         source=source,
@@ -176,11 +178,16 @@ def _validate_and_save(
     if dry_run:
         _validate_card(dataset)
         return dataset
-    store_row_hashes(
-        source.data,
-        (full_data.train, full_data.test),
-        others={entry.data for entry in open_release_log().entries if entry.request},
-    )
+    requested = [entry for entry in open_release_log().entries if entry.request]
+    if schema.columns:
+        has_answered = any((entry.what, entry.data) == ("totals", source.data) for entry in requested)
+        dataset = with_row_version(dataset, previous, has_answered=has_answered)
+    if on_note is not None and previous is not None and dataset.amendments > previous.amendments:
+        on_note(
+            f"the rows have changed since an earlier answer, which makes this amendment {dataset.amendments}. The "
+            "owners must approve each study plan again, and its results may withhold some rows to hide the changes."
+        )
+    store_row_hashes(source.data, examples, others={entry.data for entry in requested})
     with catalog_lock():
         _validate_card(dataset)
         make_private_folder(dataset.folder)
@@ -195,6 +202,28 @@ def _validate_and_save(
             if mock_samples is None:
                 (dataset.folder / MOCK_FILE).unlink(missing_ok=True)
     return dataset
+
+
+def _needs_no_target(source: DatasetSource, policy: DatasetPolicy | None, previous: PublishedDataset | None) -> bool:
+    """Return whether a table without a target is only meant for statistics and fits. `policy` is the new one."""
+    if source.target or source.part or not is_table(source.data, None):
+        return False
+    if policy is None:
+        return previous is not None
+    return "train" not in policy.kinds and not policy.graphs and bool(policy.kinds or previous)
+
+
+def _choose_mock(
+    mock: str | None, source: DatasetSource, data: Data, previous: PublishedDataset | None
+) -> Examples | None:
+    """Return the owner's mock samples, which are the previous ones if `mock` is None."""
+    if mock is not None:
+        return None if mock == "auto" else _load_mock(mock, source, data)
+    if previous is None or not previous.mocked:
+        return None
+    samples = previous.load_mock()
+    _reject_private_rows(samples, data, source, "the mock data")  # check again, because the data may have changed
+    return samples
 
 
 def _load_mock(mock_name: str, source: DatasetSource, data: Data) -> Examples:

@@ -47,9 +47,11 @@ def mock_table(entry: DatasetCard, rows: int) -> MockTable:
             columns.append(column.name)
             cells.append(_decode_column(column, inputs[:, offset : offset + column.width]))
             offset += column.width
-    cells.append(_decode_targets(entry, mock, rows))
+    if schema.target:
+        columns.append(schema.target)
+        cells.append(_decode_targets(entry, mock, rows))
     return MockTable(
-        columns=[*columns, schema.target],
+        columns=columns,
         rows=[list(row) for row in zip(*cells, strict=True)],
         unscaled=list(schema.columns_without_range),
     )

@@ -50,6 +50,9 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
         stamp: The number, total size and modification time of the data files at publication time.
         mocked: Whether the owner provided mock data. Otherwise, mock data is generated from the schema.
         sample: The mock rows to include in the dataset card, or None if not even one row fits.
+        rows_id: The `source_id` at the time when the rows of a table last changed. Earlier releases leave it empty.
+        column_hashes: A hash of each column that has been published since then.
+        amendments: How often the rows have changed since the first answer.
     """
 
     name: str
@@ -62,6 +65,17 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     stamp: FileStats | None = None
     mocked: bool = False
     sample: MockSample | None = None
+    rows_id: str = ""
+    column_hashes: dict[str, str] = {}
+    amendments: int = 0
+
+    @property
+    def source_id(self) -> str:
+        """A description of the files and of the options that can affect their rows. The split does not."""
+        source = self.source
+        options = sorted(item for item in (source.reading or {}).items() if item[0] not in ("group", "time"))
+        values = source.data, source.part, source.alpha, source.seed, source.missing, self.fingerprint, *options
+        return msgspec.json.encode(values).decode()
 
     @property
     def folder(self) -> Path:
@@ -149,6 +163,7 @@ class PublishedDataset(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
             samples=self.rounded_samples,
             policy=self.policy_name,
             mock=None if self.sample is None else self.sample.truncate(mock_bytes),
+            amendments=self.amendments,
         )
 
 

@@ -32,14 +32,14 @@ from p2pfl.data.tables.encoding.preprocessing import (
 )
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_boolean_column
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
-from p2pfl.data.tables.interpreting.times import format_time
+from p2pfl.data.tables.interpreting.times import format_time, parse_days
 from p2pfl.data.tables.loading import check_target, select_rows
 from p2pfl.data.tables.parsing.decoding import is_table
 from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
 from p2pfl.grid.catalog.column_advice import ColumnAdvice, analyze_column
-from p2pfl.grid.catalog.schemas import MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
+from p2pfl.grid.catalog.schemas import DATES, MAX_LABEL_LENGTH, MIN_CLASS_ROWS, ColumnSchema, Schema, sort_labels
 from p2pfl.grid.catalog.source import DatasetSource
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.recipe.size_limits import parse_image_size
@@ -154,23 +154,13 @@ def build_preprocessing(schema: Schema, moments: Mapping[str, Moments]) -> Table
 def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, list[str]]:
     """Read a table, and return the source with its preprocessing and split fixed, the public schema, and notes."""
     table = _read_declared_table(source)
-    name, cells = table.schema.target, table.frame
+    name = table.schema.target
     check_target(table)
     target = next(column for column in table.schema.columns if column.role == "target")
     classes = sort_labels(source.classes or target.categories or ())
     task: Task | None = "classification" if classes else "regression" if target.range else table.schema.task
-    inputs = [column for column in table.schema.columns if column.role == "input"]
-    for column in (*inputs, target):
-        if len(column.name) > MAX_LABEL_LENGTH:
-            raise DataError(
-                f"the column name {column.name!r} is longer than {MAX_LABEL_LENGTH} characters. Shorten it with "
-                "--rename, or exclude the column with --ignore."
-            )
-    table.check_numbers([column.name for column in inputs])
-    described = {column.name: _describe_input(column, cells[column.name], table.schema.missing) for column in inputs}
+    described, public = _describe_inputs(table)
     unused = [column.name for column in described.values() if column.role == "ignored"]
-    if len(unused) == len(inputs):
-        raise DataError(_no_inputs_message(table.file.name, [analyze_column(text, cells[text]) for text in unused]))
     columns = tuple(described.get(column.name, column) for column in table.schema.columns)
     table = dataclasses.replace(
         table, schema=replace(table.schema, columns=columns, task=task), ignored=table.ignored.union(unused)
@@ -189,7 +179,6 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
             f"the target column {name!r} contains the undeclared class {undeclared[0]!r}. List all possible "
             f"classes, as in --classes {shell_quote(undeclared[0])},…"
         )
-    public = tuple(map(ColumnSchema.from_column, described.values()))
     schema = Schema(
         task=fitted.task,
         shape=(sum(column.width for column in public),),
@@ -203,6 +192,42 @@ def _infer_table_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, l
     encoding = build_preprocessing(schema, {**moments, name: (fitted.target_mean, fitted.target_std)})
     reading = None if source.reading is None else source.reading | _fixed_split(source, table, test.times)
     return replace(source, preparation=msgspec.to_builtins(encoding), reading=reading), schema, notes
+
+
+def infer_schema_without_target(source: DatasetSource) -> tuple[DatasetSource, Schema, Table]:
+    """Read a table that is published only for statistics and fits, and return (source, schema, table)."""
+    table = _read_declared_table(source)
+    _, public = _describe_inputs(table)
+    schema = Schema(task="regression", shape=(sum(column.width for column in public),), columns=public)
+    return replace(source, reading=(source.reading or {}) | _fixed_split(source, table, None)), schema, table
+
+
+def _describe_inputs(table: Table) -> tuple[dict[str, Column], tuple[ColumnSchema, ...]]:
+    """Return the complete description of each input column by name, and the public ones."""
+    cells, inputs = table.frame, [column for column in table.schema.columns if column.role == "input"]
+    for name in (*table.schema.names("input"), *table.schema.names("target")):
+        if len(name) > MAX_LABEL_LENGTH:
+            raise DataError(
+                f"the column name {name!r} is longer than {MAX_LABEL_LENGTH} characters. Shorten it with --rename, or "
+                "exclude the column with --ignore."
+            )
+    table.check_numbers([column.name for column in inputs])
+    dates = {
+        each.name: parse_days(each.name, cells[each.name], table.schema.date_order)
+        for each in inputs
+        if each.categories == DATES
+    }
+    described = {
+        each.name: Column(name=each.name, role="ignored")
+        if each.name in dates
+        else _describe_input(each, cells[each.name], table.schema.missing)
+        for each in inputs
+    }
+    if all(column.role == "ignored" for column in described.values()):
+        raise DataError(_no_inputs_message(table.file.name, [analyze_column(text, cells[text]) for text in described]))
+    return described, tuple(
+        replace(ColumnSchema.from_column(each), is_date=name in dates) for name, each in described.items()
+    )
 
 
 def _read_declared_table(source: DatasetSource) -> Table:

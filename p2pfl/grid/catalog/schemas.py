@@ -14,6 +14,7 @@ from msgspec import Meta
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.printable import format_names, pluralize
 
+DATES = ("date",)  # the declaration of a column of dates
 MAX_COLUMNS = 512
 MAX_VALUES = 50
 MAX_LABEL_LENGTH = 64  # maximum length of a column, class or category name
@@ -36,6 +37,8 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         low: The lower bound of the range that the owner declared.
         high: The upper bound of the range that the owner declared.
         values: The categories of a categorical column. Each category becomes one model input (one-hot encoding).
+        is_date: Whether the owner has declared that a text column contains dates, from which a study may derive
+            durations.
     """
 
     name: Word
@@ -43,6 +46,7 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     low: float | None = None
     high: float | None = None
     values: Annotated[tuple[Word, ...], Meta(max_length=MAX_VALUES)] = ()
+    is_date: bool = False
 
     def __post_init__(self) -> None:
         self.to_column()  # validates the range
@@ -79,7 +83,7 @@ class ColumnSchema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         if self.kind == "category":
             return f"one of {format_names(self.values)}"
         if self.kind == "text":
-            return "text, not used for training"
+            return "dates, used only for durations in studies" if self.is_date else "text, not used for training"
         if self.kind == "bool":
             return "yes or no"
         return "a number" if self.low is None else f"a number from {self.low:.12g} to {self.high:.12g}"
@@ -95,7 +99,7 @@ class Schema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         outputs: The number of classes or regression targets.
         labels: The class names in output order.
         columns: The columns of a table, in input order.
-        target: The name of a table's target column.
+        target: The name of a table's target column. A table without one allows only statistics and fits.
         target_range: The range of the regression target, if the owner declared one.
     """
 
@@ -133,7 +137,7 @@ class Schema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The owners compute the mean and standard deviation of these columns together.
         """
         names = [column.name for column in self.columns if column.kind == "number" and column.range is None]
-        return (*names, *([self.target] if self.columns and not self.labels and not self.target_range else []))
+        return (*names, *([self.target] if self.target and not self.labels and not self.target_range else []))
 
     @property
     def is_image(self) -> bool:
@@ -149,6 +153,8 @@ class Schema(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             inputs = f"arrays of shape {'×'.join(map(str, self.shape))}"
         if self.task == "classification":
             return f"{inputs}, {self.outputs} classes"
+        if self.columns and not self.target:
+            return f"{inputs}, no target"
         return f"{inputs}, regression target: {self.target or f'{self.outputs} values'}"
 
 

@@ -9,8 +9,8 @@ from typing import TypeAlias
 import msgspec
 
 from p2pfl.events import RunEvent, from_json
-from p2pfl.fits.request import FitReport
-from p2pfl.grid.messages.questions import ColumnStatistics, TakePart, TakePartInFit
+from p2pfl.fits.request import StudyReport
+from p2pfl.grid.messages.questions import ColumnStatistics, TakePart, TakePartInStudy
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.types import PeerId
@@ -85,9 +85,9 @@ class StatisticsJob(QueryJob, frozen=True, kw_only=True):
 
 
 class FitJob(QueryJob, frozen=True, kw_only=True):
-    """A child process job that computes a fit."""
+    """A child process job that computes the fits of a plan."""
 
-    question: TakePartInFit
+    question: TakePartInStudy
 
 
 ChildJob: TypeAlias = CheckProposalJob | TrainJob | ReleaseModelJob | StatisticsJob | FitJob
@@ -106,9 +106,9 @@ class StatisticsReply(msgspec.Struct, frozen=True, tag=True):
 
 
 class FitReply(msgspec.Struct, frozen=True, tag=True):
-    """A child process reply that contains the final result of a fit."""
+    """A child process reply that contains the final results of a plan."""
 
-    report: FitReport
+    report: StudyReport
 
 
 class JobFailed(msgspec.Struct, frozen=True, tag=True):

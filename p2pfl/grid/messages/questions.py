@@ -1,8 +1,9 @@
 """Defines the requests with which a scientist queries statistics over the rows of several data owners.
 
 A query has two phases. First, the scientist sends `Question` to ask each owner whether it would take part. Then the
-willing owners receive `TakePart` with the list of all participants, and compute the answer together. A fit
-has the same phases, with `FitQuestion` and `TakePartInFit`, which owners of earlier releases refuse as unknown.
+willing owners receive `TakePart` with the list of all participants, and compute the answer together. A plan
+of fits has the same phases, with `StudyQuestion` and `TakePartInStudy`, which owners of earlier releases refuse as
+unknown. Scientists of earlier releases send `FitQuestion` and `TakePartInFit` instead.
 """
 
 import base64
@@ -14,7 +15,8 @@ from typing import Annotated, ClassVar, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from p2pfl.fits.request import FitReport, FitRequest
+from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.request import FitReport, FitRequest, StudyReport
 from p2pfl.grid.catalog.cards import MAX_NAME_LENGTH, Name
 from p2pfl.grid.catalog.schemas import MAX_CLASSES, Word
 from p2pfl.grid.node.requests import Request
@@ -186,7 +188,35 @@ class TakePartInFit(Request[FitReport], frozen=True):
         return _query_id(self, scientist)
 
 
-def _query_id(request: TakePart | TakePartInFit, scientist: PeerId) -> str:
+class Study(msgspec.Struct, frozen=True):
+    """What an owner approves: a plan, and how often each owner that has ever done so has amended its rows."""
+
+    plan: StudyPlan
+    amendments: Annotated[dict[_Id, _Count], Meta(max_length=MAX_OWNERS)] = {}
+
+
+class StudyQuestion(Request[ParticipationOffer], frozen=True):
+    """A request that asks a data owner whether it would take part in a study with one of its datasets."""
+
+    dataset: Name
+    study: Study
+
+
+class TakePartInStudy(Request[StudyReport], frozen=True):
+    """A request that asks data owners to compute all fits of a study. The other fields are as in `TakePartInFit`."""
+
+    max_response_bytes: ClassVar[int] = 1 << 23
+
+    study: Study
+    parts: Annotated[tuple[QueryParticipant, ...], Meta(max_length=MAX_OWNERS)]
+    nonce: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+    def query_id(self, scientist: PeerId) -> str:
+        """Return the ID of this run of the study, like `TakePart.query_id`."""
+        return _query_id(self, scientist)
+
+
+def _query_id(request: TakePart | TakePartInFit | TakePartInStudy, scientist: PeerId) -> str:
     content = scientist.encode() + b"\n" + msgspec.msgpack.encode(request, order="sorted")
     digest = hashlib.blake2b(content, digest_size=16, person=b"p2pfl question").digest()
     return base64.b32encode(digest).decode().rstrip("=").lower()

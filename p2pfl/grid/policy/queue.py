@@ -285,7 +285,7 @@ class RequestQueue:
 
         Raises `UsageError` if the request is currently approved, or the reason is empty or too long.
         """
-        note = _validate_note(reason, "the reason")
+        note = validate_note(reason, "the reason")
 
         def with_denial(old: TrainingRequest) -> TrainingRequest:
             if old.approval is not None and not old.approval.revoked:
@@ -306,7 +306,7 @@ class RequestQueue:
         Raises:
             UsageError: If the request is not waiting for a decision, or the previous question is unanswered.
         """
-        note = _validate_note(question, "the question")
+        note = validate_note(question, "the question")
 
         def with_question(old: TrainingRequest) -> TrainingRequest:
             if (state := old.state(now)) != "waiting":
@@ -380,7 +380,7 @@ class RequestQueue:
         return JsonFile(self._folder / f"{id}.json", TrainingRequest)
 
 
-def _validate_note(text: str, label: str) -> str:
+def validate_note(text: str, label: str) -> str:
     """Strip the owner's message to the proposer, raising `UsageError` if it is empty or too long."""
     text = text.strip()
     if not text:

@@ -24,7 +24,7 @@ _HISTOGRAM_SUFFIX = "\0bins"  # suffix for a column's histogram, which cannot oc
 def queryable_columns(schema: Schema) -> Mapping[str, tuple[str, ...]]:
     """Map each queryable column of a schema to its categories or classes, or to () if the column is numeric."""
     columns = {column.name: column.values for column in schema.columns if column.width}
-    if schema.columns or schema.labels:
+    if schema.target or schema.labels:
         columns[schema.target or CLASS_COLUMN] = schema.labels
     return columns
 

@@ -13,6 +13,8 @@ from p2pfl.types import PeerId
 
 if TYPE_CHECKING:
     from p2pfl.fits.result import FitResult
+    from p2pfl.fits.study.plan_file import PlanSource
+    from p2pfl.fits.study.result import StudyResult
     from p2pfl.grid.messages.questions import ColumnStatistics
     from p2pfl.grid.questions.scientist import StatisticsAnswer
 
@@ -110,11 +112,44 @@ class FoundDatasets:
             NetworkError: If the connection to an owner was lost.
         """
         from p2pfl.fits.formula import make_request
+        from p2pfl.fits.plan import StudyPlan
         from p2pfl.fits.result import to_result
-        from p2pfl.grid.questions.scientist import request_fit
+        from p2pfl.grid.questions.scientist import request_study
 
-        request, session = make_request(method, formula, times), self._require_session()
-        return to_result(request, *session.run_coroutine(lambda: request_fit(session.node, self._entries, request)))
+        plan, session = StudyPlan((make_request(method, formula, times),)), self._require_session()
+        report, owners, without = session.run_coroutine(lambda: request_study(session.node, self._entries, plan))
+        return to_result(plan.fits[0], report.only_fit(), owners, without)
+
+    def study(self, plan: "PlanSource") -> "StudyResult":
+        """Request all tables, curves and models of a study, which the owners check and approve as a whole.
+
+            found.study("study.toml").save("results")
+
+        Args:
+            plan: A TOML file, or a mapping with the same keys. The manual page "Study plans" describes them.
+
+        Raises:
+            UsageError: As in `fit`, or if an owner has yet to approve the plan. In that case, call again later.
+            NetworkError: If the connection to an owner was lost.
+        """
+        from p2pfl.fits.study.plan_file import load_plan
+        from p2pfl.fits.study.result import to_study_result
+        from p2pfl.grid.questions.scientist import request_study
+
+        (loaded, text), session = load_plan(plan), self._require_session()
+        answer = session.run_coroutine(lambda: request_study(session.node, self._entries, loaded))
+        return to_study_result(loaded, text, *answer)
+
+    def check_study(self, plan: "PlanSource") -> Mapping[str, str]:
+        """Check a plan against the published schemas, without sending it. Raises `UsageError` if it is invalid.
+
+        Returns the reason for each owner that lacks a column, and would be left out.
+        """
+        from p2pfl.fits.study.plan_file import load_plan
+        from p2pfl.grid.questions.scientist import check_study
+
+        self._require_session()
+        return check_study(self._entries, load_plan(plan)[0])
 
     def _require_session(self) -> Session:
         if self._session is None or not self._entries:

@@ -4,9 +4,12 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.events import Listening
-from p2pfl.fits.request import FitReport, FitRequest
+from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.request import FitReport, StudyReport
 from p2pfl.grid.child.jobs import FitJob, FitReply, JobFailed, StatisticsJob, StatisticsReply
 from p2pfl.grid.child.process import start_job
 from p2pfl.grid.child.rendezvous import Rendezvous
@@ -16,12 +19,15 @@ from p2pfl.grid.messages.questions import (
     FitQuestion,
     ParticipationOffer,
     Question,
+    Study,
+    StudyQuestion,
     TakePart,
     TakePartInFit,
+    TakePartInStudy,
     format_column_names,
 )
 from p2pfl.grid.node.node import GridNode
-from p2pfl.grid.questions.review import review_question
+from p2pfl.grid.questions.review import Asker, review_question
 from p2pfl.printable import printable
 from p2pfl.types import PeerId
 
@@ -35,6 +41,8 @@ def register_query_handlers(node: GridNode, rendezvous: Rendezvous) -> None:
     node.register_handler(TakePart, service.participate)
     node.register_handler(FitQuestion, service.confirm_ready)
     node.register_handler(TakePartInFit, service.participate_in_fit)
+    node.register_handler(StudyQuestion, service.confirm_ready)
+    node.register_handler(TakePartInStudy, service.participate_in_study)
 
 
 class _QueryService:
@@ -43,11 +51,12 @@ class _QueryService:
         self._rendezvous = rendezvous
         self._active_queries = 0
 
-    async def confirm_ready(self, peer: PeerId, request: Question | FitQuestion) -> ParticipationOffer:
-        """Confirm that this owner is willing to answer a statistics query or a fit, or raise `Denied`."""
-        return await self._review(
-            peer, request.dataset, request.columns if isinstance(request, Question) else request.fit
-        )
+    async def confirm_ready(self, peer: PeerId, request: Question | FitQuestion | StudyQuestion) -> ParticipationOffer:
+        """Confirm that this owner is willing to answer a statistics query or a plan, or raise `Denied`."""
+        if isinstance(request, FitQuestion):
+            request = StudyQuestion(request.dataset, Study(StudyPlan((request.fit,))))
+        asked = request.columns if isinstance(request, Question) else request.study
+        return await self._review(peer, request.dataset, asked)
 
     async def participate(self, peer: PeerId, request: TakePart) -> tuple[ColumnStatistics, ...]:
         """Compute the requested statistics jointly with the other owners, in a child process."""
@@ -57,12 +66,23 @@ class _QueryService:
         self._report(order, f"statistics on {format_column_names(request.columns)}")
         return reply.figures
 
+    async def participate_in_study(self, peer: PeerId, request: TakePartInStudy) -> StudyReport:
+        """Compute the fits of a plan jointly with the other owners, in a child process."""
+        return await self._run_study(FitJob(question=request, **await self._admit(peer, request, request.study)))
+
     async def participate_in_fit(self, peer: PeerId, request: TakePartInFit) -> FitReport:
-        """Compute the requested fit jointly with the other owners, in a child process."""
-        order = FitJob(question=request, **await self._admit(peer, request, request.fit))
-        reply = await self._run_worker(order)
+        """Compute a fit for a scientist of an earlier release, who sees its patient flow as a note."""
+        study = TakePartInStudy(Study(StudyPlan((request.fit,))), request.parts, request.nonce)
+        order = FitJob(question=study, **await self._admit(peer, request, study.study))
+        report = (await self._run_study(order)).only_fit()
+        flow = (f"Excluded: {each.reason} ({each.rows})." for each in report.flow)
+        return replace(report, notes=(*flow, *report.notes))
+
+    async def _run_study(self, order: FitJob) -> StudyReport:
+        reply, plan = await self._run_worker(order), order.question.study.plan
         assert isinstance(reply, FitReply)
-        self._report(order, printable(f"the {'refusal of the ' * bool(reply.report.refusal)}{request.fit}"))
+        subject = printable(f"the results of the study {plan.title!r}") if plan.title else plan.describe(plan.fits[0])
+        self._report(order, "the refusal of " * bool(reply.report.refusal) + subject)
         return reply.report
 
     def _report(self, order: StatisticsJob | FitJob, answer: str) -> None:
@@ -70,7 +90,7 @@ class _QueryService:
         self._node.info(f"sent {scientist} {answer} in {order.dataset}, as a secure sum over {owners} owners")
 
     async def _admit(
-        self, peer: PeerId, request: TakePart | TakePartInFit, asked: Sequence[ColumnQuery] | FitRequest
+        self, peer: PeerId, request: TakePart | TakePartInFit | TakePartInStudy, asked: Sequence[ColumnQuery] | Study
     ) -> dict[str, Any]:
         """Check a request, and return the fields of its `QueryJob`. Raises `Denied` if this owner takes no part."""
         node, owners = self._node, {part.owner for part in request.parts}
@@ -98,13 +118,12 @@ class _QueryService:
         }
 
     async def _review(
-        self, peer: PeerId, dataset: str, asked: Sequence[ColumnQuery] | FitRequest, owners: int | None = None
+        self, peer: PeerId, dataset: str, asked: Sequence[ColumnQuery] | Study, owners: int | None = None
     ) -> ParticipationOffer:
         node = self._node
+        asker = Asker(peer, node.peer_name(peer))
         try:
-            return await asyncio.to_thread(
-                review_question, dataset, asked, peer, node.network, node.identity.secret, owners
-            )
+            return await asyncio.to_thread(review_question, dataset, asked, asker, node.network, node.identity, owners)
         except UsageError as error:
             node.warn(f"cannot answer a statistics query on {dataset}: {error}")
             raise Denied("not ready", "a problem on the owner's machine must be fixed by the owner") from None

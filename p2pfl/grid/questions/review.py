@@ -3,40 +3,51 @@
 import hashlib
 from collections.abc import Sequence
 from datetime import UTC, datetime
-
-import msgspec
+from typing import NamedTuple
 
 from p2pfl.budget import queried_groups
 from p2pfl.budget.gate import totals_refusal_reason
 from p2pfl.budget.log import open_release_log
 from p2pfl.errors import Denied, UsageError
-from p2pfl.fits.formula import parse_request
-from p2pfl.fits.request import REVISIONS, FitError, FitRequest
+from p2pfl.fits.plan import parse_plan
+from p2pfl.fits.request import REVISION, FitError
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
-from p2pfl.grid.messages.questions import MAX_GROUPS, ColumnQuery, ParticipationOffer, format_column_names
+from p2pfl.grid.messages.questions import MAX_GROUPS, ColumnQuery, ParticipationOffer, Study, format_column_names
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request
 from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind, parse_policy
 from p2pfl.grid.policy.release_counts import count_answers
-from p2pfl.grid.questions.columns import local_column_name, missing_column_reason, schema_mismatch_reason
+from p2pfl.grid.policy.study_queue import StudyRequest, require_approval
+from p2pfl.grid.questions.columns import local_column_name, schema_mismatch_reason
 from p2pfl.grid.questions.grouping import MIN_OWNERS
+from p2pfl.grid.questions.plan_check import plan_mismatch_reason
+from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import companion_network_name
 from p2pfl.types import PeerId
 
 _HASH_PERSONALIZATION = b"p2pfl rows 1"
 
 
+class Asker(NamedTuple):
+    """The scientist who sends a query."""
+
+    id: PeerId
+    name: str
+
+
 def review_question(
     dataset: str,
-    queries: Sequence[ColumnQuery] | FitRequest,
-    scientist: PeerId,
+    queries: Sequence[ColumnQuery] | Study,
+    scientist: Asker,
     network: str,
-    secret: bytes,
+    identity: Identity,
     owners: int | None = None,
 ) -> ParticipationOffer:
-    """Check whether this owner may answer a statistics query or a fit, and return its conditions for participating.
+    """Check whether this owner may answer a statistics query or a plan, and return its conditions for participating.
+
+    A plan with a title is stored for the owner's decision, if the policy asks for one.
 
     Args:
-        secret: The owner's private key. It keys the hash of the rows, so that the hash reveals nothing to others.
+        identity: The owner's identity. Its secret keys the hash of the rows, so that the hash reveals nothing.
         owners: The number of owners in the secure sum. Defaults to the minimum that the policy requires.
 
     Raises:
@@ -51,36 +62,56 @@ def review_question(
     min_owners = required_owners(policy)
     if owners is not None and owners < min_owners:
         raise Denied("not allowed", f"the secure sum includes {owners} owners, but at least {min_owners} are required")
-    kind: RequestKind = "fits" if isinstance(queries, FitRequest) else "statistics"
-    terms = RequestTerms(proposer=scientist, kind=kind, samples=published.samples, summed=min_owners)
-    decision = decide_request(policy, terms, ReleaseHistory(), datetime.now(UTC).date())
-    if decision.verdict != "approved":
+    study, now = queries if isinstance(queries, Study) else None, datetime.now(UTC)
+    kind: RequestKind = "fits" if study else "statistics"
+    terms = RequestTerms(proposer=scientist.id, kind=kind, samples=published.samples, summed=min_owners)
+    decision = decide_request(policy, terms, ReleaseHistory(), now.date())
+    if decision.verdict == "denied" or (decision.verdict == "queued" and not (study and study.plan.title)):
         hint = ". Ask the owner to add you to the dataset's policy." if decision.verdict == "queued" else ""
         if kind == "fits" and "statistics" in policy.kinds and "fits" not in policy.kinds:
             hint = '. The owner can allow fits with the policy preset "fits".'
         raise Denied("not allowed", "; ".join(decision.reasons) + hint)
-    if isinstance(queries, FitRequest):
-        try:
-            columns = parse_request(queries).columns
-        except FitError as error:
-            raise Denied("not allowed", str(error)) from None
-        reason = missing_column_reason(published.schema, columns) or budget_refusal(published)
+    if isinstance(queries, Study):
+        columns, reason = _review_study(published, queries, identity.peer)
     else:
         columns, reason = tuple(query.column for query in queries), schema_mismatch_reason(published.schema, queries)
-    if reason := reason or answer_limit_refusal(published, policy, scientist):
+    if reason := reason or answer_limit_refusal(published, policy, scientist.id, len(study.plan.fits) if study else 1):
         raise Denied("not allowed", reason)
     if published.change_warning():
         raise Denied(
             "not allowed", "the dataset has changed since it was published. Its owner must run p2pfl dataset update."
         )
+    if study and decision.verdict == "queued":
+        require_approval(
+            StudyRequest(
+                plan=study.plan,
+                scientist=scientist.id,
+                scientist_name=scientist.name,
+                dataset=dataset,
+                amendments=study.amendments,
+                policy=policy,
+                received=now,
+            )
+        )
     keys = group_history_keys(published, columns)
     earlier_groups = queried_groups.load_queried_groups(group_history_folder(network), keys)
     return ParticipationOffer(
-        mark=keyed_rows_hash(published, secret),
+        mark=keyed_rows_hash(published, identity.secret),
         owners=min_owners,
         before=tuple(tuple(group) for group in earlier_groups[-MAX_GROUPS:]),
-        revision=REVISIONS.get(queries.method, 0) if isinstance(queries, FitRequest) else 0,
+        revision=REVISION if study else 0,
     )
+
+
+def _review_study(published: PublishedDataset, study: Study, owner: PeerId) -> tuple[tuple[str, ...], str]:
+    """Return the columns of a study, and the reason why the dataset cannot take part or else ""."""
+    try:
+        plan = parse_plan(study.plan)
+    except FitError as error:
+        return (), str(error)
+    if study.amendments.get(owner, 0) != published.amendments:
+        return (), "the request does not name the latest amendment of the rows. Repeat it, with a current release."
+    return plan.columns, plan_mismatch_reason(published.schema, plan) or budget_refusal(published)
 
 
 def required_owners(policy: DatasetPolicy) -> int:
@@ -94,14 +125,19 @@ def budget_refusal(published: PublishedDataset) -> str:
     return "the dataset has a privacy budget, which an exact fit would bypass" if has_budget else ""
 
 
-def answer_limit_refusal(published: PublishedDataset, policy: DatasetPolicy, scientist: PeerId) -> str:
-    """Return a refusal reason if a scientist has reached the policy's limit on answers, or "" otherwise.
+def answer_limit_refusal(
+    published: PublishedDataset, policy: DatasetPolicy, scientist: PeerId, answers: int = 1
+) -> str:
+    """Return a refusal reason if more `answers` would exceed the policy's limit for a scientist, or "" otherwise.
 
     Raises `UsageError` if the release log is corrupt.
     """
-    if count_answers(open_release_log().entries, published.ledger_name, scientist) < policy.releases:
+    if count_answers(open_release_log().entries, published.ledger_name, scientist) + answers <= policy.releases:
         return ""
-    return f"the owner's limit of {policy.releases} statistics queries and fits per scientist has been reached"
+    return (
+        f"the owner's limit of {policy.releases} statistics queries and fits per scientist has been reached"
+        + f", or the {answers} fits of the plan would exceed it" * (answers > 1)
+    )
 
 
 def group_history_keys(published: PublishedDataset, columns: Sequence[str]) -> list[str]:
@@ -116,10 +152,5 @@ def group_history_folder(network: str) -> str:
 
 def keyed_rows_hash(published: PublishedDataset, secret: bytes) -> str:
     """Return a keyed hash that identifies the current rows of a dataset without revealing anything about them."""
-    source = published.source
-    # The split does not affect the rows that a query covers.
-    options = sorted(item for item in (source.reading or {}).items() if item[0] not in ("group", "time"))
-    rows = msgspec.json.encode(
-        (source.data, source.part, source.alpha, source.seed, source.missing, published.fingerprint, *options)
-    )
+    rows = (published.rows_id or published.source_id).encode()
     return hashlib.blake2b(rows, digest_size=8, key=secret[:64], person=_HASH_PERSONALIZATION).hexdigest()

@@ -9,25 +9,29 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from p2pfl.errors import Denied, NetworkError, P2pflError, UsageError
-from p2pfl.fits.formula import parse_request
-from p2pfl.fits.request import METHOD_TITLES, REVISIONS, FitReport, FitRequest
+from p2pfl.fits.plan import StudyPlan, parse_plan
+from p2pfl.fits.request import METHOD_TITLES, StudyReport
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import describe_range_mismatch
 from p2pfl.grid.messages.questions import (
     ColumnStatistics,
-    FitQuestion,
     ParticipationOffer,
     QueryParticipant,
     Question,
+    Study,
+    StudyQuestion,
     TakePart,
-    TakePartInFit,
+    TakePartInStudy,
     format_column_names,
 )
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
 from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
+from p2pfl.grid.questions.plan_check import check_plan, plan_mismatch_reason
 from p2pfl.types import PeerId
 
 _T = TypeVar("_T")
@@ -35,6 +39,7 @@ _T = TypeVar("_T")
 _READY_TIMEOUT_S = 20.0
 _CONNECT_TIMEOUT_S = 3.0  # timeout for an owner that is not connected yet
 _ANSWER_TIMEOUT_S = 240.0  # allows busy machines to import PyTorch and connect to each other
+_FIT_TIMEOUT_S = 60.0  # for each further fit of a plan
 _MAX_ATTEMPTS = 2  # the retry excludes an owner that failed, or uses the same group
 
 BinSpec = tuple[float, float, int]  # lower bound, upper bound, and number of equal-width bins
@@ -85,23 +90,29 @@ async def request_statistics(
     return StatisticsAnswer(rows, by_column, names, state.exclusion_reasons)
 
 
-async def request_fit(
-    node: GridNode, entries: Sequence[DatasetCard], fit: FitRequest
-) -> tuple[FitReport, tuple[str, ...], Mapping[str, str]]:
-    """Request a fit, and return its report, its owners and the excluded owners. See `request_statistics`."""
-    columns = parse_request(fit).columns
-    for name in columns:
-        build_column_query([entry.schema for entry in entries], name)  # raises if no owner has the column
-    _check_units(entries, columns)
-    state = _QueryState(
-        node,
-        entries,
-        f"the {METHOD_TITLES[fit.method]}",
-        lambda name: FitQuestion(name, fit),
-        REVISIONS.get(fit.method, 0),
-    )
-    reports, names = await state.run(partial(TakePartInFit, fit), FitReport.agrees_with)
-    return max(reports, key=lambda report: report.caveats), names, state.exclusion_reasons
+def check_study(entries: Sequence[DatasetCard], plan: StudyPlan) -> dict[str, str]:
+    """Check a plan against the published schemas, and return why each unsuitable dataset cannot take part.
+
+    Raises:
+        UsageError: If the plan does not suit any of them.
+    """
+    parsed, names = parse_plan(plan), _unique_owner_names(entries)
+    check_plan([entry.schema for entry in entries], parsed)
+    _check_units(entries, parsed.columns)
+    return {names[each.owner]: reason for each in entries if (reason := plan_mismatch_reason(each.schema, parsed))}
+
+
+async def request_study(
+    node: GridNode, entries: Sequence[DatasetCard], plan: StudyPlan
+) -> tuple[StudyReport, tuple[str, ...], Mapping[str, str]]:
+    """Request the fits of a plan, and return the report, its owners and the excluded ones. See `request_statistics`."""
+    check_study(entries, plan)
+    largest = {entry.owner: entry for entry in sorted(entries, key=lambda entry: -entry.samples)[::-1]}
+    study = Study(plan, {owner: entry.amendments for owner, entry in largest.items() if entry.amendments})
+    subject = "the study" if plan.title else f"the {METHOD_TITLES[plan.fits[0].method]}"
+    state = _QueryState(node, entries, subject, lambda name: StudyQuestion(name, study), len(plan.fits))
+    (report, *_), names = await state.run(partial(TakePartInStudy, study), StudyReport.agrees_with)
+    return report, names, state.exclusion_reasons
 
 
 def _check_units(entries: Sequence[DatasetCard], columns: Iterable[str]) -> None:
@@ -123,13 +134,14 @@ class _QueryState:
         entries: Sequence[DatasetCard],
         subject: str,
         make_question: Callable[[str], Request[ParticipationOffer]],
-        revision: int = 0,
+        fits: int = 0,
     ) -> None:
         """Create the state. `make_question` returns the first request to an owner, given the name of its dataset."""
         self._node = node
         self._subject = subject
         self._make_question = make_question
-        self._revision = revision
+        self._fits = fits  # the number of fits, or 0 for a statistics query
+        self._approvals: dict[str, str] = {}  # the command of each owner that has yet to approve a plan
         self.exclusion_reasons: dict[str, str] = {}  # reason for each excluded owner, keyed by name
         self.last_failure = ""  # reason why the last attempt failed
         self.names = _unique_owner_names(entries)
@@ -164,6 +176,18 @@ class _QueryState:
         """Select the owners that may answer the query together, raising `UsageError` if there are too few."""
         replies = await asyncio.gather(*map(self._check_owner_ready, self._candidates.values()))
         ready = dict(reply for reply in replies if reply is not None)
+        if self._approvals:  # an owner that is left out now could not join later
+            commands = (f"{name}: {command}" for name, command in sorted(self._approvals.items()))
+            message = (
+                "the plan has been sent, and is waiting for the approval of these owners, on their page or with a "
+                "command. Send the same plan again when they have decided."
+            )
+            raise UsageError("\n".join([message, *commands]))
+        if self._fits:  # fits hide amendments themselves, so only the owners of earlier groups matter
+            keys = {part.owner: part.history_key for part in ready}
+            for part, offer in ready.items():
+                before = (tuple(keys.get(unit.partition("/")[0], unit) for unit in group) for group in offer.before)
+                ready[part] = replace(offer, before=tuple(before))
         parts = largest_safe_group(ready)
         if not parts:
             reason = explain_no_group(ready, self.names)
@@ -182,9 +206,9 @@ class _QueryState:
 
         The failing owner is excluded from later attempts.
         """
+        timeout_s = _ANSWER_TIMEOUT_S + _FIT_TIMEOUT_S * max(0, self._fits - 1)
         owner_by_task = {
-            asyncio.create_task(self._node.ask(part.owner, request, timeout_s=_ANSWER_TIMEOUT_S)): part.owner
-            for part in parts
+            asyncio.create_task(self._node.ask(part.owner, request, timeout_s=timeout_s)): part.owner for part in parts
         }
         answers: list[_T] = []
         try:
@@ -211,9 +235,9 @@ class _QueryState:
             if not await self._node.try_connect(entry.owner, _CONNECT_TIMEOUT_S):
                 raise NetworkError(f"{name} could not be reached")
             ready = await self._node.ask(entry.owner, self._make_question(entry.name), timeout_s=_READY_TIMEOUT_S)
-            if ready.revision < self._revision:
-                raise Denied("unknown request")
         except P2pflError as error:
+            if isinstance(error, Denied) and error.reason == "not approved":
+                self._approvals[name] = error.detail
             self._exclude(entry.owner, _error_message(error))
             return None
         return QueryParticipant(owner=entry.owner, name=name[:64], dataset=entry.name, mark=ready.mark), ready

@@ -1,6 +1,7 @@
 """Adds an owner's local totals to the secure sums of a statistics query or a fit, in a child process of the node."""
 
-from collections.abc import Callable, Sequence
+import hashlib
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -18,13 +19,16 @@ from p2pfl.data.tables.encoding.preprocessing import (
 )
 from p2pfl.errors import BudgetError, DataError, NetworkError, UsageError
 from p2pfl.events import Listening, RunEvent
-from p2pfl.fits.columns import with_declared_categories
-from p2pfl.fits.disclosure import SubsetHistory
-from p2pfl.fits.formula import parse_request, to_number
+from p2pfl.fits.agreement import LocalTable
+from p2pfl.fits.columns import TRAINED, with_declared_categories
+from p2pfl.fits.formula import to_number
+from p2pfl.fits.history import SubsetHistory
+from p2pfl.fits.plan import parse_plan
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import FitReport
+from p2pfl.fits.request import StudyReport
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
 from p2pfl.grid.catalog.schemas import Schema
+from p2pfl.grid.catalog.table_rows import read_table_rows
 from p2pfl.grid.child.commands import CommandListener, make_command_handler
 from p2pfl.grid.child.jobs import FitJob, QueryJob, StatisticsJob
 from p2pfl.grid.messages.questions import ColumnQuery, ColumnStatistics, format_column_names
@@ -45,7 +49,6 @@ from p2pfl.grid.questions.review import (
 )
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, run_sum_peer
 from p2pfl.live.statistics.sum_sequence import SequenceRun
-from p2pfl.printable import printable
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Values
 from p2pfl.specs.matching import respell
 from p2pfl.trust.identity import Identity
@@ -101,23 +104,38 @@ async def answer_query(
     return totals_to_statistics(queries, await _run_sums(order, published, rows, make_run, emit, listen))
 
 
-async def answer_fit(order: FitJob, emit: Callable[[RunEvent], None], listen: CommandListener) -> FitReport:
-    """Compute a fit with the other owners, and return its report. The arguments and errors are as in `answer_query`."""
-    published = get_published_dataset(order.dataset)
-    table, columns = _load_table(published), queryable_columns(published.schema)
-    frame = table[list(columns)].copy()
-    for name, declared in columns.items():
-        is_numeric_target = name == published.schema.target and None not in map(to_number, declared)
-        if declared and not (is_numeric_target and table[name].dtype.kind in "iuf"):
-            frame[name] = with_declared_categories(table[name], declared)
-    history = SubsetHistory(group_history_folder(order.network), published.ledger_name)
+async def answer_fit(order: FitJob, emit: Callable[[RunEvent], None], listen: CommandListener) -> StudyReport:
+    """Compute the fits of a plan with the other owners. The arguments and errors are as in `answer_query`."""
+    published, plan, parts = get_published_dataset(order.dataset), order.question.study.plan, order.question.parts
+    folder, keys = group_history_folder(order.network), group_history_keys(published, parse_plan(plan).columns)
+    version = _version(part.history_key for part in parts)
+    earlier = (_version(group) for group in queried_groups.load_queried_groups(folder, keys))
+    table = load_local_table(published, version, next((each for each in earlier if each != version), version))
     min_owners = required_owners(parse_policy(published.policy, str(published.policy_path)))
-    sums = FitSums(order.question.fit, frame, history, owners=len(order.question.parts), min_owners=min_owners)
+    sums = FitSums(plan, table, SubsetHistory(folder, published.ledger_name), owners=len(parts), min_owners=min_owners)
 
-    def make_run(tracker: ParticipantTracker, record: Callable[[], None], options: dict[str, Any]) -> SumRun[FitReport]:
+    def make_run(
+        tracker: ParticipantTracker, record: Callable[[], None], options: dict[str, Any]
+    ) -> SumRun[StudyReport]:
         return SequenceRun(sums, tracker, record, **options)
 
-    return await _run_sums(order, published, len(frame), make_run, emit, listen)
+    return await _run_sums(order, published, len(table.frame), make_run, emit, listen)
+
+
+def load_local_table(published: PublishedDataset, version: str, first_version: str) -> LocalTable:
+    """Read all rows of a published table for fits. The versions are those of `LocalTable`."""
+    rows = read_table_rows(published)
+    frame = rows.frame.assign(**{TRAINED: rows.is_trained})
+    for name, declared in queryable_columns(published.schema).items():
+        is_numeric_target = name == published.schema.target and None not in map(to_number, declared)
+        if declared and not (is_numeric_target and frame[name].dtype.kind in "iuf"):
+            frame[name] = with_declared_categories(frame[name], declared)
+    return LocalTable(frame, rows.group, rows.declared, version, first_version)
+
+
+def _version(group: Iterable[str]) -> str:
+    """Return an identifier of the rows of a group, given the `history_key` of each owner."""
+    return hashlib.blake2b(" ".join(sorted(group)).encode(), digest_size=6).hexdigest()
 
 
 async def _run_sums(
@@ -128,13 +146,14 @@ async def _run_sums(
     emit: Callable[[RunEvent], None],
     listen: CommandListener,
 ) -> _T:
-    """Connect to the other owners, log one release, and compute all sums of a request."""
+    """Connect to the other owners, log one release per query or fit, and compute all sums of a request."""
     parts, notes = order.question.parts, ParticipantTracker()
     if isinstance(order, FitJob):
-        columns, description = parse_request(order.question.fit).columns, printable(f"the {order.question.fit}")
+        plan = order.question.study.plan
+        columns, descriptions = parse_plan(plan).columns, [*map(plan.describe, plan.fits)]
     else:
         columns = tuple(query.column for query in order.question.columns)
-        description = format_column_names(order.question.columns)
+        descriptions = [format_column_names(order.question.columns)]
 
     def record() -> None:
         """Check and log the release. This owner's totals may be sent only after this function returns."""
@@ -143,7 +162,9 @@ async def _run_sums(
         group = {part.history_key: part.name or part.owner[:8] for part in parts}
         try:
             keys = group_history_keys(published, columns)
-            queried_groups.record_query(group_history_folder(order.network), keys, group)
+            queried_groups.record_query(
+                group_history_folder(order.network), keys, group, allows_amendments=isinstance(order, FitJob)
+            )
         except UsageError as error:
             raise BudgetError(  # this message is for the scientist, who does not choose the owners
                 "a nearly identical group of owners has answered before, so the difference between the answers would "
@@ -152,7 +173,8 @@ async def _run_sums(
         gate = ReleaseGate(ReleaseSource(published.ledger_name), policy=_AnswerLimitPolicy(order, published))
         others = {part.owner: part.name for part in parts if part.owner != identity.peer}
         recipients = {order.scientist: "", **others}
-        gate.release("totals", recipients, columns=description, samples=rows, summed=len(parts))
+        for description in descriptions:
+            gate.release("totals", recipients, columns=description, samples=rows, summed=len(parts))
 
     def sink(event: RunEvent) -> None:
         emit(event)
@@ -193,7 +215,9 @@ def load_column_values(published: PublishedDataset, queries: Sequence[ColumnQuer
         DataError: If the data is missing, has changed since it was published, or has too few rows.
     """
     if published.schema.columns:
-        frame = _load_table(published)
+        table = read_table_rows(published)
+        # Until its next update, a table that an earlier release published keeps the rows of its earlier answers.
+        frame = table.frame if published.rows_id else table.frame[table.is_trained]
         rows = len(frame)
         columns = {query.column: _encode_column(frame, query, published.schema) for query in queries}
     else:
@@ -206,18 +230,9 @@ def load_column_values(published: PublishedDataset, queries: Sequence[ColumnQuer
     return local_contributions(queries, columns, rows)
 
 
-def _load_table(published: PublishedDataset) -> "pd.DataFrame":
-    """Load the rows of a published table without preprocessing, including both training and test rows."""
-    rows = published.load_data().train.rows
-    assert rows is not None  # the dataset is a table
-    if not queryable_columns(published.schema).keys() <= {*rows.table.columns}:
-        raise DataError("the columns of the dataset have changed since it was published")
-    return rows.table if published.source.part is None else rows.frame
-
-
 def _encode_column(frame: "pd.DataFrame", query: ColumnQuery, schema: Schema) -> Values:
     name = local_column_name(schema, query.column)
-    cells = frame[name]
+    cells = frame[name].dropna() if name == schema.target else frame[name]
     if query.values:
         declared = queryable_columns(schema)[name]
         return _category_indices(category_indices(cells, declared), declared, query.values)

@@ -45,6 +45,8 @@ def check_proposal(job: CheckProposalJob, queue: RequestQueue, now: datetime) ->
     proposal, published = job.proposal, get_published_dataset(job.dataset)
     if changed := published.change_warning():
         raise Denied("data changed", changed)
+    if published.schema.columns and not published.schema.target:
+        raise Denied("not allowed", "the table has no target, so it allows only statistics and fits")
     model_summary = inspect_proposal(proposal, published)
     parse_weights(job.weights, SafeGraph.of_json(proposal.graph))
     request = review_proposal(

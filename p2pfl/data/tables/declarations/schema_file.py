@@ -215,16 +215,16 @@ def schema_to_toml(schema: TableSchema, comments: Mapping[str, str]) -> str:
     """Format a schema as a TOML file, with a comment above each column that `comments` has one for."""
     settings = msgspec.to_builtins(schema)
     columns = settings.pop("columns", ())
-    lines = [f"{key} = {_toml_value(value)}" for key, value in settings.items()]
+    lines = [f"{key} = {toml_value(value)}" for key, value in settings.items()]
     for column, entry in zip(schema.columns, columns, strict=True):
         lines += ["", f"# {printable(comments[column.name])}"] if comments.get(column.name) else [""]
-        lines += ["[[columns]]", *(f"{key} = {_toml_value(v)}" for key, v in {**entry, "role": column.role}.items())]
+        lines += ["[[columns]]", *(f"{key} = {toml_value(v)}" for key, v in {**entry, "role": column.role}.items())]
     return "\n".join(lines) + "\n"
 
 
-def _toml_value(value: object) -> str:
+def toml_value(value: object) -> str:
     if isinstance(value, Mapping):
-        return f"{{ {', '.join(f'{_toml_value(key)} = {_toml_value(item)}' for key, item in value.items())} }}"
+        return f"{{ {', '.join(f'{toml_value(key)} = {toml_value(item)}' for key, item in value.items())} }}"
     return msgspec.json.encode(value).decode().replace("\x7f", "\\u007f")  # otherwise, JSON values are valid TOML
 
 

@@ -1,0 +1,201 @@
+"""Lets the owners agree on the types, categories and units of the columns of a plan, and notice differences."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, TypeAlias
+
+import numpy as np
+import pandas as pd
+
+from p2pfl.data.scales import scale_mismatch
+from p2pfl.data.schema.agreement import ColumnConflict, merge_column, unify_columns
+from p2pfl.data.tables.declarations.column import Column
+from p2pfl.data.tables.interpreting.column_types import merge_spellings
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES, missing_code_notes
+from p2pfl.fits.columns import UNDECLARED, YES_NO, ColumnDescription, LocalRows, find_cells, format_code, is_text
+from p2pfl.fits.formula import Variable, to_number
+from p2pfl.fits.plan import ParsedPlan
+from p2pfl.fits.request import REVISION, FitError
+from p2pfl.fits.sums import Program, add, add_and_share, exact_moments, mean_and_scatter
+from p2pfl.printable import format_names
+from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.specs.matching import find_name, match_key
+
+Notice: TypeAlias = tuple[str, str]  # a column, and a key of `_NOTICES`
+
+_NUMERIC_TYPES = ("integer", "floating", "mixed-integer-float", "decimal", "boolean", "empty")
+_MAX_CODES = 10  # a numeric column with at most this many whole numbers may contain codes
+_BINARY_CODES = {"-1", "0", "1", "2"}
+_MAX_CHANCE = 1e-4  # below this probability, the absence of a value at one owner is not put down to chance
+_NOTICES = {
+    "codes": "lacks a value of {!r} that is common at the others, and has one that they lack. The owners may code the "
+    "column differently",
+    "unit": "has much larger or smaller values of {!r} than the others. The owners may use different units",
+    "missing code": "has values of {!r} that look like a code for 'missing', such as -999. They were used as numbers",
+    "range": "has values of {!r} outside the range that it declared. They were used as they are",
+}
+
+
+@dataclass(frozen=True)
+class LocalTable:
+    """One owner's rows, as they are in its file.
+
+    Attributes:
+        frame: The columns that fits may use. The other owners may learn all categories of a categorical dtype.
+        group: The ID of each row's patient, if the owner has declared a group.
+        declared: The owner's declarations of units and ranges, by column.
+        version: In the grid, an identifier of the current rows of all participating owners.
+        first_version: The identifier of the rows that the fits of earlier releases described.
+    """
+
+    frame: pd.DataFrame
+    group: "pd.Series[Any] | None" = None
+    declared: Mapping[str, Column] = field(default_factory=dict)
+    version: str = ""
+    first_version: str = ""
+
+    def patient_ids(self) -> list[str]:
+        """Return an ID for each row's patient. A row without a group is identified by its position."""
+        ids = [None] * len(self.frame) if self.group is None else _normalize("", self.group).tolist()
+        return [f"\0{row}" if pd.isna(id) else match_key(str(id)) for row, id in enumerate(ids)]
+
+    def declaration(self, name: str) -> Column:
+        return self.declared.get(find_name(name, self.declared) or name, Column(name=name))
+
+
+def agree_on_columns(table: LocalTable, plan: ParsedPlan) -> Program[LocalRows]:
+    """Combine the owners' descriptions of the columns of a plan, and compare their revisions, in one sum."""
+    frame = pd.DataFrame({name: _normalize(str(name), cells) for name, cells in table.frame.items()}, table.frame.index)
+    ids, names = pd.factorize(pd.Series(table.patient_ids(), dtype=object))
+    rows = LocalRows(frame, {}, {}, ids if len(names) < len(ids) else None)
+    factors = {variable.column for fit in plan.fits for variable in fit.formula.variables if variable.operation == "C"}
+    local = {name: _describe(rows, name, name in factors, table.declaration(name).unit) for name in plan.columns}
+    unusable = [int((~rows.has_values([name])).sum()) for name in local]
+    totals, described = yield from add_and_share([*unusable, REVISION], local, dict[str, ColumnDescription])
+    *missing, revisions = totals  # release 0.2.0 sends no revision, which makes this total negative
+    if revisions != REVISION * len(described):
+        raise FitError("the owners run releases of p2pfl that compute this fit differently. All owners must upgrade.")
+    columns = {name: _combine(name, [owner[name] for owner in described if name in owner]) for name in local}
+    return LocalRows(frame, columns, dict(zip(local, map(int, missing), strict=True)), rows.patients)
+
+
+def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, list[str]]]:
+    """Return what any owner notices about each column. Raises `FitError` if the codes of one certainly differ."""
+    notices = [*(yield from _compare_with_others(rows)), *_suspicious_values(rows, table)]
+    is_binary = {name: find_cells(rows.frame, name).nunique() <= 2 for name in rows.columns}
+    nonbinary, shared = yield from add_and_share([int(not each) for each in is_binary.values()], notices, list[Notice])
+    notes: dict[str, list[str]] = {}
+    for (name, column), count in zip(rows.columns.items(), nonbinary, strict=True):
+        kinds = [kind for kind in _NOTICES if (name, kind) in chain(*shared)]
+        if "codes" in kinds and not count and {*column.values} <= _BINARY_CODES:
+            raise FitError(
+                f"column {name!r} has two values at each owner, but the owners code them differently (the codes "
+                f"include {format_names(column.values, conjunction='and')}). They must use the same codes, for "
+                f"example with --recode {name}:1=0,2=1."
+            )
+        notes[name] = [f"An owner {_NOTICES[kind].format(name)}, which can bias the result." for kind in kinds]
+    return notes
+
+
+def _compare_with_others(rows: LocalRows) -> Program[list[Notice]]:
+    """Compare the local codes and scales of all columns with those of the other owners together, in one sum."""
+    counts = {
+        name: np.array([rows.count(rows.matches([Variable(name, "==", value)])) for value in description.values])
+        for name, description in rows.columns.items()
+    }
+    numbers = {name: rows.value(Variable(name))[rows.has_values([name])] for name in rows.columns}
+    moments = {name: exact_moments(values[:, None]) for name, values in numbers.items()}
+    totals = iter((yield from add([n for name in counts for n in (*counts[name].tolist(), *moments[name].flat)])))
+    notices = []
+    for name, own in counts.items():
+        others = np.array([int(next(totals)) for _ in own]) - own
+        other_moments = np.array([next(totals) for _ in range(4)]).reshape(2, 2) - moments[name]
+        size, values = rows.count(rows.has_values([name])), numbers[name]
+        if min(size, other_moments[0, 0]) < MIN_ROWS:
+            continue
+        chance_of_none = (1 - others[own == 0].sum() / int(other_moments[0, 0])) ** size
+        # A constant column identifies the site. Rows without a known value have one that is rare at all owners.
+        has_own_value = own[others == 0].any() or (rows.columns[name].kind == "binary" and own.sum() < size)
+        if has_own_value and chance_of_none < _MAX_CHANCE and find_cells(rows.frame, name).nunique() > 1:
+            notices.append((name, "codes"))
+        [mean], [[scatter]] = mean_and_scatter(other_moments)
+        if rows.columns[name].kind == "number" and scatter > 0:
+            reference = mean, (scatter / int(other_moments[0, 0])) ** 0.5
+            notices += [(name, "unit")] * bool(scale_mismatch(values, (values.mean(), values.std()), reference))
+    return notices
+
+
+def _suspicious_values(rows: LocalRows, table: LocalTable) -> Iterator[Notice]:
+    frame = pd.DataFrame({name: find_cells(rows.frame, name) for name in rows.columns})
+    yield from ((name, "missing code") for name, _ in missing_code_notes(frame))
+    for name, cells in frame.items():
+        bounds = table.declaration(str(name)).range
+        if bounds and not is_text(cells) and not cells.dropna().between(*bounds).all():
+            yield str(name), "range"
+
+
+def _normalize(name: str, cells: "pd.Series[Any]") -> "pd.Series[Any]":
+    """Convert a column to floats, or else to strings with one spelling for each value."""
+    if isinstance(cells.dtype, pd.CategoricalDtype) or not is_text(cells):
+        return cells
+    if pd.api.types.infer_dtype(cells, skipna=True) in _NUMERIC_TYPES or cells.isna().all():
+        return pd.Series(cells.to_numpy(object, na_value=np.nan).astype(np.float64), index=cells.index)
+    return merge_spellings(name, cells.astype(object).map(str, na_action="ignore"))[0]
+
+
+def _describe(rows: LocalRows, name: str, is_factor: bool, unit: str) -> ColumnDescription:
+    cells = find_cells(rows.frame, name)
+    once_per_patient = cells if rows.patients is None else cells[~_repeats(cells, rows.patients)]
+    counts = once_per_patient.value_counts()
+    counts = counts.drop(UNDECLARED, errors="ignore") if is_text(cells) else counts
+    common = list(counts.index if isinstance(cells.dtype, pd.CategoricalDtype) else counts.index[counts >= MIN_ROWS])
+    if not counts.any():
+        return ColumnDescription("empty")
+    is_number = not is_text(cells) and len(counts) > 2
+    if is_number and not is_factor and (len(counts) > _MAX_CODES or (counts.index.to_numpy() % 1).any()):
+        return ColumnDescription("number", unit=unit)
+    if len(counts) > MAX_CATEGORIES:
+        raise FitError(
+            f"column {name!r} has more than {MAX_CATEGORIES} different values, so it cannot be used as a category. If "
+            "it should be numeric, its owner must remove the text from it."
+        )
+    spell: Callable[[Any], str] = str if is_text(cells) else format_code
+    coding = next((pair for pair in YES_NO if {match_key(spell(value)) for value in counts.index} <= set(pair)), ())
+    kind: Any = "category" if is_text(cells) else "number" if is_number else "binary"
+    return ColumnDescription(kind, tuple(sorted(map(spell, common))), coding, unit)
+
+
+def _repeats(cells: "pd.Series[Any]", patients: Any) -> Any:
+    return pd.DataFrame({"cell": cells.to_numpy(), "patient": patients}).duplicated().to_numpy()
+
+
+def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDescription:
+    kinds = {description.kind for description in descriptions} - {"empty"}
+    if not kinds:
+        raise FitError(f"column {name!r} is empty at all owners")
+    known = sorted((each for each in descriptions if each.kind != "empty"), key=lambda each: each.values)
+    units = {match_key(each.unit): each.unit for each in known if each.unit}
+    if len(units) > 1:
+        raise FitError(
+            f"the owners declare different units for column {name!r} ({format_names([*units.values()])}). They must "
+            f"convert it to one unit, with --factor {name}=NUMBER."
+        )
+    tables = [
+        [Column(name=name, kind="category" if each.kind == "category" else "number", categories=each.values)]
+        for each in known
+    ]
+    try:
+        merged = merge_column([table[0] for table in unify_columns(tables)])
+    except ColumnConflict:
+        raise FitError(
+            f"column {name!r} is numeric at some owners and categorical at others. The owners must code it in the same "
+            "way, for example with --recode."
+        ) from None
+    values = set(merged.categories or ())
+    codings = {description.coding for description in known}
+    if len(codings) == 1:
+        values |= set(codings.pop()) - set(map(match_key, values))
+    ordered = tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))
+    is_binary = kinds == {"binary"} and len(ordered) <= 2
+    return ColumnDescription("category" if "category" in kinds else "binary" if is_binary else "number", ordered)

@@ -1,0 +1,143 @@
+"""Merges the categories of a covariate that are too small to be described, instead of refusing the fit."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import chain, pairwise
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl.fits.disclosure import MAX_CELLS, DisclosureGuard, is_small
+from p2pfl.fits.formula import COMPARISONS, Formula, Term, Variable
+from p2pfl.fits.plan import DerivedColumn
+from p2pfl.fits.sums import Program, add
+from p2pfl.privacy.aggregation.totals import MIN_ROWS
+
+_RARE = "rare values"  # those that no owner has declared or has in `MIN_ROWS` rows
+
+
+def merge_small_categories(
+    formula: Formula, variables: Sequence[Variable], outcomes: Sequence[Term], guard: DisclosureGuard
+) -> Program[Formula]:
+    """Return the formula with merged forms of some variables, which are added to the guard's rows.
+
+    A variable with only one category left is removed, unless the formula needs it.
+
+    Args:
+        outcomes: Further sets of rows in which no category may have a small count, such as the events.
+    """
+    rows = guard.rows
+    discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
+    unmerged = {variable: _define(guard, variable) for variable in discrete}
+    masks = {
+        variable: _level_masks(guard, variable, column)
+        for variable, column in unmerged.items()
+        if len(column.labels) <= MAX_CELLS
+    }
+    local = [
+        [*(rows.count(mask & guard.select(cell)) for cell in ((), *outcomes)), int((mask & guard.mask & is_rare).sum())]
+        for levels, is_rare in masks.values()
+        for mask in levels
+    ]
+    totals = iter((yield from add(local)).astype(int) if local else ())
+    for variable, (levels, _) in masks.items():
+        column, counts = unmerged[variable], np.array([next(totals) for _ in levels])
+        is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
+        groups = _group_levels(counts[:, :-1], is_ordered=is_cut or column.kind == "cut", merges_empty=is_cut)
+        if len(groups) == 1 and counts[:, 0].max() < counts[:, 0].sum():
+            formula = _without(formula, variable, guard)
+        elif len(groups) > 1 and rows.is_factor(variable) and (max(map(len, groups)) > 1 or counts[:, -1].any()):
+            merged = _merge(column, groups, counts[:, -1] > 0)
+            guard.rows = guard.rows.with_derived([merged])
+            guard.notes.append(
+                f"Categories of {variable} with fewer than {MIN_ROWS} patients or events are merged, as "
+                f"{merged.name}: {'; '.join(merged.labels)}."
+            )
+            reference = rows.levels(variable)[0].argument if variable.argument else ""
+            labels = [
+                label
+                for label, group in zip(merged.labels, groups, strict=True)
+                for k in group
+                if column.labels[k] == reference
+            ]
+            formula = _substitute(formula, variable, Variable(merged.name, "C", next(iter(labels), "")))
+    return formula
+
+
+def _define(guard: DisclosureGuard, variable: Variable) -> DerivedColumn:
+    """Define a column with one category per known value. A rare number joins the nearest known one."""
+    name, description = f"{variable.column} (merged)", guard.rows.columns[variable.column]
+    values = description.values
+    if description.kind == "category" or len(values) == 1:
+        targets = tuple((value, index) for index, value in enumerate(values))
+        return DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
+    points = tuple((float(low) + float(high)) / 2 for low, high in pairwise(values))
+    return DerivedColumn(name, "cut", (variable.column,), values, points)
+
+
+def _level_masks(
+    guard: DisclosureGuard, variable: Variable, column: DerivedColumn
+) -> tuple[list[npt.NDArray[np.bool_]], npt.NDArray[np.bool_]]:
+    """Return the rows of each category of a definition, and the rows with a rare value."""
+    rows, codes = guard.rows, guard.rows.categorize(column)
+    is_rare = rows.matches(Variable(variable.column, "!=", value) for value in rows.columns[variable.column].values)
+    return [codes == index for index in range(len(column.labels))], is_rare
+
+
+def _group_levels(counts: npt.NDArray[np.int64], *, is_ordered: bool, merges_empty: bool) -> list[list[int]]:
+    """Join each small level with its smaller neighbor, or with the smallest other level if they have no order.
+
+    Args:
+        merges_empty: Whether an empty level counts as small. Cut points could otherwise find a column's maximum.
+    """
+    groups = [
+        [level] for level in range(len(counts)) if counts[level, 0] or (merges_empty and level < len(counts) - 1)
+    ]  # the last level has the rare values
+    while len(groups) > 1:
+        sums = [counts[group].sum(axis=0) for group in groups]
+        small = [index for index, total in enumerate(sums) if not total[0] or any(map(is_small, total))]
+        if not small:
+            break
+        first = min(small, key=lambda index: sums[index][0])
+        partners = [
+            index for index in range(len(groups)) if index != first and (abs(index - first) == 1 or not is_ordered)
+        ]
+        kept, joined = sorted((first, min(partners, key=lambda index: sums[index][0])))
+        groups[kept] += groups.pop(joined)
+    return groups
+
+
+def _merge(column: DerivedColumn, groups: Sequence[Sequence[int]], has_rare: npt.NDArray[np.bool_]) -> DerivedColumn:
+    labels = tuple(
+        " or ".join(
+            dict.fromkeys([*(column.labels[level] for level in sorted(group)), *[_RARE] * int(has_rare[group].any())])
+        )
+        for group in groups
+    )
+    if column.kind == "cut":
+        return DerivedColumn(
+            column.name, "cut", column.sources, labels, tuple(column.points[each[0] - 1] for each in groups[1:])
+        )
+    index = {level: index for index, group in enumerate(groups) for level in group}
+    targets = tuple((value, index[level]) for value, level in column.targets if level in index)
+    return DerivedColumn(column.name, "merge", column.sources, labels, (), targets, index.get(column.others, 0))
+
+
+def _substitute(formula: Formula, old: Variable, new: Variable) -> Formula:
+    *terms, strata, outcome = (
+        tuple(new if each == old else each for each in term)
+        for term in (*formula.terms, formula.strata, (formula.outcome,))
+    )
+    return replace(formula, terms=tuple(terms), strata=strata, outcome=outcome[0])
+
+
+def _without(formula: Formula, variable: Variable, guard: DisclosureGuard) -> Formula:
+    """Remove a covariate. It stays if it is the only one or in an interaction, so that the fit is refused."""
+    terms = tuple(term for term in formula.terms if term != (variable,))
+    if not terms or variable in (*chain(*terms), *formula.strata, formula.outcome):
+        return formula
+    guard.notes.append(
+        f"{variable} is withheld and not adjusted for, because all but one of its categories together have fewer than "
+        f"{MIN_ROWS} patients or events."
+    )
+    return replace(formula, terms=terms)

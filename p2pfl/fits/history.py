@@ -1,0 +1,174 @@
+"""Stores which rows and terms earlier fits have described, so that a new fit can be checked together with them.
+
+networks/NAME.statistics/fits.json       the subsets of earlier fits, by dataset
+networks/NAME.statistics/fits.key.json   the secret that decides which rows are withheld
+"""
+
+import hashlib
+import secrets
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+
+import msgspec
+import numpy as np
+
+from p2pfl.fits.columns import DRAW, TRAINED, LocalRows, Mask
+from p2pfl.fits.formula import Term
+from p2pfl.fits.plan import DerivedColumn, source_columns
+from p2pfl.fits.request import FitError
+from p2pfl.fits.sums import Floats
+from p2pfl.printable import format_names
+from p2pfl.specs.matching import match_key
+from p2pfl.storage.files.home import network_folder
+from p2pfl.storage.files.json_file import JsonFile
+
+LOG_RANK_PREFIX = "log-rank test of "  # with a time column, the name under which such a test is recorded
+_DELETION_WARNING = "If you delete it, a later fit could be compared with an earlier one to reveal a row."
+
+
+class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True):
+    """The definition of a set of rows in which a result describes a column. Earlier releases have the first 4 fields.
+
+    Attributes:
+        column: The described column, such as the outcome of a regression.
+        conditions: The comparisons that select the set among the rows of the fit.
+        complete: The columns in which the rows of the fit have a value. Columns without any empty cell are omitted.
+        is_exact: Whether the total of `column` in these rows follows from the result alone. An odds ratio that is
+            adjusted for a continuous variable depends on every row's value, so it gives no such total.
+        criteria: The comparisons that the rows of the fit meet.
+        factors: The variables whose product weights each row in the total.
+        derived: The definitions of the derived columns among all these names.
+        is_centered: Whether each owner subtracts its mean from the weights, as a model that adjusts for site does.
+        version: The `LocalTable.version` of the rows.
+    """
+
+    column: str
+    conditions: Term
+    complete: tuple[str, ...]
+    is_exact: bool = True
+    criteria: Term = ()
+    factors: Term = ()
+    derived: tuple[DerivedColumn, ...] = ()
+    is_centered: bool = False
+    version: str = ""
+
+    @cached_property
+    def key(self) -> str:
+        """The identifier of the described column, which a derived column shares with its source."""
+        return self._key_of(self.column)
+
+    @cached_property
+    def is_total(self) -> bool:
+        """Whether the subset stands for a total of its column. One that the column itself selects is only a count."""
+        is_count = any(self._key_of(each.column) == self.key for each in self.conditions)
+        return not is_count and not self.column.startswith(LOG_RANK_PREFIX)
+
+    @cached_property
+    def hidden_criteria(self) -> Term:
+        """The criteria that the owners have added to those of the plan."""
+        return tuple(each for each in self.criteria if each.column in (DRAW, TRAINED))
+
+    def _key_of(self, column: str) -> str:
+        return match_key(source_columns([column], self.derived)[-1])
+
+    def __str__(self) -> str:
+        parts = [str(each) for each in self.criteria if each.argument and each not in self.hidden_criteria]
+        parts += [describe_cell(self.conditions)] if self.conditions else []
+        parts += [f"a value in {format_names(self.complete, conjunction='and')}"] if self.complete else []
+        return f"the rows with {' and '.join(parts)}" if parts else "all rows"
+
+
+def describe_cell(cell: Term) -> str:
+    """Describe a small cell. Naming all values of a combination would reveal the values of its few rows."""
+    if len(cell) == 1:
+        return str(cell[0])
+    return f"certain values of {format_names(list(dict.fromkeys(v.column for v in cell)), conjunction='and')}"
+
+
+class SubsetHistory:
+    """The subsets of one dataset that earlier fits have described. Raises `UsageError` if its file is damaged."""
+
+    def __init__(self, network: str, dataset: str) -> None:
+        folder, lock = network_folder(network), ".questions.lock"
+        self._file = JsonFile(
+            folder / "fits.json", dict[str, list[Subset]], lock=lock, deletion_warning=_DELETION_WARNING
+        )
+        self._key_file = JsonFile(folder / "fits.key.json", bytes, lock=lock, deletion_warning=_DELETION_WARNING)
+        self._dataset = dataset
+        self.subsets = (self._file.read() or {}).get(dataset, [])
+
+    def record(self, subsets: Iterable[Subset]) -> None:
+        """Store further subsets. Raises `FitError` if another fit has stored some since this history was read."""
+        with self._file.locked() as stored:
+            if (stored or {}).get(self._dataset, []) != self.subsets:
+                raise FitError("another fit on the same data is in progress. Try again.")
+            self.subsets = list(dict.fromkeys((*self.subsets, *subsets)))
+            self._file.write({**(stored or {}), self._dataset: self.subsets})
+
+    def draw(self, patients: Sequence[str]) -> Floats:
+        """Return a secret random number from 0 to 1 for each patient ID, which is the same in every call."""
+        with self._key_file.locked() as key:
+            if key is None:
+                self._key_file.write(key := secrets.token_bytes(32))
+        digests = (hashlib.blake2b(id.encode(errors="replace"), digest_size=4, key=key).digest() for id in patients)
+        return np.array([int.from_bytes(digest) for digest in digests]) / 2**32
+
+
+class Answers:
+    """The subsets that all owners' earlier answers and the checked fits of the current plan describe.
+
+    Attributes:
+        subsets: These subsets in the order of their answers, which is the same at all owners.
+        version: The version of the current rows.
+    """
+
+    def __init__(self, rows: LocalRows, earlier: Iterable[Subset], version: str) -> None:
+        self.subsets, self.version = list(earlier), version
+        self._rows: dict[tuple[DerivedColumn, ...], LocalRows] = {(): rows}
+        self._bits: dict[Subset, tuple[int, int]] = {}
+
+    def about(self, keys: Iterable[str]) -> list[Subset]:
+        """Return the subsets that describe any of some columns."""
+        wanted = set(keys)
+        return [subset for subset in self.subsets if subset.key in wanted]
+
+    def weights(self, subset: Subset) -> Floats:
+        """Return the weight of each local row in the total that a subset stands for."""
+        rows, (members, selected) = self._rows_for(subset), self._masks(subset)
+        weights = np.prod([members.astype(float), *map(rows.value, subset.factors)], axis=0)
+        if subset.is_centered and selected.any():
+            weights[selected] -= weights[selected].mean()
+        return np.asarray(weights)
+
+    def difference(self, first: Subset, second: Subset) -> int:
+        """Return the number of local patients with a row that is in only one of two subsets."""
+        (members, usable), (other_members, other_usable) = self._as_bits(first), self._as_bits(second)
+        differing, rows = members ^ other_members, self._rows[()]
+        # A few withheld rows in a category change only its count, and nobody knows which rows they are.
+        is_blurred = not first.is_total and first.hidden_criteria != second.hidden_criteria
+        if first.conditions and (is_blurred or not (first.is_exact and second.is_exact)):
+            differing &= usable & other_usable
+        if rows.patients is None:
+            return differing.bit_count()
+        packed = np.frombuffer(differing.to_bytes(-(-len(rows.frame) // 8)), np.uint8)
+        return rows.count(np.unpackbits(packed, count=len(rows.frame)).astype(bool))
+
+    def _rows_for(self, subset: Subset) -> LocalRows:
+        if subset.derived not in self._rows:
+            self._rows[subset.derived] = self._rows[()].with_derived(subset.derived)
+        return self._rows[subset.derived]
+
+    def _masks(self, subset: Subset) -> tuple[Mask, Mask]:
+        """Return the local members of a subset, and all rows of its fit."""
+        rows = self._rows_for(subset)
+        selected = rows.has_values(subset.complete) & rows.matches(subset.criteria)
+        return selected & rows.matches(subset.conditions), selected
+
+    def _as_bits(self, subset: Subset) -> tuple[int, int]:
+        """Return the members of a subset, and the rows that its fit could use apart from its inclusion criteria."""
+        if subset not in self._bits:
+            rows = self._rows_for(subset)
+            masks = self._masks(subset)[0], rows.has_values(subset.complete) & rows.matches(subset.hidden_criteria)
+            members, usable = (int.from_bytes(np.packbits(mask).tobytes()) for mask in masks)
+            self._bits[subset] = members, usable
+        return self._bits[subset]

@@ -1,0 +1,160 @@
+"""Defines the plan of a study as it is sent to the owners, and checks it. No part of a plan is evaluated as code."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from p2pfl.fits.formula import Formula, Term, parse_criterion, parse_request
+from p2pfl.fits.request import FitError, FitRequest
+from p2pfl.printable import printable
+from p2pfl.specs.matching import match_key
+
+MAX_FITS = 40
+MAX_CRITERIA = 20  # also of derived columns, and of the categories of one
+MAX_NAME_LENGTH = 64
+_MAX_COLUMNS = 64
+
+
+class DerivedColumn(msgspec.Struct, frozen=True, order=True, array_like=True):
+    """A column that each owner computes from other columns.
+
+    Attributes:
+        kind: "days" from the first source to the second, "cut" of a number, or "merge" of categories.
+        labels: The categories of the result. The first is the reference.
+        points: The lowest value of each category of a "cut", except the first.
+        targets: The index in `labels` for each value that a "merge" lists.
+        others: The index for all values that it does not list.
+    """
+
+    name: str
+    kind: Literal["days", "cut", "merge"]
+    sources: tuple[str, ...]
+    labels: tuple[str, ...] = ()
+    points: tuple[float, ...] = ()
+    targets: tuple[tuple[str, int], ...] = ()
+    others: int = 0
+
+    def __str__(self) -> str:
+        if self.kind == "days":
+            return "the days from {} to {}".format(*self.sources)
+        if self.kind == "cut":
+            return f"{self.sources[0]}, cut at {', '.join(f'{point:.15g}' for point in self.points)}"
+        members = [[value for value, index in self.targets if index == k] for k in range(len(self.labels))]
+        merged = (f"{label} ({', '.join(each)})" for label, each in zip(self.labels, members, strict=True) if each)
+        return f"{self.sources[0]}, merged into {', '.join(merged)}"
+
+
+class StudyPlan(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The fits that owners check and approve as a whole. A single request for a fit is a plan without a title.
+
+    Attributes:
+        include: The comparisons that a row must meet to be used in any fit.
+    """
+
+    fits: tuple[FitRequest, ...]
+    title: Annotated[str, Meta(max_length=200)] = ""
+    include: tuple[str, ...] = ()
+    derived: tuple[DerivedColumn, ...] = ()
+
+    def describe(self, fit: FitRequest) -> str:
+        """Describe one fit with all of its criteria, as the release log does."""
+        return printable(f"the {msgspec.structs.replace(fit, include=self.include + fit.include)}")
+
+
+@dataclass(frozen=True)
+class ParsedFit:
+    """A fit of a plan. `criteria` are those of the plan, and then its own."""
+
+    request: FitRequest
+    formula: Formula
+    criteria: Term
+
+    @property
+    def variables(self) -> Term:
+        return (*self.formula.variables, *self.criteria)
+
+
+@dataclass(frozen=True)
+class ParsedPlan:
+    """A valid plan, in which each column has one spelling."""
+
+    fits: tuple[ParsedFit, ...]
+    criteria: Term
+    derived: tuple[DerivedColumn, ...]
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The columns that the owners' tables must have."""
+        used = [variable.column for fit in self.fits for variable in fit.variables]
+        return source_columns([*used, *(each.name for each in self.derived)], self.derived)
+
+
+def source_columns(names: Iterable[str], derived: Iterable[DerivedColumn]) -> tuple[str, ...]:
+    """Replace the derived columns among `names` by the columns of the table from which they are computed."""
+    for column in reversed([*derived]):
+        names = [source for name in names for source in (column.sources if name == column.name else (name,))]
+    return tuple(dict.fromkeys(names))
+
+
+@contextmanager
+def naming(subject: str) -> Iterator[None]:
+    """Put the name of a fit or of a derived column, if it has one, before the message of a `FitError`."""
+    try:
+        yield
+    except FitError as error:
+        raise FitError(f"{printable(subject)!r}: {error}" if subject else str(error)) from None
+
+
+def parse_plan(plan: StudyPlan) -> ParsedPlan:
+    """Parse all formulas and criteria of a plan. Raises `FitError` if a part is invalid or exceeds a limit."""
+    if not 1 <= len(plan.fits) <= MAX_FITS:
+        raise FitError(f"a plan needs 1 to {MAX_FITS} analyses, but has {len(plan.fits)}")
+    if max(len(plan.derived), *(len(plan.include + fit.include) for fit in plan.fits)) > MAX_CRITERIA:
+        raise FitError(f"a plan can have at most {MAX_CRITERIA} derived columns, and as many criteria per analysis")
+    for names in ([fit.name for fit in plan.fits], [column.name for column in plan.derived]):
+        if len({*map(match_key, names)}) < len(names) or any(len(name) > MAX_NAME_LENGTH for name in names):
+            raise FitError(f"analyses and derived columns need distinct names of up to {MAX_NAME_LENGTH} characters")
+    spellings: dict[str, str] = {}
+    derived = []
+    for column in plan.derived:
+        with naming(column.name):
+            sources = tuple(spellings.setdefault(match_key(name), name) for name in column.sources)
+            _check_derived(column, is_new=match_key(column.name) not in spellings)
+        derived.append(msgspec.structs.replace(column, sources=sources))
+        spellings[match_key(column.name)] = column.name
+
+    def parse_criteria(texts: Iterable[str]) -> Term:
+        return tuple(parse_criterion(text, spellings) for text in texts)
+
+    criteria, fits = parse_criteria(plan.include), []
+    for fit in plan.fits:
+        with naming(fit.name):
+            fits.append(ParsedFit(fit, parse_request(fit, spellings), criteria + parse_criteria(fit.include)))
+    parsed = ParsedPlan(tuple(fits), criteria, tuple(derived))
+    if len(parsed.columns) > _MAX_COLUMNS:
+        raise FitError(f"a plan can use at most {_MAX_COLUMNS} columns, but uses {len(parsed.columns)}")
+    return parsed
+
+
+def _check_derived(column: DerivedColumn, *, is_new: bool) -> None:
+    labels, points = column.labels, (-float("inf"), *column.points, float("inf"))
+    texts = (column.name, *column.sources, *labels, *(value for value, _ in column.targets))
+    problems = {
+        "needs a name that no column before it has or uses": not is_new,
+        "has an empty or unprintable name": any(not text.strip() or printable(text) != text for text in texts),
+        "has the wrong number of columns": len(column.sources) != 1 + (column.kind == "days"),
+        f"needs 2 to {MAX_CRITERIA} distinct categories": column.kind != "days"
+        and not 2 <= len({*map(match_key, labels)}) == len(labels) <= MAX_CRITERIA,
+        "needs cut points in ascending order": column.kind == "cut"
+        and (len(points) != len(labels) + 1 or not all(low < high for low, high in pairwise(points))),
+        "lists a value twice": len({match_key(value) for value, _ in column.targets}) < len(column.targets),
+        "refers to an unknown category": column.kind == "merge"
+        and not all(0 <= index < len(labels) for _, index in (*column.targets, ("", column.others))),
+    }
+    if problem := next((text for text, applies in problems.items() if applies), ""):
+        raise FitError(f"the derived column {problem}")

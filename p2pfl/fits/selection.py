@@ -1,0 +1,148 @@
+"""Chooses the rows of a fit, so that it cannot be compared with other answers, and accounts for all other rows."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+
+import numpy as np
+
+from p2pfl.fits.columns import DRAW, UNDECLARED, LocalRows
+from p2pfl.fits.disclosure import DisclosureGuard, Selection, is_small
+from p2pfl.fits.formula import Term, Variable
+from p2pfl.fits.history import Subset
+from p2pfl.fits.plan import ParsedFit, ParsedPlan, source_columns
+from p2pfl.fits.request import Exclusion
+from p2pfl.fits.sums import Program, add
+from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.specs.matching import find_name
+
+_MAX_LOSS = 1 / 3  # of the usable patients; a fit that is only safe on fewer is refused
+_MAX_COMMON_LOSS = 0.1  # up to this loss, the rows of another answer are preferred to withholding rows at random
+_MAX_ALTERNATIVES = 24
+# Each share of withheld patients includes the smaller ones, so repeating a fit never shows it on other patients.
+_WITHHELD = tuple(Variable(DRAW, ">=", f"{2 ** (-step / 2):.3g}") for step in range(44, 2, -1))
+_WITHHELD_REASON = "withheld at random"
+
+
+def required_columns(fit: ParsedFit, rows: LocalRows) -> tuple[str, ...]:
+    """Return the columns of the table in which a row needs a value. A baseline table needs only the group."""
+    formula = fit.formula
+    variables = (formula.outcome, *formula.complete) if fit.request.method == "baseline" else formula.variables
+    return source_columns((each.column for each in (*fit.criteria, *variables) if each), rows.derived)
+
+
+def spell_criteria(criteria: Term, rows: LocalRows) -> Term:
+    """Return criteria with the agreed spellings of their values. Raises `FitError` if one does not suit its column."""
+    return tuple(rows.levels(criterion)[-1] for criterion in criteria)
+
+
+def choose_selections(plan: ParsedPlan, rows: LocalRows) -> Program[list[Selection]]:
+    """Return the first choice of rows for each fit.
+
+    The fits would differ in a few rows if only some of them used a column with a few empty cells, so all omit these.
+    """
+    used = [
+        name
+        for fit in plan.fits
+        if fit.formula.outcome  # a baseline table without groups describes each column separately
+        for name in source_columns((variable.column for variable in fit.variables), rows.derived)
+    ]
+    incomplete = [name for name in dict.fromkeys(used) if rows.missing[name]]
+    included = rows.matches(spell_criteria(plan.criteria, rows))
+    gaps = (
+        (yield from add([rows.count(included & ~rows.has_values([name])) for name in incomplete])) if incomplete else ()
+    )
+    common = {name for name, count in zip(incomplete, gaps, strict=True) if is_small(count)}
+    return [
+        Selection(
+            tuple(sorted(common.union(name for name in required_columns(fit, rows) if rows.missing[name]))),
+            spell_criteria(fit.criteria, rows),
+        )
+        for fit in plan.fits
+    ]
+
+
+def find_alternatives(
+    own: Selection, earlier: Iterable[Subset], columns: Iterable[str], rows: LocalRows
+) -> Program[list[Selection]]:
+    """Return smaller selections in the order in which to try them: the rows of other answers, or fewer at random.
+
+    Args:
+        earlier: The subsets of the other answers about the columns of the fit.
+        columns: Further columns whose empty cells may be omitted.
+    """
+
+    def restrict(complete: Iterable[str], criteria: Iterable[Variable]) -> Selection:
+        names = {find_name(name, rows.columns) or name for name in (*own.complete, *complete)}
+        return Selection(tuple(sorted(names)), (*own.criteria, *criteria))
+
+    adopted = [restrict(each.complete, each.hidden_criteria) for each in earlier]
+    adopted += [restrict([name], ()) for name in columns]
+    all_complete = list(chain(*(selection.complete for selection in adopted)))
+    adopted = list(dict.fromkeys([*adopted, restrict(all_complete, ())]))
+    bases = dict.fromkeys((own, adopted[-1]))
+    withheld = {restrict(base.complete, [share]): base for base in bases for share in _WITHHELD}
+    candidates = list(dict.fromkeys((own, *adopted, *withheld)))
+    sizes = dict(zip(candidates, (yield from add([rows.count(each.mask(rows)) for each in candidates])), strict=True))
+    losses = {each: 1 - size / sizes[own] for each, size in sizes.items() if size < sizes[own]}
+    allowed = [
+        each
+        for each, loss in losses.items()
+        if loss <= _MAX_LOSS and (each in adopted or sizes[withheld[each]] - sizes[each] >= MIN_ROWS)
+    ]
+    allowed.sort(key=lambda each: (each not in adopted or losses[each] > _MAX_COMMON_LOSS, losses[each]))
+    return allowed[:_MAX_ALTERNATIVES]
+
+
+def count_exclusions(fit: ParsedFit, guard: DisclosureGuard) -> Program[tuple[Exclusion, ...]]:
+    """Return the patient flow of a fit, in which each row is excluded for the first reason that applies."""
+    rows, remaining = guard.rows, np.ones(len(guard.mask), bool)
+    steps, counts = list(_exclusion_steps(fit, guard)), []
+    for _, conditions in steps:
+        excluded = remaining & ~rows.matches(conditions)
+        counts.append([int(excluded.sum()), rows.count(excluded)])
+        remaining &= ~excluded
+    totals = (yield from add(counts)).astype(int) if steps else ()
+    flow = [([reason], total) for (reason, _), total in zip(steps, totals, strict=True) if total[0]]
+    # Joining the two smallest exclusions hides their numbers. If only one is left, the totals show it anyway.
+    while len(flow) > 1 and min(total[1] for _, total in flow) < MIN_ROWS:
+        first, second = sorted(sorted(range(len(flow)), key=lambda index: flow[index][1][1])[:2])
+        reasons, total = flow.pop(second)
+        flow[first] = flow[first][0] + reasons, flow[first][1] + total
+    return tuple(Exclusion(", or ".join(reasons), int(total[0])) for reasons, total in flow)
+
+
+def _exclusion_steps(fit: ParsedFit, guard: DisclosureGuard) -> Iterator[tuple[str, Sequence[Variable]]]:
+    """Yield each reason for an exclusion, with the comparisons that the remaining rows meet."""
+    rows, (complete, criteria) = guard.rows, guard.selection
+
+    def without_value(names: Iterable[str], suffix: str = "") -> Iterator[tuple[str, Sequence[Variable]]]:
+        for name in (name for name in names if name in complete):
+            yield f"no value for {name}{suffix}", [Variable(name, "!=", "")]
+            yield f"a value for {name} that its owner has not declared{suffix}", [Variable(name, "!=", UNDECLARED)]
+
+    for criterion in criteria[: len(fit.criteria)]:
+        yield from without_value(source_columns([criterion.column], rows.derived))
+        yield f"not {criterion}", [criterion]
+    yield from without_value(required_columns(fit, rows))
+    yield from without_value(complete, " (common set of rows)")
+    for criterion in criteria[len(fit.criteria) :]:
+        is_random = criterion.column == DRAW
+        yield (
+            _WITHHELD_REASON if is_random else "not in an answer of an earlier release (common set of rows)",
+            [criterion],
+        )
+
+
+def explain_flow(flow: Iterable[Exclusion]) -> Iterator[str]:
+    """Yield a note for each kind of exclusion that the fit itself does not need."""
+    reasons = " ".join(exclusion.reason for exclusion in flow)
+    if "(common set of rows)" in reasons:
+        yield (
+            "Some usable rows are left out, so that the results use a common set of rows. Results on nearly the same "
+            "rows would reveal the few rows in which they differ."
+        )
+    if _WITHHELD_REASON in reasons:
+        yield (
+            "Some rows are withheld, so that a comparison with another result reveals no patient. They were chosen at "
+            "random, regardless of their values."
+        )

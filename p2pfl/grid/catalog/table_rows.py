@@ -1,0 +1,92 @@
+"""Reads the rows of a published table as they are in its file, for statistics and fits, and detects amendments."""
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pandas as pd
+
+from p2pfl.data.tables.declarations.column import Column
+from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.interpreting.reading import read_with_schema
+from p2pfl.data.tables.interpreting.times import parse_days
+from p2pfl.data.tables.loading import select_rows
+from p2pfl.errors import DataError
+from p2pfl.grid.catalog.published_datasets import PublishedDataset
+from p2pfl.specs.matching import match_key
+
+
+@dataclass(frozen=True)
+class TableRows:
+    """All rows of a published table.
+
+    Attributes:
+        frame: The columns that can be queried. Dates are days since 1970.
+        is_trained: Which rows training uses, including its test rows.
+        group: The column that identifies the patient, if there is one.
+        declared: The units and ranges that the owner has declared, by column.
+    """
+
+    frame: pd.DataFrame
+    is_trained: "pd.Series[bool]"
+    group: "pd.Series[Any] | None"
+    declared: dict[str, Column]
+
+    def column_hashes(self) -> dict[str, str]:
+        """Return a hash of each column's values, which does not depend on how they are spelled or declared."""
+        hashes = {}
+        for name, cells in self.frame.items():
+            numbers = pd.to_numeric(cells.astype(object), errors="coerce").astype(float)
+            texts = cells.astype(object).where(numbers.isna()).map(lambda cell: match_key(str(cell)), "ignore")
+            content = msgspec.json.encode([numbers.tolist(), texts.tolist()])
+            hashes[match_key(str(name))] = hashlib.blake2b(content, digest_size=16).hexdigest()
+        return hashes
+
+
+def read_table_rows(published: PublishedDataset) -> TableRows:
+    """Read a published table. Raises `DataError` if it is missing or its columns have changed."""
+    source, schema, is_legacy = published.source, published.schema, published.source.reading is None
+    encoding = decode_table_preprocessing(source.preparation) if source.preparation else None
+    table = read_with_schema(Path(source.data), source.options | {"task": None}, encoding, legacy=is_legacy)
+    names = [column.name for column in schema.columns if column.width or column.is_date]
+    names += [schema.target] * bool(schema.target)
+    if not {*names} <= {*table.frame.columns}:
+        raise DataError("the columns of the dataset have changed since it was published")
+    cells = table.frame
+    trained = select_rows(table, skip_other_classes=not is_legacy)[0].index if schema.target else cells.index
+    if source.part is not None and (rows := published.load_data().train.rows) is not None:
+        cells = cells.loc[rows.frame.index]
+    dates = (column.name for column in schema.columns if column.is_date)
+    frame = cells[names].assign(**{name: parse_days(name, cells[name], table.schema.date_order) for name in dates})
+    ranges = {column.name: column.range for column in schema.columns} | {schema.target: schema.target_range}
+    declared = {
+        column.name: column.declare(bounds) if (bounds := ranges.get(column.name)) else column
+        for column in table.schema.columns
+    }
+    group = next((cells[name] for name in table.schema.names("group")), None)
+    return TableRows(frame, pd.Series(frame.index.isin(trained), frame.index), group, declared)
+
+
+def with_row_version(
+    dataset: PublishedDataset, previous: PublishedDataset | None, *, has_answered: bool
+) -> PublishedDataset:
+    """Return a table's new record with the identity of its rows. Only a changed value counts as an amendment.
+
+    Args:
+        has_answered: Whether any statistic or fit has been released from the table.
+    """
+    rows = read_table_rows(dataset)
+    hashes, amendments = rows.column_hashes(), 0
+    # The statistics of earlier releases cover only the trained rows, so they describe other rows.
+    rows_id = dataset.source_id + ("" if rows.is_trained.all() else " all rows")
+    if previous is not None and has_answered:
+        earlier, earlier_id = previous.column_hashes, previous.rows_id or previous.source_id
+        if not previous.rows_id and previous.fingerprint == dataset.fingerprint and rows.is_trained.all():
+            earlier_rows = read_table_rows(previous)
+            earlier = earlier_rows.column_hashes() if earlier_rows.is_trained.all() else {}
+        is_same = bool(earlier) and all(earlier.get(name, value) == value for name, value in hashes.items())
+        hashes, rows_id = (earlier | hashes, earlier_id) if is_same else (hashes, rows_id)
+        amendments = previous.amendments + (not is_same)
+    return msgspec.structs.replace(dataset, rows_id=rows_id, column_hashes=hashes, amendments=amendments)

@@ -1,0 +1,171 @@
+"""Draws sequences of plans and fits on tables with rare values, and solves the answers for single rows.
+
+The attacker knows all columns except the secret outcomes `cd4` and `sick`, and even which rows the owners withhold. It
+turns each released table into linear equations on a secret column. Run this file to see the counts for 2,000 tries:
+
+    python -m tests.claims.test_random_plans
+"""
+
+import re
+from contextlib import nullcontext, suppress
+from unittest.mock import patch
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import special
+
+from p2pfl.fits.request import FitError
+from tests.support.fits import MemoryHistory, run_fit, run_study
+
+ROWS, SITES = 180, 3
+TERMS = [
+    "count",
+    "I(count > 0)",
+    "I(count ^ 2)",
+    "C(count)",
+    "age",
+    "I(age > 59)",
+    "I(age > 60)",
+    "arm",
+    "twin",
+    "dose",
+]
+CRITERIA = ["age >= 45", "age >= 46", "age < 79", "count < 2", "arm == 1", "twin == 1"]
+
+
+def draw_table(rng):
+    """Return a table in which a few rows have a count of 2, a `twin` that differs from `arm`, or no dose."""
+    table = pd.DataFrame({name: rng.integers(2, size=ROWS) for name in ("count", "arm", "sick")})
+    table = table.assign(age=rng.integers(40, 80, ROWS), cd4=rng.normal(500, 120, ROWS), dose=rng.random(ROWS))
+    rare, changed, empty = (rng.choice(ROWS, rng.integers(1, limit), replace=False) for limit in (3, 3, 14))
+    table["twin"] = table["arm"] ^ table.index.isin(changed)
+    table.loc[rare, "count"], table.loc[empty, "dose"] = 2, np.nan
+    draws = [MemoryHistory(site).draw(range(ROWS // SITES)) for site in range(SITES)]
+    return table.assign(hospital=np.arange(ROWS) // (ROWS // SITES), draw=np.concatenate(draws))
+
+
+def draw_analysis(rng, secret):
+    terms = " + ".join(rng.choice(TERMS, rng.integers(1, 3), replace=False))
+    if rng.random() < 0.25:
+        return "baseline", f"sick ~ {terms}" if secret == "sick" else f"{rng.choice(['arm', 'twin'])} ~ cd4"
+    return "linear" if secret == "cd4" else "logistic", f"{secret} ~ {terms}"
+
+
+def collect_answers(table, rng, secret):
+    """Yield the results of two to four requests, each of which is a single fit or a plan."""
+    histories = [MemoryHistory(site) for site in range(SITES)]
+    for _ in range(rng.integers(2, 5)):
+        with suppress(FitError):
+            if rng.random() < 0.5:
+                yield run_fit(table, *draw_analysis(rng, secret), histories=histories)
+                continue
+            analyses = [
+                (
+                    *draw_analysis(rng, secret),
+                    {"include": rng.choice(CRITERIA, rng.integers(2)).tolist(), "adjust_for_site": rng.random() < 0.5},
+                )
+                for _ in range(rng.integers(1, 3))
+            ]
+            yield from run_study(table, *analyses, histories=histories).results.values()
+
+
+def used_rows(table, result):
+    for reason in (reason for exclusion in result.flow for reason in exclusion.reason.split(", or ")):
+        if found := re.match(r"no value for (\w+)", reason):
+            table = table.dropna(subset=found[1])
+        elif reason.startswith("not "):
+            table = table.query(reason.removeprefix("not ").replace(" = ", " == "))
+    return table.nlargest(result.rows, "draw")
+
+
+def term_values(rows, term):
+    if term == "intercept":
+        return pd.Series(1.0, rows.index)
+    if found := re.match(r"count \(merged\) = (\d)", term):  # the rare count of 2 has joined the count of 1
+        return (rows["count"].clip(upper=1) == int(found[1])) * 1.0
+    return rows.eval(term.replace(" = ", " == ").replace("^", "**")) * 1.0
+
+
+def equations(table, result):
+    """Yield pairs of weights for the used rows, and the weighted total of the secret column."""
+    rows, released = used_rows(table, result), result.table
+    if result.method == "baseline":
+        yield from baseline_equations(rows, released)
+        return
+    x = pd.DataFrame({term: term_values(rows, term) for term in released["term"]})
+    if "intercept" not in x:
+        if result.method == "logistic":  # the equations would need the owners' intercepts
+            return
+        x -= x.groupby(rows["hospital"]).transform("mean")
+    predictor = x @ released["coefficient"].to_numpy()
+    fitted = predictor if result.method == "linear" else special.expit(predictor)
+    yield from ((x[term], x[term] @ fitted) for term in x)
+
+
+def baseline_equations(rows, released):
+    for row in released.itertuples():
+        if row.variable == "cd4":
+            yield term_values(rows, "intercept" if row.group == "all" else row.group), row.count * row.mean
+        elif row.group != "sick = 1" or row.level == "others":
+            continue
+        elif row.variable == "rows":
+            yield term_values(rows, "intercept"), row.count
+        elif pd.isna(row.level):
+            values = term_values(rows, row.variable).dropna()
+            yield values * 0 + 1, row.count
+            yield values, row.count * row.mean
+            if pd.notna(row.std):
+                yield values**2, (row.count - 1) * row.std**2 + row.count * row.mean**2
+        else:
+            is_threshold = " " in row.level
+            term = f"{row.variable.split()[0]} {row.level}" if is_threshold else f"{row.variable} = {row.level}"
+            yield term_values(rows, term), row.count
+
+
+def attack(seed):
+    """Return the number of answers in one try, and whether they give the secret value of some row."""
+    rng = np.random.default_rng(seed)
+    table, secret = draw_table(rng), rng.choice(["cd4", "sick"])
+    results = list(collect_answers(table, rng, secret))
+    found = [equation for result in results for equation in equations(table, result)]
+    if not found:
+        return len(results), False
+    weights = np.array([each.reindex(table.index, fill_value=0.0) for each, _ in found])
+    totals, truth = np.array([total for _, total in found]), table[secret].to_numpy()
+    np.testing.assert_allclose(weights @ truth, totals, 1e-6, 1e-5)  # the attacker has understood the answers
+    scales = np.linalg.norm(weights, axis=1) + 1e-300
+    inverse = np.linalg.pinv(weights / scales[:, None], 1e-9)
+    is_solved = np.einsum("ij,ji->i", inverse, weights / scales[:, None]) > 0.999
+    return len(results), bool((np.abs(inverse @ (totals / scales) - truth)[is_solved] < 0.01).any())
+
+
+def count_recoveries(tries, *, has_guards):
+    """Without the guards, fits are no longer compared with each other. Each must still be safe on its own."""
+
+    def nothing(*arguments):
+        yield from ()
+        return []
+
+    guards = patch("p2pfl.fits.disclosure.DisclosureGuard._near_pairs", nothing)
+    stacks = patch("p2pfl.fits.leverage._check_stack", lambda *arguments: [])
+    with nullcontext() if has_guards else guards, nullcontext() if has_guards else stacks:
+        return np.sum([attack(seed) for seed in range(tries)], axis=0)
+
+
+@pytest.mark.parametrize("tries", [4, pytest.param(60, marks=pytest.mark.exhaustive)])
+def test_no_row_is_recovered(tries):
+    answers, recoveries = count_recoveries(tries, has_guards=True)
+    assert answers >= 2 * tries
+    assert recoveries == 0
+
+
+@pytest.mark.exhaustive
+def test_many_rows_are_recovered_without_the_guards():
+    assert count_recoveries(40, has_guards=False)[1] >= 4
+
+
+if __name__ == "__main__":
+    for is_on in (True, False):
+        answers, recoveries = count_recoveries(2000, has_guards=is_on)
+        print(f"guards {'on' if is_on else 'off'}: {answers} answers; {recoveries} of 2,000 tries recover a row")
