@@ -24,7 +24,9 @@ class DerivedColumn(msgspec.Struct, frozen=True, order=True, array_like=True):
     """A column that each owner computes from other columns.
 
     Attributes:
+        name: The name in formulas and criteria.
         kind: "days" from the first source to the second, "cut" of a number, or "merge" of categories.
+        sources: The columns from which it is computed.
         labels: The categories of the result. The first is the reference.
         points: The lowest value of each category of a "cut", except the first.
         targets: The index in `labels` for each value that a "merge" lists.
@@ -53,7 +55,10 @@ class StudyPlan(msgspec.Struct, frozen=True, omit_defaults=True):
     """The fits that owners check and approve as a whole. A single request for a fit is a plan without a title.
 
     Attributes:
+        fits: The tables, curves and models.
+        title: The title that the owners see.
         include: The comparisons that a row must meet to be used in any fit.
+        derived: The columns that the owners compute, in this order.
     """
 
     fits: tuple[FitRequest, ...]

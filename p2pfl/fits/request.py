@@ -58,14 +58,26 @@ class FitRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Exclusion(msgspec.Struct, frozen=True):
-    """One step of a patient flow: the number of remaining rows that were excluded for a reason."""
+    """One step of a patient flow.
+
+    Attributes:
+        reason: Why the rows were excluded.
+        rows: The number of rows that this step excluded.
+    """
 
     reason: str
     rows: Annotated[int, Meta(ge=1)]
 
 
 class MedianSurvival(msgspec.Struct, frozen=True):
-    """The median survival time of a group and its 95% interval, on the time grid. None means "not reached"."""
+    """The median survival time of a group, on the time grid. None means "not reached".
+
+    Attributes:
+        group: The name of the group.
+        median: The end of the interval in which the estimate falls to 0.5.
+        low: The lower limit of the 95% interval.
+        high: The upper limit of the 95% interval.
+    """
 
     group: str
     median: float | None
@@ -122,7 +134,13 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class StudyReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The reports of all fits of a plan in its order, or else the `refusal`. `sums` is as in `FitReport`."""
+    """The final results of a plan.
+
+    Attributes:
+        fits: The report of each fit, in the order of the plan.
+        sums: The number of secure sums that the owners computed.
+        refusal: The reason why there are no results, or an empty string.
+    """
 
     fits: tuple[FitReport, ...] = ()
     sums: int = 0

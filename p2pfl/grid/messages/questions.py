@@ -189,21 +189,37 @@ class TakePartInFit(Request[FitReport], frozen=True):
 
 
 class Study(msgspec.Struct, frozen=True):
-    """What an owner approves: a plan, and how often each owner that has ever done so has amended its rows."""
+    """What an owner approves.
+
+    Attributes:
+        plan: The criteria, derived columns and fits.
+        amendments: How often each owner has amended its rows, by peer ID. Owners without an amendment are omitted.
+    """
 
     plan: StudyPlan
     amendments: Annotated[dict[_Id, _Count], Meta(max_length=MAX_OWNERS)] = {}
 
 
 class StudyQuestion(Request[ParticipationOffer], frozen=True):
-    """A request that asks a data owner whether it would take part in a study with one of its datasets."""
+    """A request that asks a data owner whether it would take part in a study.
+
+    Attributes:
+        dataset: The name of the owner's dataset.
+        study: The plan and the state of the data.
+    """
 
     dataset: Name
     study: Study
 
 
 class TakePartInStudy(Request[StudyReport], frozen=True):
-    """A request that asks data owners to compute all fits of a study. The other fields are as in `TakePartInFit`."""
+    """A request that asks data owners to compute all fits of a study among themselves.
+
+    Attributes:
+        study: The plan and the state of the data.
+        parts: All participating owners, with their datasets.
+        nonce: Random bytes that make the ID of this run unique.
+    """
 
     max_response_bytes: ClassVar[int] = 1 << 23
 
