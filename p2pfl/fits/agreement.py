@@ -1,5 +1,6 @@
 """Lets the owners agree on the types, categories and units of the columns of a plan, and notice differences."""
 
+import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -7,6 +8,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import pandas as pd
+from msgspec.structs import replace
 
 from p2pfl.data.scales import scale_mismatch
 from p2pfl.data.schema.agreement import ColumnConflict, merge_column, unify_columns
@@ -47,6 +49,7 @@ class LocalTable:
         declared: The owner's declarations of units and ranges, by column.
         version: In the grid, an identifier of the current rows of all participating owners.
         first_version: The identifier of the rows that the fits of earlier releases described.
+        stamps: In the grid, the `ColumnDescription.stamp` of each column, by `match_key`.
     """
 
     frame: pd.DataFrame
@@ -54,6 +57,7 @@ class LocalTable:
     declared: Mapping[str, Column] = field(default_factory=dict)
     version: str = ""
     first_version: str = ""
+    stamps: Mapping[str, str] = field(default_factory=dict)
 
     def patient_ids(self) -> list[str]:
         """Return an ID for each row's patient. A row without a group is identified by its position."""
@@ -71,6 +75,7 @@ def agree_on_columns(table: LocalTable, plan: ParsedPlan) -> Program[LocalRows]:
     rows = LocalRows(frame, {}, {}, ids if len(names) < len(ids) else None)
     factors = {variable.column for fit in plan.fits for variable in fit.formula.variables if variable.operation == "C"}
     local = {name: _describe(rows, name, name in factors, table.declaration(name).unit) for name in plan.columns}
+    local = {name: replace(each, stamp=table.stamps.get(match_key(name), "")) for name, each in local.items()}
     unusable = [int((~rows.has_values([name])).sum()) for name in local]
     totals, described = yield from add_and_share([*unusable, REVISION], local, dict[str, ColumnDescription])
     *missing, revisions = totals  # release 0.2.0 sends no revision, which makes this total negative
@@ -198,4 +203,8 @@ def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDesc
         values |= set(codings.pop()) - set(map(match_key, values))
     ordered = tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))
     is_binary = kinds == {"binary"} and len(ordered) <= 2
-    return ColumnDescription("category" if "category" in kinds else "binary" if is_binary else "number", ordered)
+    kind: Any = "category" if "category" in kinds else "binary" if is_binary else "number"
+    stamps = "".join(sorted(each.stamp for each in descriptions))
+    return ColumnDescription(
+        kind, ordered, stamp=stamps and hashlib.blake2b(stamps.encode(), digest_size=6).hexdigest()
+    )

@@ -23,6 +23,7 @@ from p2pfl.fits.survival import find_groups
 from p2pfl.fits.survival_curve import Counts
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
+_MAX_OWN_LEVERAGE = 0.35  # in one variable, which leaves room for the leverage in the others
 _COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QUARTILES, "precision")
 
 
@@ -80,18 +81,20 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         for v in numeric
         if formula.outcome and len(groups) > 1
     }
+    stacks = [each[:size] for size in (2, 3) for each in moments.values()]
     verdicts, _ = yield from together(
-        find_revealing(guard.answers, [*moments.values()], rows.patients), guard.check_subsets(subsets)
+        find_revealing(guard.answers, stacks, rows.patients, _MAX_OWN_LEVERAGE), guard.check_subsets(subsets)
     )
-    without_std = list(compress(moments, verdicts))
+    without_mean, without_std = list(compress(moments, verdicts)), list(compress(moments, verdicts[len(moments) :]))
     for variable, totals_of_groups in moments.items():
-        guard.add(totals_of_groups[: 2 if variable in without_std else 3])
+        guard.add(totals_of_groups[: 1 if variable in without_mean else 2 if variable in without_std else 3])
     yield from guard.finish_checks(is_safe_alone=False)
 
     selections = [(v, group, present[v] & member) for v in numeric for group, member in members.items()]
     numbers = (yield from _summarize_numbers(guard, [(v, mask) for v, _, mask in selections])) if selections else []
     for (variable, group, _), summary in zip(selections, numbers, strict=True):
-        summaries[variable].append({"group": group, **summary} | ({"std": None} if variable in without_std else {}))
+        hidden = ["mean"] * (variable in without_mean) + ["std"] * (variable in without_std)
+        summaries[variable].append({"group": group, **summary, **dict.fromkeys(hidden)})
     table: list[dict[str, Cell]] = [
         dict.fromkeys(_COLUMNS) | {"variable": "rows", "group": group, "count": int(size)}
         for group, size in zip(members, group_sizes, strict=True)
@@ -111,6 +114,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         "Variables that are empty in nearly the same rows use a common set of rows": list(
             dict.fromkeys(" and ".join(each.column for each in term) for term in among.values() if len(term) > 1)
         ),
+        "The mean is withheld, because one row dominates it": [*map(str, without_mean)],
         "The standard deviation is withheld, because it would single out a few rows": [*map(str, without_std)],
         f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values": [
             str(variable) for variable in variables if variable not in summaries
@@ -131,7 +135,13 @@ def _find_common_rows(
     rows = guard.rows
     among: dict[Variable, Term] = {each: (Variable(each.column, "!=", ""),) for each in variables}
     incomplete = [v for v in variables if any(rows.missing[name] for name in source_columns([v.column], rows.derived))]
-    while is_grouped and (pairs := list(combinations(dict.fromkeys(among[each] for each in incomplete), 2))):
+    if not is_grouped or not incomplete:
+        return among
+    # The variables with only a few empty cells are joined, which makes these rows enough.
+    gaps = yield from add([rows.count(guard.mask ^ guard.select(among[each])) for each in incomplete])
+    sparse = list(compress(incomplete, map(is_small, gaps)))
+    among |= dict.fromkeys(sparse, tuple(sorted({among[each][0] for each in sparse})))
+    while pairs := list(combinations(dict.fromkeys(among[each] for each in incomplete), 2)):
         differences = yield from add(
             [rows.count(guard.select(first) ^ guard.select(second)) for first, second in pairs]
         )

@@ -13,11 +13,17 @@ from p2pfl.fits.plan import DerivedColumn
 from p2pfl.fits.sums import Program, add
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
+_MINOR_SHARE = 0.15  # a larger category without an order, such as a treatment arm, is not merged for its few events
 _RARE = "rare values"  # those that no owner has declared or has in `MIN_ROWS` rows
 
 
 def merge_small_categories(
-    formula: Formula, variables: Sequence[Variable], outcomes: Sequence[Term], guard: DisclosureGuard
+    formula: Formula,
+    variables: Sequence[Variable],
+    outcomes: Sequence[Term],
+    guard: DisclosureGuard,
+    *,
+    needs_all: bool = False,
 ) -> Program[Formula]:
     """Return the formula with merged forms of some variables, which are added to the guard's rows.
 
@@ -25,6 +31,7 @@ def merge_small_categories(
 
     Args:
         outcomes: Further sets of rows in which no category may have a small count, such as the events.
+        needs_all: Whether a count of 0 in one of them would make the category's coefficient infinite.
     """
     rows = guard.rows
     discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
@@ -43,7 +50,9 @@ def merge_small_categories(
     for variable, (levels, _) in masks.items():
         column, counts = unmerged[variable], np.array([next(totals) for _ in levels])
         is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
-        groups = _group_levels(counts[:, :-1], is_ordered=is_cut or column.kind == "cut", merges_empty=is_cut)
+        reference = column.labels.index(rows.levels(variable)[0].argument)
+        is_ordered = (is_cut or column.kind == "cut") and len(levels) > 2
+        groups = _group_levels(counts[:, :-1], None if is_ordered else reference, is_cut=is_cut, needs_all=needs_all)
         if len(groups) == 1 and counts[:, 0].max() < counts[:, 0].sum():
             formula = _without(formula, variable, guard)
         elif len(groups) > 1 and rows.is_factor(variable) and (max(map(len, groups)) > 1 or counts[:, -1].any()):
@@ -53,14 +62,8 @@ def merge_small_categories(
                 f"Categories of {variable} with fewer than {MIN_ROWS} patients or events are merged, as "
                 f"{merged.name}: {'; '.join(merged.labels)}."
             )
-            reference = rows.levels(variable)[0].argument if variable.argument else ""
-            labels = [
-                label
-                for label, group in zip(merged.labels, groups, strict=True)
-                for k in group
-                if column.labels[k] == reference
-            ]
-            formula = _substitute(formula, variable, Variable(merged.name, "C", next(iter(labels), "")))
+            labels = (label for label, group in zip(merged.labels, groups, strict=True) if reference in group)
+            formula = _substitute(formula, variable, Variable(merged.name, "C", next(labels, "")))
     return formula
 
 
@@ -84,25 +87,32 @@ def _level_masks(
     return [codes == index for index in range(len(column.labels))], is_rare
 
 
-def _group_levels(counts: npt.NDArray[np.int64], *, is_ordered: bool, merges_empty: bool) -> list[list[int]]:
+def _group_levels(
+    counts: npt.NDArray[np.int64], reference: int | None, *, is_cut: bool, needs_all: bool
+) -> list[list[int]]:
     """Join each small level with its smaller neighbor, or with the smallest other level if they have no order.
 
     Args:
-        merges_empty: Whether an empty level counts as small. Cut points could otherwise find a column's maximum.
+        counts: The patients of each level, and then their numbers of each outcome.
+        reference: None for ordered levels. Otherwise the level to keep apart, because all others are compared with it.
+        is_cut: Whether an empty level counts as small. Cut points could otherwise find a column's maximum.
     """
-    groups = [
-        [level] for level in range(len(counts)) if counts[level, 0] or (merges_empty and level < len(counts) - 1)
-    ]  # the last level has the rare values
+    # The last level of a cut column has the rare values, of which there are none.
+    groups = [[level] for level in range(len(counts)) if counts[level, 0] or (is_cut and level < len(counts) - 1)]
+
+    def needs_merging(total: npt.NDArray[np.int64]) -> bool:
+        if total[0] < _MINOR_SHARE * counts[:, 0].sum():
+            return any(map(is_small, total)) or not (total.all() if needs_all else total[0])
+        return is_small(total[0]) or (reference is None and any(map(is_small, total)))
+
     while len(groups) > 1:
         sums = [counts[group].sum(axis=0) for group in groups]
-        small = [index for index, total in enumerate(sums) if not total[0] or any(map(is_small, total))]
+        small = [index for index, total in enumerate(sums) if needs_merging(total)]
         if not small:
             break
         first = min(small, key=lambda index: sums[index][0])
-        partners = [
-            index for index in range(len(groups)) if index != first and (abs(index - first) == 1 or not is_ordered)
-        ]
-        kept, joined = sorted((first, min(partners, key=lambda index: sums[index][0])))
+        partners = [k for k in range(len(groups)) if k != first and (reference is not None or abs(k - first) == 1)]
+        kept, joined = sorted((first, min(partners, key=lambda index: (reference in groups[index], sums[index][0]))))
         groups[kept] += groups.pop(joined)
     return groups
 
@@ -124,11 +134,10 @@ def _merge(column: DerivedColumn, groups: Sequence[Sequence[int]], has_rare: npt
 
 
 def _substitute(formula: Formula, old: Variable, new: Variable) -> Formula:
-    *terms, strata, outcome = (
-        tuple(new if each == old else each for each in term)
-        for term in (*formula.terms, formula.strata, (formula.outcome,))
+    *terms, strata = (tuple(new if each == old else each for each in term) for term in (*formula.terms, formula.strata))
+    return replace(
+        formula, terms=tuple(terms), strata=strata, outcome=new if formula.outcome == old else formula.outcome
     )
-    return replace(formula, terms=tuple(terms), strata=strata, outcome=outcome[0])
 
 
 def _without(formula: Formula, variable: Variable, guard: DisclosureGuard) -> Formula:

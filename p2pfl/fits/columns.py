@@ -41,12 +41,14 @@ class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
             Empty for a numeric column, unless it is used as a category or has only a few whole numbers.
         coding: The spelling of "no" and "yes", if the column has no other value. Either value may be rare or absent.
         unit: The unit that the owner has declared.
+        stamp: In the grid, a keyed hash that changes when the owner amends the column.
     """
 
     kind: Literal["number", "binary", "category", "empty"]
     values: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CATEGORIES)] = ()
     coding: tuple[str, ...] = ()
     unit: str = ""
+    stamp: str = ""
 
 
 class _Cells(NamedTuple):
@@ -197,7 +199,8 @@ class LocalRows:
         if variable.operation in COMPARISONS or tuple(match_key(level.argument) for level in levels) in YES_NO:
             return levels[-1]
         values = f" (its values are {format_names([level.argument for level in levels])})" if levels else ""
-        example = quote(variable.column) + (f" == {quote(levels[-1].argument)}" if levels else " > 0")
+        named = [level.argument for level in levels if level.argument != "others"]
+        example = quote(variable.column) + (f" == {quote(named[-1])}" if named else " > 0")
         raise FitError(
             f"column {variable.column!r} is not coded as 0 and 1 or as no and yes{values}, so it is unclear which rows "
             f"are events. State that in the formula, as in: {example}"
@@ -234,7 +237,8 @@ class LocalRows:
         if index < 0:
             raise FitError(
                 f"column {variable.column!r} has no category {variable.argument!r}. Its known categories are: "
-                f"{format_names(description.values) or 'none'}."
+                f"{format_names(description.values) or 'none'}. To leave out rare values, merge the others in a "
+                "derived column of a plan."
             )
         return str(description.values[index])
 

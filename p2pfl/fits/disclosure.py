@@ -18,6 +18,7 @@ from p2pfl.fits.request import FitError
 from p2pfl.fits.sums import CHECKED, Program, add_and_share, add_counts
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
+from p2pfl.specs.matching import match_key
 
 MAX_CELLS = 400  # per fit; a cell is a combination of values of discrete variables
 _MAX_PAIRS = 12_000  # two sums
@@ -50,9 +51,16 @@ class DisclosureGuard:
         sites: The number of owners that have any of them.
         min_owners: The number of owners that must have usable rows. `check_cells` raises it to the owners' maximum.
         subsets: The subsets that the fit describes, as far as they have been checked.
+        version: The `Subset.version` of these.
     """
 
-    def __init__(self, rows: LocalRows, selection: Selection, answers: Answers, min_owners: int) -> None:
+    def __init__(
+        self, rows: LocalRows, selection: Selection, answers: Answers, min_owners: int, columns: Iterable[str]
+    ) -> None:
+        """Create the guard for a fit that uses some `columns` of the table."""
+        stamps = {match_key(name): rows.columns[name].stamp for name in columns}
+        self._stamps = tuple(sorted(item for item in stamps.items() if item[1]))
+        self.version = answers.version_for(stamps)
         self.rows, self.selection, self.answers, self.min_owners = rows, selection, answers, min_owners
         self.mask = selection.mask(rows)
         self.count = self.patients = self.sites = 0
@@ -73,10 +81,8 @@ class DisclosureGuard:
         for derived in reversed(self.rows.derived):
             names.update(derived.sources if derived.name in names else ())
         used = tuple(derived for derived in self.rows.derived if derived.name in names)
-        version = self.answers.version
-        return Subset(
-            column, conditions, complete, criteria=criteria, factors=factors, derived=used, version=version, **more
-        )
+        more |= {"version": self.version, "stamps": self._stamps}
+        return Subset(column, conditions, complete, criteria=criteria, factors=factors, derived=used, **more)
 
     def cells(self, term: Term) -> list[Term]:
         """Return all combinations of the values of a term's discrete variables, or [] if it has none."""
@@ -177,7 +183,7 @@ class DisclosureGuard:
         for stack in (stack for stack, is_revealing in zip(stacks, verdicts, strict=True) if is_revealing):
             fix = (
                 "The rows or the owners have changed since an earlier answer. Use fewer terms."
-                if stack[0].version != stack[-1].version
+                if any(each.version != self.version for each in stack)
                 else "Use a column in the same form in all fits, for example always with the same threshold."
             )
             raise RowConflict(
@@ -243,8 +249,11 @@ def warn_of_selection(counts: Iterable[int]) -> list[str]:
 
 
 def _near_subsets_message(subset: Subset, other: Subset, is_same_fit: bool) -> str:
-    fix = "Remove one of the two terms." if is_same_fit else "Use the same thresholds as in the earlier fit."
+    fix = "Remove one of the two terms." if is_same_fit else "Use the same thresholds in both."
+    if not is_same_fit and subset.conditions == other.conditions:
+        fix = "Omitting further rows did not help. Use the same criteria and the same columns with empty cells in both."
+    subject = "also" if is_same_fit else "an earlier fit or another analysis of the plan does so"
     return (
-        f"this fit describes {subset.column!r} in {subset}, and {'also' if is_same_fit else 'an earlier fit did so'} "
+        f"this fit describes {subset.column!r} in {subset}, and {subject} "
         f"in {other}. These sets differ in fewer than {MIN_ROWS} rows, which a comparison could reveal. {fix}"
     )

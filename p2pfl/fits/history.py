@@ -6,8 +6,9 @@ networks/NAME.statistics/fits.key.json   the secret that decides which rows are 
 
 import hashlib
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
 
 import msgspec
 import numpy as np
@@ -39,7 +40,8 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
         factors: The variables whose product weights each row in the total.
         derived: The definitions of the derived columns among all these names.
         is_centered: Whether each owner subtracts its mean from the weights, as a model that adjusts for site does.
-        version: The `LocalTable.version` of the rows.
+        version: A label that the fits share whose columns no amendment has changed in between.
+        stamps: The `match_key` and the agreed `ColumnDescription.stamp` of each column of the fit.
     """
 
     column: str
@@ -51,6 +53,7 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
     derived: tuple[DerivedColumn, ...] = ()
     is_centered: bool = False
     version: str = ""
+    stamps: tuple[tuple[str, str], ...] = ()
 
     @cached_property
     def key(self) -> str:
@@ -111,7 +114,7 @@ class SubsetHistory:
             if key is None:
                 self._key_file.write(key := secrets.token_bytes(32))
         digests = (hashlib.blake2b(id.encode(errors="replace"), digest_size=4, key=key).digest() for id in patients)
-        return np.array([int.from_bytes(digest) for digest in digests]) / 2**32
+        return np.array([int.from_bytes(digest) / 2**32 for digest in digests])
 
 
 class Answers:
@@ -119,7 +122,7 @@ class Answers:
 
     Attributes:
         subsets: These subsets in the order of their answers, which is the same at all owners.
-        version: The version of the current rows.
+        version: The `LocalTable.version` of the current rows.
     """
 
     def __init__(self, rows: LocalRows, earlier: Iterable[Subset], version: str) -> None:
@@ -131,6 +134,21 @@ class Answers:
         """Return the subsets that describe any of some columns."""
         wanted = set(keys)
         return [subset for subset in self.subsets if subset.key in wanted]
+
+    def version_for(self, stamps: Mapping[str, str]) -> str:
+        """Return the oldest version since which no answer has seen other values in some columns, given their stamps."""
+        outdated = {
+            each.version
+            for each in self.subsets
+            if any(stamps.get(name, stamp) != stamp for name, stamp in each.stamps)
+            or (not each.stamps and each.version != self.version)
+        }
+        newest_first = reversed(dict.fromkeys(each.version for each in self.subsets))
+        return [self.version, *takewhile(lambda version: version not in outdated, newest_first)][-1]
+
+    def withheld_rows(self, subsets: Iterable[Subset]) -> Mask:
+        """Return the local rows that some of the subsets withhold at random."""
+        return ~self._rows[()].matches({c for each in subsets for c in each.hidden_criteria if c.column == DRAW})
 
     def weights(self, subset: Subset) -> Floats:
         """Return the weight of each local row in the total that a subset stands for."""
@@ -144,9 +162,12 @@ class Answers:
         """Return the number of local patients with a row that is in only one of two subsets."""
         (members, usable), (other_members, other_usable) = self._as_bits(first), self._as_bits(second)
         differing, rows = members ^ other_members, self._rows[()]
+        is_exact = first.is_exact and second.is_exact
         # A few withheld rows in a category change only its count, and nobody knows which rows they are.
         is_blurred = not first.is_total and first.hidden_criteria != second.hidden_criteria
-        if first.conditions and (is_blurred or not (first.is_exact and second.is_exact)):
+        if first.conditions and first.conditions == second.conditions and (is_blurred or not is_exact):
+            return 0  # left to the comparison of all rows of the two fits, and to the leverage check
+        if first.conditions and not is_exact:
             differing &= usable & other_usable
         if rows.patients is None:
             return differing.bit_count()
@@ -165,10 +186,9 @@ class Answers:
         return selected & rows.matches(subset.conditions), selected
 
     def _as_bits(self, subset: Subset) -> tuple[int, int]:
-        """Return the members of a subset, and the rows that its fit could use apart from its inclusion criteria."""
+        """Return the members of a subset and the complete rows, with one bit per row."""
         if subset not in self._bits:
-            rows = self._rows_for(subset)
-            masks = self._masks(subset)[0], rows.has_values(subset.complete) & rows.matches(subset.hidden_criteria)
+            masks = self._masks(subset)[0], self._rows_for(subset).has_values(subset.complete)
             members, usable = (int.from_bytes(np.packbits(mask).tobytes()) for mask in masks)
             self._bits[subset] = members, usable
         return self._bits[subset]

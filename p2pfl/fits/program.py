@@ -5,6 +5,7 @@ All fits are checked first. Their subsets are then recorded, and only then are t
 
 from collections.abc import Generator, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -96,20 +97,22 @@ class FitSums:
 
     def _check(self, fit: ParsedFit, own: Selection, rows: LocalRows, answers: Answers) -> Program[_CheckedFit]:
         """Check a fit on its own rows, and then on fewer rows until it is safe."""
+        used = source_columns((variable.column for variable in fit.variables), rows.derived)
+
+        make_guard = partial(DisclosureGuard, rows, answers=answers, min_owners=self._min_owners, columns=used)
+        first = make_guard(own)
         try:
-            return (yield from _run_checks(fit, DisclosureGuard(rows, own, answers, self._min_owners)))
+            return (yield from _run_checks(fit, first))
         except RowConflict as conflict:
             columns = source_columns((variable.column for variable in fit.formula.variables), rows.derived)
             earlier = answers.about(_keys(columns))
             incomplete = [name for name in columns if rows.missing[name] and name not in own.complete]
             rows_used = {(s.complete, tuple(c for c in s.criteria if c.argument), s.version) for s in earlier}
-            has_other_rows = bool(rows_used - {(*own, answers.version)})
+            has_other_rows = bool(rows_used - {(*own, first.version)})
             if has_other_rows or incomplete or len(self._plan.fits) > 1:  # otherwise, the terms are at fault
                 for selection in (yield from find_alternatives(own, earlier, incomplete, rows)):
                     try:
-                        return (
-                            yield from _run_checks(fit, DisclosureGuard(rows, selection, answers, self._min_owners))
-                        )
+                        return (yield from _run_checks(fit, make_guard(selection)))
                     except RowConflict:
                         continue
             raise conflict from None

@@ -60,7 +60,9 @@ def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard
     # A coefficient reveals the number of events in its cell: exactly, or in a Cox model through its standard error.
     revealed = [event] if event and method == "cox" else rows.levels(outcome) or [_nonzero(outcome)]
     covariates = [*chain(*formula.terms), *formula.strata]
-    formula = yield from merge_small_categories(formula, covariates, [(level,) for level in revealed], guard)
+    formula = yield from merge_small_categories(
+        formula, covariates, [(level,) for level in revealed], guard, needs_all=event is not None
+    )
     is_by_site = request.adjust_for_site and method != "cox" and bool(formula.terms)
     counts = yield from _check_disclosure(method, formula, guard, revealed, is_centered=is_by_site)
     if event is not None and (not counts[event,] or (method != "cox" and not counts[revealed[0],])):

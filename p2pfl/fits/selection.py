@@ -1,7 +1,7 @@
 """Chooses the rows of a fit, so that it cannot be compared with other answers, and accounts for all other rows."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, compress
 
 import numpy as np
 
@@ -9,7 +9,7 @@ from p2pfl.fits.columns import DRAW, UNDECLARED, LocalRows
 from p2pfl.fits.disclosure import DisclosureGuard, Selection, is_small
 from p2pfl.fits.formula import Term, Variable
 from p2pfl.fits.history import Subset
-from p2pfl.fits.plan import ParsedFit, ParsedPlan, source_columns
+from p2pfl.fits.plan import ParsedFit, ParsedPlan, naming, source_columns
 from p2pfl.fits.request import Exclusion
 from p2pfl.fits.sums import Program, add
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -17,7 +17,8 @@ from p2pfl.specs.matching import find_name
 
 _MAX_LOSS = 1 / 3  # of the usable patients; a fit that is only safe on fewer is refused
 _MAX_COMMON_LOSS = 0.1  # up to this loss, the rows of another answer are preferred to withholding rows at random
-_MAX_ALTERNATIVES = 24
+_MAX_PLAN_LOSS = 0.02  # up to this loss, all fits of a plan omit the same few rows
+_MAX_ALTERNATIVES = 32
 # Each share of withheld patients includes the smaller ones, so repeating a fit never shows it on other patients.
 _WITHHELD = tuple(Variable(DRAW, ">=", f"{2 ** (-step / 2):.3g}") for step in range(44, 2, -1))
 _WITHHELD_REASON = "withheld at random"
@@ -38,27 +39,36 @@ def spell_criteria(criteria: Term, rows: LocalRows) -> Term:
 def choose_selections(plan: ParsedPlan, rows: LocalRows) -> Program[list[Selection]]:
     """Return the first choice of rows for each fit.
 
-    The fits would differ in a few rows if only some of them used a column with a few empty cells, so all omit these.
+    Fits would differ in a few rows if only some of them used a column with a few empty cells, so all omit these rows.
+    If that costs too many, only the fits with the same outcome omit them, and only for columns that one of them needs.
     """
-    used = [
-        name
-        for fit in plan.fits
-        if fit.formula.outcome  # a baseline table without groups describes each column separately
-        for name in source_columns((variable.column for variable in fit.variables), rows.derived)
-    ]
-    incomplete = [name for name in dict.fromkeys(used) if rows.missing[name]]
+
+    def count_gaps(lists: Sequence[Iterable[str]]) -> Program[Sequence[int]]:
+        return [*(yield from add([rows.count(included & ~rows.has_values(names)) for names in lists]))] if lists else []
+
     included = rows.matches(spell_criteria(plan.criteria, rows))
-    gaps = (
-        (yield from add([rows.count(included & ~rows.has_values([name])) for name in incomplete])) if incomplete else ()
-    )
-    common = {name for name, count in zip(incomplete, gaps, strict=True) if is_small(count)}
-    return [
-        Selection(
-            tuple(sorted(common.union(name for name in required_columns(fit, rows) if rows.missing[name]))),
-            spell_criteria(fit.criteria, rows),
-        )
+    used = [
+        # A baseline table without groups describes each column separately.
+        {*source_columns((each.column for each in fit.variables if fit.formula.outcome), rows.derived)}
         for fit in plan.fits
     ]
+    incomplete = sorted(name for name in set().union(*used) if rows.missing[name])
+    few = {*compress(incomplete, map(is_small, (yield from count_gaps([[name] for name in incomplete]))))}
+    everywhere, *by_fit = (
+        (yield from count_gaps([few, *(few & each for each in used)])) if few else [0] * (1 + len(used))
+    )
+    [patients] = (yield from add([rows.count(included)])) if everywhere >= MIN_ROWS else [0]
+    needed = [{name for name in required_columns(fit, rows) if rows.missing[name]} for fit in plan.fits]
+    selections = []
+    for fit, own, optional, gaps in zip(plan.fits, needed, used, by_fit, strict=True):
+        alike = (
+            each for other, each in zip(plan.fits, needed, strict=True) if other.formula.outcome == fit.formula.outcome
+        )
+        common = few & set().union(*alike, optional if gaps < MIN_ROWS else ())
+        common = few if everywhere < max(MIN_ROWS, _MAX_PLAN_LOSS * patients) else common
+        with naming(fit.request.name):
+            selections.append(Selection(tuple(sorted(own | common)), spell_criteria(fit.criteria, rows)))
+    return selections
 
 
 def find_alternatives(
@@ -78,8 +88,8 @@ def find_alternatives(
     adopted = [restrict(each.complete, each.hidden_criteria) for each in earlier]
     adopted += [restrict([name], ()) for name in columns]
     all_complete = list(chain(*(selection.complete for selection in adopted)))
-    adopted = list(dict.fromkeys([*adopted, restrict(all_complete, ())]))
-    bases = dict.fromkeys((own, adopted[-1]))
+    bases = dict.fromkeys(restrict(names, ()) for names in ((), *(each.complete for each in adopted), all_complete))
+    adopted += bases
     withheld = {restrict(base.complete, [share]): base for base in bases for share in _WITHHELD}
     candidates = list(dict.fromkeys((own, *adopted, *withheld)))
     sizes = dict(zip(candidates, (yield from add([rows.count(each.mask(rows)) for each in candidates])), strict=True))

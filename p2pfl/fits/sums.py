@@ -33,7 +33,7 @@ _MAX_MAGNITUDE = 2.0**150
 _OFFSET = 1 << 326  # makes every encoded value nonnegative
 _NOISE_BITS = 370  # hides any total, and leaves room for the sum over 4,096 owners
 _MESSAGE_BYTES = 4096  # per owner
-_ITEMS_PER_MESSAGE = 100
+_ITEMS_PER_MESSAGE = 60
 _MAX_DECOMPRESSED_BYTES = 1 << 20
 
 

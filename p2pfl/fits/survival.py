@@ -32,7 +32,7 @@ def follow_up_times(formula: Formula, guard: DisclosureGuard) -> Floats:
     if not ((time >= 0) & np.isfinite(time)).all():
         raise FitError(
             f"the time {formula.time} has negative or infinite values. If they mean 'missing', their owner must add "
-            "--missing-code."
+            "--missing-code. Otherwise, exclude these rows with an inclusion criterion of a study plan."
         )
     return time
 

@@ -126,7 +126,7 @@ def test_fit_is_described_with_its_table_and_files(method, files):
     result = run_fit(heart_table(), method, "ill ~ age + sex")
     description = describe_fit(result)
     assert [description["header"], *description["rows"]] == result.formatted().T.reset_index().T.to_numpy().tolist()
-    assert mentions(description["notes"][0], "920 rows", "4 owners")
+    assert mentions(" ".join(description["notes"]), "All rows (920)", "920 rows", "4 owners")
     assert (list(description["files"]), description["files"]["csv"]) == (files, result.csv_text())
 
 

@@ -182,11 +182,14 @@ def test_history_of_an_earlier_release_counts_with_its_rows():
 @pytest.mark.parametrize("change", ["correct", "delete"])
 def test_amendment_is_hidden_among_withheld_rows(change):
     table = trial()
-    before = run_fit(table, "linear", "age ~ smoker", version="1")
+    before = run_fit(table, "linear", "age ~ smoker", has_stamps=True)
+    other = run_fit(table, "logistic", "died ~ arm", has_stamps=True)
     table = table.drop(index=5) if change == "delete" else table.assign(age=table["age"].where(table.index != 5, 61))
-    after = run_fit(table, "linear", "age ~ smoker", version="2")
+    after = run_fit(table, "linear", "age ~ smoker", has_stamps=True)
     assert before.rows == 400
     assert 360 <= after.rows <= len(table) - 10
+    repeated = run_fit(table, "logistic", "died ~ arm", has_stamps=True)
+    assert (repeated.rows == other.rows == 400) if change == "correct" else repeated.rows <= 389
 
 
 def test_invalid_model_does_not_block_later_fits():

@@ -141,6 +141,34 @@ def test_plan_uses_common_rows_for_columns_with_few_empty_cells():
     assert mentions(study.methods, "common set of rows", "397 of 400", "Efron")
 
 
+def test_few_empty_cells_in_table_one_do_not_cost_a_model_many_patients():
+    table = survival_table(400)
+    for k in range(4):
+        table[f"lab{k}"] = pd.Series(np.cos(table.index * (k + 1))).mask(table.index // 9 == k)
+    study = run_study(table, ("baseline", "arm ~ lab0 + lab1 + lab2 + lab3"), ("cox", f"{SURVIVAL} ~ arm"))
+    assert [result.rows for result in study.results.values()] == [400, 400]
+    assert study["0"].table.query("group == 'all'")["count"].tolist() == [400, 364, 364, 364, 364]
+
+
+@pytest.mark.parametrize(("criterion", "withholds"), [("age < 76", False), ("row > 0", True)])
+def test_sensitivity_analysis_is_not_refused(criterion, withholds):
+    table = survival_table(600).assign(row=np.arange(600))
+    model = "cox", f"{SURVIVAL} ~ arm + age"
+    study = run_study(table, model, (*model, {"include": criterion}))
+    assert study["0"].rows == 600
+    assert len(table.query(criterion)) - study["1"].rows in (range(9, 60) if withholds else [0])
+
+
+def test_large_arm_with_few_events_is_not_merged_and_a_small_one_without_events_is():
+    table = survival_table(600)
+    low = table.index[table["arm"] == "low"]
+    table.loc[low[6:], "died"] = 0
+    with pytest.raises(FitError, match=naming("fewer than 10", "arm", "died")):
+        run_fit(table, "cox", f"{SURVIVAL} ~ arm + age")
+    terms = run_fit(table.drop(index=low[:-12]), "cox", f"{SURVIVAL} ~ arm").table["term"]
+    assert list(terms) == ["arm (merged) = high or rare values"]
+
+
 def test_minimums_count_patients():
     table = survival_table(400).assign(patient=np.arange(400), flag=np.arange(400) < 5)
     visits = table.loc[table.index.repeat(4)]

@@ -65,6 +65,18 @@ def test_three_owners_answer_and_locked_owner_is_excluded(tmp_path: Path, monkey
             with pytest.raises(FitError, match=naming("fewer than 10 rows", "age > 96")):
                 datasets.fit("logistic", "ill ~ I(age > 96)")
 
+            plan = {"title": "Age", "analysis": [{"name": "age", "method": "linear", "formula": "age ~ ill"}]}
+            assert datasets.check_study(plan) == {}
+            path = machines["ann"].folder / "patients.csv"
+            path.write_text(path.read_text().replace(f"\n{ages[0]},", f"\n{ages[0] + 1},", 1))
+            assert machines["ann"].command("ann", "dataset", "update", "patients").wait_for_exit() == 0
+            assert network.do(
+                lambda: node.wait_until(lambda: any(c.amendments for c in node.table.datasets), TIMEOUT_S)
+            )
+            study = network.search("#patients").study(plan)
+            assert 110 <= study["age"].rows <= 155
+            assert mentions(study.methods, "ann had been amended", "withheld", "one intercept per site")
+
         log_command = machines["ben"].command("ben", "log", "--json")
         assert log_command.wait_for_exit() == 0, log_command.output_tail()
         log = json.loads("\n".join(log_command.out))
@@ -78,4 +90,5 @@ def test_three_owners_answer_and_locked_owner_is_excluded(tmp_path: Path, monkey
             ("totals", "age, ill", 55, 3),
             ("totals", "the linear regression Age ~ ill", 55, 3),
             ("totals", "the logistic regression ill ~ I(age > 96)", 55, 3),
+            ("totals", "the linear regression age ~ ill", 55, 3),
         }

@@ -127,6 +127,15 @@ def test_only_changed_values_are_an_amendment(published):
     assert review(amendments=1).mark != mark
 
 
+def test_declaring_a_category_of_one_row_is_an_amendment(tmp_path):
+    file = write(tmp_path / "raw.csv", patients(200)[["age"]].assign(arm=["a", "b"] * 99 + ["c", "a"]))
+    before = publish_dataset("patients", make_dataset_source(file, columns={"arm": ("a", "b")}), policy="fits")
+    log_answer(before)
+    assert update_dataset("patients", columns={"arm": ("a", "b", "z")}).rows_id == before.rows_id
+    after = update_dataset("patients", columns={"arm": ("a", "b", "c")})
+    assert (after.amendments, after.rows_id == before.rows_id) == (1, False)
+
+
 def test_fits_read_all_rows_and_dates_of_a_table_with_or_without_a_target(tmp_path):
     table = patients(200)[["age", "ill"]].assign(seen="3 Jan 1970", arm=["a", "b"] * 99 + ["c", None])
     table.loc[:29, "ill"] = None
@@ -135,7 +144,7 @@ def test_fits_read_all_rows_and_dates_of_a_table_with_or_without_a_target(tmp_pa
         publish_dataset("trains", make_dataset_source(file, columns=columns), policy="research")
     for name, options in {"plain": {}, "target": {"target": "ill", "missing": "drop"}}.items():
         dataset = publish_dataset(name, make_dataset_source(file, columns=columns, **options), policy="fits")
-        frame = load_local_table(dataset, "", "").frame
+        frame = load_local_table(dataset, "", "", b"key").frame
         assert frame["age"].tolist() == table["age"].tolist()
         assert (frame["seen"] == 2).all()
         assert frame["arm"].isna().sum() == 1  # the undeclared value is not an empty cell

@@ -1,5 +1,7 @@
 """Runs fits between owners in one process, adding their contributions without a network."""
 
+import zlib
+from dataclasses import replace
 from importlib.resources import files
 
 import numpy as np
@@ -66,15 +68,24 @@ class SeededHistory(SubsetHistory):
         return MemoryHistory(int(self._dataset[-1], 36)).draw(patients)
 
 
-def run_plan(parts, plan: StudyPlan, *, histories=None, min_owners=3, totals=None, version=""):
+def as_local_table(part, has_stamps):
+    stamps = {name.lower(): str(zlib.crc32(cells.to_json().encode())) for name, cells in part.items() if has_stamps}
+    return LocalTable(part, part.get("patient"), stamps=stamps)
+
+
+def run_plan(parts, plan: StudyPlan, *, histories=None, min_owners=3, totals=None, has_stamps=False):
     """Run a plan on a table that is split by hospital, or on a list of tables. A column `patient` is the group.
 
     Args:
         histories: The history of each owner. By default, they are kept in `P2PFL_HOME`.
+        has_stamps: Whether changed columns are amendments, as in the grid.
         totals: A list to which the total of every sum is appended.
     """
     parts = by_hospital(parts) if isinstance(parts, pd.DataFrame) else parts
-    tables = [p if isinstance(p, LocalTable) else LocalTable(p, p.get("patient"), version=version) for p in parts]
+    tables = [p if isinstance(p, LocalTable) else as_local_table(p, has_stamps) for p in parts]
+    if has_stamps:
+        version = str(zlib.crc32(repr([table.stamps for table in tables]).encode()))
+        tables = [replace(table, version=version) for table in tables]
     histories = histories or [SeededHistory("fits", f"owner {k}") for k in range(len(parts))]
     owners = zip(tables, histories, strict=True)
     sums = [FitSums(plan, *owner, owners=len(parts), min_owners=min_owners) for owner in owners]

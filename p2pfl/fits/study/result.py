@@ -15,9 +15,11 @@ from p2pfl.fits.plan import StudyPlan, parse_plan
 from p2pfl.fits.request import METHOD_TITLES, FitError, FitRequest, StudyReport
 from p2pfl.fits.result import FitResult, check_save_path, to_result
 from p2pfl.printable import format_names, printable, without_period
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.version import installed_version
+
+# The notes that say where an analysis differs from its plan, or may be biased.
+_DEVIATION = re.compile(r"(?i)withheld|are merged|common set|^An owner|^Only \d|bias|too narrow|unreliable")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -53,7 +55,8 @@ class StudyResult:
         from p2pfl.analysis.plots.style import CaptionedFigure, save_all
         from p2pfl.analysis.report.html import ReportSection, render_page
 
-        folder, sections, figures = check_study_folder(folder), [ReportSection("Methods", [self.methods])], {}
+        folder, sections = check_study_folder(folder), [ReportSection("Methods", [self.methods])]
+        figures: dict[Path, Any] = {}
         for number, (name, result) in enumerate(self.results.items(), start=1):
             stem = "-".join([f"{number:02}", *re.findall(r"\w+", name.lower())])[:60]
             for suffix in ("csv", "tex"):
@@ -94,9 +97,14 @@ def check_study_folder(folder: str | os.PathLike[str]) -> Path:
 
 
 def to_study_result(
-    plan: StudyPlan, text: str, report: StudyReport, owners: Sequence[str], without: Mapping[str, str]
+    plan: StudyPlan,
+    text: str,
+    report: StudyReport,
+    owners: Sequence[str],
+    without: Mapping[str, str],
+    amended: Sequence[str] = (),
 ) -> StudyResult:
-    """Convert the owners' report to a result. The errors are those of `to_result`."""
+    """Convert the owners' report to a result, like `to_result`. `amended` names the owners with an amendment."""
     if report.refusal:
         raise FitError(f"{without_period(report.refusal)}. No result of the plan was released.")
     if len(report.fits) != len(plan.fits):
@@ -105,27 +113,35 @@ def to_study_result(
         fit.name: to_result(fit, msgspec.structs.replace(each, sums=report.sums), owners, without)
         for fit, each in zip(plan.fits, report.fits, strict=True)
     }
-    return StudyResult(plan.title, text, results, printable(" ".join(_describe_methods(plan, results, owners))))
+    return StudyResult(
+        plan.title, text, results, printable(" ".join(_describe_methods(plan, results, owners, amended)))
+    )
 
 
-def _describe_methods(plan: StudyPlan, results: Mapping[str, FitResult], owners: Sequence[str]) -> Iterator[str]:
+def _describe_methods(
+    plan: StudyPlan, results: Mapping[str, FitResult], owners: Sequence[str], amended: Sequence[str]
+) -> Iterator[str]:
     yield (
         f"The data of {len(owners)} sites ({', '.join(owners)}) were analyzed with p2pfl {installed_version()}, which "
         "pools only securely aggregated totals and no individual records."
     )
+    if amended:
+        yield f"The data of {format_names(amended, 99, conjunction='and')} had been amended since an earlier analysis."
     if plan.include:
         yield f"Records were included if {format_names([*map(str, parse_plan(plan).criteria)], 99, conjunction='and')}."
     yield from (f"The variable {column.name} was defined as {column}." for column in plan.derived)
-    yield "Missing values were not imputed: each analysis used the complete records, as its patient flow shows."
+    yield "Missing values were not imputed: each analysis omitted incomplete records, as its patient flow shows."
     for fit in plan.fits:
         result = results[fit.name]
         details = [f"{result.rows} of {result.rows + result.dropped} records", *_describe_fit(fit, result)]
         yield f'The analysis "{fit.name}" was a {METHOD_TITLES[fit.method]} ({fit.formula}; {"; ".join(details)}).'
-    # These notes say where disclosure control made an analysis differ from its plan.
-    for name, result in results.items():
-        changes = [note for note in result.notes if re.search("withheld|are merged|common set", note, re.IGNORECASE)]
-        yield from (f'In "{name}": {note}' for note in changes)
-    yield f"Intervals have 95% confidence, tests are two-sided, and counts of 1 to {MIN_ROWS - 1} patients were merged."
+    for note in dict.fromkeys(note for result in results.values() for note in result.notes if _DEVIATION.search(note)):
+        names = [f'"{name}"' for name, result in results.items() if note in result.notes]
+        listed = "all analyses" if len(names) == len(results) else format_names(names, 99, conjunction="and")
+        yield f"In {listed}: {note}"
+    for owner, reason in next(iter(results.values())).without.items():
+        yield f"The site {owner} took no part: {without_period(reason)}."
+    yield "Intervals have 95% confidence, and tests are two-sided."
 
 
 def _describe_fit(fit: FitRequest, result: FitResult) -> Iterator[str]:

@@ -185,7 +185,7 @@ def _validate_and_save(
     if on_note is not None and previous is not None and dataset.amendments > previous.amendments:
         on_note(
             f"the rows have changed since an earlier answer, which makes this amendment {dataset.amendments}. The "
-            "owners must approve each study plan again, and its results may withhold some rows to hide the changes."
+            "owners must approve each study plan again, and analyses of the changed columns will withhold some rows."
         )
     store_row_hashes(source.data, examples, others={entry.data for entry in requested})
     with catalog_lock():

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import pandas as pd
 
 from p2pfl.data.tables.declarations.column import Column
-from p2pfl.data.tables.encoding.preprocessing import decode_table_preprocessing
+from p2pfl.data.tables.encoding.preprocessing import category_indices, decode_table_preprocessing
 from p2pfl.data.tables.interpreting.reading import read_with_schema
 from p2pfl.data.tables.interpreting.times import parse_days
 from p2pfl.data.tables.loading import select_rows
@@ -26,7 +27,7 @@ class TableRows:
         frame: The columns that can be queried. Dates are days since 1970.
         is_trained: Which rows training uses, including its test rows.
         group: The column that identifies the patient, if there is one.
-        declared: The units and ranges that the owner has declared, by column.
+        declared: The units, ranges and categories that the owner has declared, by column.
     """
 
     frame: pd.DataFrame
@@ -35,12 +36,14 @@ class TableRows:
     declared: dict[str, Column]
 
     def column_hashes(self) -> dict[str, str]:
-        """Return a hash of each column's values, which does not depend on how they are spelled or declared."""
+        """Return a hash of each column's values, and of which of them are undeclared. Spellings do not affect it."""
         hashes = {}
         for name, cells in self.frame.items():
             numbers = pd.to_numeric(cells.astype(object), errors="coerce").astype(float)
             texts = cells.astype(object).where(numbers.isna()).map(lambda cell: match_key(str(cell)), "ignore")
-            content = msgspec.json.encode([numbers.tolist(), texts.tolist()])
+            categories = self.declared[str(name)].categories
+            undeclared: Any = cells.notna() & (category_indices(cells, categories) < 0) if categories else []
+            content = msgspec.json.encode([numbers.tolist(), texts.tolist(), np.flatnonzero(undeclared).tolist()])
             hashes[match_key(str(name))] = hashlib.blake2b(content, digest_size=16).hexdigest()
         return hashes
 
@@ -60,9 +63,10 @@ def read_table_rows(published: PublishedDataset) -> TableRows:
         cells = cells.loc[rows.frame.index]
     dates = (column.name for column in schema.columns if column.is_date)
     frame = cells[names].assign(**{name: parse_days(name, cells[name], table.schema.date_order) for name in dates})
-    ranges = {column.name: column.range for column in schema.columns} | {schema.target: schema.target_range}
+    public = {each.name: each.values or each.range for each in schema.columns}
+    public[schema.target] = schema.labels or schema.target_range
     declared = {
-        column.name: column.declare(bounds) if (bounds := ranges.get(column.name)) else column
+        column.name: column.declare(declaration) if (declaration := public.get(column.name)) else column
         for column in table.schema.columns
     }
     group = next((cells[name] for name in table.schema.names("group")), None)
@@ -79,14 +83,15 @@ def with_row_version(
     """
     rows = read_table_rows(dataset)
     hashes, amendments = rows.column_hashes(), 0
-    # The statistics of earlier releases cover only the trained rows, so they describe other rows.
-    rows_id = dataset.source_id + ("" if rows.is_trained.all() else " all rows")
+    # Without an answer to compare with, the ID stays that of earlier releases, unless they covered fewer rows.
+    content_id = hashlib.blake2b(msgspec.json.encode(hashes), digest_size=16).hexdigest()
+    rows_id = dataset.source_id if rows.is_trained.all() else content_id
     if previous is not None and has_answered:
         earlier, earlier_id = previous.column_hashes, previous.rows_id or previous.source_id
         if not previous.rows_id and previous.fingerprint == dataset.fingerprint and rows.is_trained.all():
             earlier_rows = read_table_rows(previous)
             earlier = earlier_rows.column_hashes() if earlier_rows.is_trained.all() else {}
         is_same = bool(earlier) and all(earlier.get(name, value) == value for name, value in hashes.items())
-        hashes, rows_id = (earlier | hashes, earlier_id) if is_same else (hashes, rows_id)
+        hashes, rows_id = (earlier | hashes, earlier_id) if is_same else (hashes, content_id)
         amendments = previous.amendments + (not is_same)
     return msgspec.structs.replace(dataset, rows_id=rows_id, column_hashes=hashes, amendments=amendments)

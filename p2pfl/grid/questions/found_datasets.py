@@ -138,7 +138,8 @@ class FoundDatasets:
 
         (loaded, text), session = load_plan(plan), self._require_session()
         answer = session.run_coroutine(lambda: request_study(session.node, self._entries, loaded))
-        return to_study_result(loaded, text, *answer)
+        amended = sorted({entry.owner_name for entry in self._entries if entry.amendments})
+        return to_study_result(loaded, text, *answer, amended)
 
     def check_study(self, plan: "PlanSource") -> Mapping[str, str]:
         """Check a plan against the published schemas, without sending it. Raises `UsageError` if it is invalid.

@@ -110,7 +110,9 @@ async def answer_fit(order: FitJob, emit: Callable[[RunEvent], None], listen: Co
     folder, keys = group_history_folder(order.network), group_history_keys(published, parse_plan(plan).columns)
     version = _version(part.history_key for part in parts)
     earlier = (_version(group) for group in queried_groups.load_queried_groups(folder, keys))
-    table = load_local_table(published, version, next((each for each in earlier if each != version), version))
+    table = load_local_table(
+        published, version, next((each for each in earlier if each != version), version), order.secret
+    )
     min_owners = required_owners(parse_policy(published.policy, str(published.policy_path)))
     sums = FitSums(plan, table, SubsetHistory(folder, published.ledger_name), owners=len(parts), min_owners=min_owners)
 
@@ -122,15 +124,19 @@ async def answer_fit(order: FitJob, emit: Callable[[RunEvent], None], listen: Co
     return await _run_sums(order, published, len(table.frame), make_run, emit, listen)
 
 
-def load_local_table(published: PublishedDataset, version: str, first_version: str) -> LocalTable:
-    """Read all rows of a published table for fits. The versions are those of `LocalTable`."""
+def load_local_table(published: PublishedDataset, version: str, first_version: str, secret: bytes) -> LocalTable:
+    """Read all rows of a published table for fits. The owner's `secret` keys the stamps of `LocalTable`."""
     rows = read_table_rows(published)
     frame = rows.frame.assign(**{TRAINED: rows.is_trained})
     for name, declared in queryable_columns(published.schema).items():
         is_numeric_target = name == published.schema.target and None not in map(to_number, declared)
         if declared and not (is_numeric_target and frame[name].dtype.kind in "iuf"):
             frame[name] = with_declared_categories(frame[name], declared)
-    return LocalTable(frame, rows.group, rows.declared, version, first_version)
+    stamps = {
+        name: hashlib.blake2b(content.encode(), digest_size=8, key=secret[:64], person=b"p2pfl column 1").hexdigest()
+        for name, content in rows.column_hashes().items()
+    }
+    return LocalTable(frame, rows.group, rows.declared, version, first_version, stamps)
 
 
 def _version(group: Iterable[str]) -> str:
