@@ -82,19 +82,20 @@ class WebConsole:
         self._context.close()
 
     def _count_pending_requests(self) -> int:
-        """Return the number of training requests that are waiting for the owner's decision.
+        """Return the number of training requests and study plans that are waiting for the owner's decision.
 
         The count is cached until the queue changes, because each request can contain a model of a megabyte.
         """
         from datetime import UTC, datetime
 
         from p2pfl.grid.policy.queue import RequestQueue
+        from p2pfl.grid.policy.study_queue import read_study_requests
 
         queue, now = RequestQueue(), datetime.now(UTC)
         cache_key = queue.change_token, now.date()  # policies expire at midnight
         if self._pending_cache[0] != cache_key:
             self._pending_cache = cache_key, sum(request.state(now) == "waiting" for request in queue.all())
-        return self._pending_cache[1]
+        return self._pending_cache[1] + sum(request.state(now) == "waiting" for request in read_study_requests())
 
     def _get_tabs(self) -> Mapping[str, ConsoleTab]:
         from p2pfl.desk.people import PeopleTab

@@ -138,7 +138,9 @@ def _exclusion_steps(fit: ParsedFit, guard: DisclosureGuard) -> Iterator[tuple[s
     for criterion in criteria[len(fit.criteria) :]:
         is_random = criterion.column == DRAW
         yield (
-            _WITHHELD_REASON if is_random else "not in an answer of an earlier release (common set of rows)",
+            _WITHHELD_REASON
+            if is_random
+            else "dropped for training, as in the fits of an earlier release (common set of rows)",
             [criterion],
         )
 

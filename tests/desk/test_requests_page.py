@@ -10,10 +10,15 @@ import msgspec
 import pytest
 
 from p2pfl.desk.desk import WebConsole
+from p2pfl.errors import Denied
+from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.request import FitRequest
 from p2pfl.grid.client import Network
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.queue import RequestQueue, TrainingRequest
+from p2pfl.grid.policy.study_queue import StudyRequest, read_study_requests, require_approval
 from p2pfl.grid.training.owner_questions import answer_owner
 from p2pfl.grid.training.run_records import OwnerReply, RunRecord, refresh_run
 from p2pfl.page.machine import MachineSite
@@ -118,3 +123,26 @@ def test_requests_tab_warns_when_no_owner_node_runs(browser: "Browser") -> None:
         page.goto(address)
         expect(page.get_by_text("Other members cannot currently reach this machine.")).to_be_visible()
         expect(page.get_by_role("link", name="sue asks to train a model on scans")).to_be_visible()
+
+
+def test_owner_reads_and_approves_a_study_plan(browser: "Browser") -> None:
+    from playwright.sync_api import expect
+
+    create_network("clinics")
+    plan, now = StudyPlan((FitRequest(method="linear", formula="age ~ ill"),), HTML_INJECTION), datetime.now(UTC)
+    names = {"scientist": SCIENTIST, "scientist_name": "sue", "dataset": "scans"}
+    with pytest.raises(Denied):
+        require_approval(StudyRequest(plan=plan, amendments={}, policy=DatasetPolicy(), received=now, **names))
+    with (
+        closing(WebConsole(is_start_page=True)) as console,
+        serve_page(MachineSite(), desk=console) as address,
+        open_tab(browser) as page,
+    ):
+        page.goto(address)
+        page.get_by_role("link", name="sue asks to run a study on scans").click()
+        for text in (HTML_INJECTION, "linear regression age ~ ill"):
+            expect(page.get_by_text(text)).to_be_visible()
+        page.get_by_role("button", name="Approve …").click()
+        page.get_by_role("button", name="Approve it").click()
+        expect(page.get_by_text("You approved the plan.")).to_be_visible()
+    assert read_study_requests()[0].state(now) == "approved"

@@ -124,6 +124,10 @@ class _QueryService:
         asker = Asker(peer, node.peer_name(peer))
         try:
             return await asyncio.to_thread(review_question, dataset, asked, asker, node.network, node.identity, owners)
+        except Denied as denial:
+            if denial.reason == "not approved":
+                node.info(f"{asker.name} asks to run a study on {dataset}. To read its plan, run: p2pfl requests")
+            raise
         except UsageError as error:
             node.warn(f"cannot answer a statistics query on {dataset}: {error}")
             raise Denied("not ready", "a problem on the owner's machine must be fixed by the owner") from None
