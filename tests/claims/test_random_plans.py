@@ -105,7 +105,7 @@ def equations(table, result):
 
 def baseline_equations(rows, released):
     for row in released.itertuples():
-        if row.variable == "cd4":
+        if row.variable == "cd4" and pd.notna(row.mean):
             yield term_values(rows, "intercept" if row.group == "all" else row.group), row.count * row.mean
         elif row.group != "sick = 1" or row.level == "others":
             continue
@@ -114,7 +114,8 @@ def baseline_equations(rows, released):
         elif pd.isna(row.level):
             values = term_values(rows, row.variable).dropna()
             yield values * 0 + 1, row.count
-            yield values, row.count * row.mean
+            if pd.notna(row.mean):
+                yield values, row.count * row.mean
             if pd.notna(row.std):
                 yield values**2, (row.count - 1) * row.std**2 + row.count * row.mean**2
         else:

@@ -82,12 +82,12 @@ def simulate_visits(method, seed):
     table = table.loc[table.index.repeat(2)]
     predictor = table["hospital"] + TRUTH["treated"] * table["treated"]
     if method == "cox":  # a tenth of the rows at risk are tied
-        table = table.assign(time=np.ceil(np.minimum(-np.log(chance) / np.exp(predictor), 2) / 0.06))
+        table = table.assign(time=np.ceil(np.minimum(-np.log(chance) / np.exp(predictor), 1.2) / 0.06))
     outcomes = {
         "linear": predictor + special.ndtri(chance),
         "logistic": chance < special.expit(predictor - 0.25),
         "poisson": stats.poisson.ppf(chance, np.exp(predictor)),
-        "cox": -np.log(chance) / np.exp(predictor) < 2,
+        "cox": -np.log(chance) / np.exp(predictor) < 1.2,
     }
     formula = f"{'Surv(time, y)' if method == 'cox' else 'y'} ~ treated + placebo"
     options = independently(table.assign(y=outcomes[method]))
