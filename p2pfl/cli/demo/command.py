@@ -122,8 +122,7 @@ def command(
     json: options.Json = False,
 ) -> None:
     """Run several peers on this machine that train on different data and average their models.
-
-    Each demo has its own training settings, such as the rounds and the algorithm, which replace the defaults below.
+    A demo's own settings replace the defaults below.
     """
     console = printing.console(json)
     check_finite_rounds(settings)
