@@ -90,6 +90,7 @@ def _check_stack(
     # The squares behind a standard deviation often have a high leverage, so they only count if they isolate rows.
     is_square = np.array([len(set(subset.factors)) < len(subset.factors) for subset in stack])
     yield check(basis(~is_square), known=basis(~is_square & is_earlier))
+    yield check(basis(~is_square & ~is_earlier))  # an earlier release also recorded some fits that it refused
     if is_square.any():
         yield check(basis(np.ones_like(is_square)), known=basis(is_earlier), limit=_MAX_CONCENTRATION)
     # The rows that an amendment has changed or deleted are unknown, so any row may be in only the answers before it.

@@ -59,6 +59,7 @@ class FitSums:
     def _run(self) -> Program[StudyReport]:
         rows = yield from agree_on_columns(self._table, self._plan)
         notes, (answers, checked) = yield from together(compare_columns(self._table, rows), self._check_plan(rows))
+        yield from add([])  # a check that failed at one owner must stop the others before they record
         self._history.record(subset for each in checked for subset in each.guard.subsets)
         curves = [each for each in checked if each.fit.request.times]
         others = [each for each in checked if not each.fit.request.times]

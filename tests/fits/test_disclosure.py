@@ -149,6 +149,14 @@ def test_two_forms_of_a_column_do_not_reveal_its_one_rare_value(second):
         fit("linear", f"age ~ {second}", table=table)
 
 
+def test_fit_that_one_owner_refuses_is_recorded_by_none():
+    table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
+    histories = [MemoryHistory() for _ in range(4)]
+    with pytest.raises(FitError, match="single out"):
+        run_fit(table, "linear", "age ~ C(count) + count", histories=histories)
+    assert [history.subsets for history in histories] == [[]] * 4
+
+
 def test_standard_deviation_does_not_reveal_the_group_of_a_rare_value():
     table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
     rows = fit("baseline", "died ~ count + age", table=table).table.groupby("variable")
