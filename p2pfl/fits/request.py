@@ -70,11 +70,11 @@ class Exclusion(msgspec.Struct, frozen=True):
 
 
 class MedianSurvival(msgspec.Struct, frozen=True):
-    """The median survival time of a group, on the time grid. None means "not reached".
+    """The median survival time of a group, interpolated between its released values. None means "not reached".
 
     Attributes:
         group: The name of the group.
-        median: The end of the interval in which the estimate falls to 0.5.
+        median: The time at which the estimate falls to 0.5.
         low: The lower limit of the 95% interval.
         high: The upper limit of the 95% interval.
     """

@@ -12,7 +12,7 @@ from p2pfl.fits.history import LOG_RANK_PREFIX, Subset
 from p2pfl.fits.log_rank import compare_groups
 from p2pfl.fits.request import MAX_INTERVALS, Cell, FitError, FitReport, MedianSurvival, to_columns
 from p2pfl.fits.sums import Floats, Program, add
-from p2pfl.fits.survival_curve import MAX_ERROR, Counts, SurvivalCurve
+from p2pfl.fits.survival_curve import MAX_ERROR, Counts, SurvivalCurve, interpolate_median
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
 
 MAX_GROUPS = 12
@@ -107,7 +107,8 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     if withheld.isdisjoint(tested):
         guard.add(tested)
         test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
-    medians = tuple(MedianSurvival(name, *curve.median(np.array(grid.edges))) for name, curve in curves.items())
+    by_group = {name: [row for row in table if row["group"] == name] for name in curves}
+    medians = tuple(MedianSurvival(name, *interpolate_median(rows)) for name, rows in by_group.items())
     return FitReport(table=to_columns(table), notes=(*notes, *test_notes), log_rank=test, medians=medians)
 
 

@@ -10,8 +10,8 @@ probabilities", 1987.
 """
 
 import math
-from collections.abc import Sequence
-from typing import TypeAlias
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -83,23 +83,6 @@ class SurvivalCurve:
             for step, index in enumerate(times)
         ]
 
-    def median(self, edges: Floats) -> tuple[float | None, ...]:
-        """Return the median and its 95% interval, given the edges of the grid. A time that is not reached is None.
-
-        The median is the end of the interval in which the estimate falls to 0.5. The limits are where the pointwise
-        intervals do so (Brookmeyer and Crowley, 1982), rounded outward to the grid.
-        """
-        estimates = {index: self._estimate(index, None) for index in range((self._at_start >= MIN_ROWS).sum())}
-
-        def crossing(name: str, offset: int) -> float | None:
-            for index, row in estimates.items():
-                value = row["survival"] if row[name] is None else row[name]
-                if isinstance(value, float) and value <= 0.5 + 1e-12:
-                    return float(edges[index + offset]) if index + offset else 0.0
-            return None
-
-        return crossing("survival", 1), crossing("low", 0), crossing("high", 1)
-
     def _estimate(self, index: int, precision: float | None) -> dict[str, Cell]:
         """Return survival, Greenwood's standard error, and a 95% interval that includes grid and rounding errors.
 
@@ -120,6 +103,25 @@ class SurvivalCurve:
             widening = math.sqrt(2 ** round(math.log2(thinning)) if precision else thinning)
             low, high = max(survival ** (power**widening) - margin, 0.0), min(survival ** (1 / power) + margin, 1.0)
         return {"survival": survival, "std_error": error, "low": low, "high": high, "precision": precision}
+
+
+def interpolate_median(table: Sequence[Mapping[str, Any]]) -> tuple[float | None, ...]:
+    """Return the times at which a released curve and its two limits fall to 0.5, or None for one that does not.
+
+    These are the median and its 95% interval (Brookmeyer and Crowley, 1982). They are interpolated linearly, as in a
+    life table. A crossing in the values that are not released could reveal the number of lost rows.
+    """
+
+    def crossing(name: str) -> float | None:
+        before = 1.0
+        for row in table:
+            value = row["survival"] if row[name] is None else row[name]
+            if value <= 0.5:
+                return float(f"{row['start'] + (row['time'] - row['start']) * (before - 0.5) / (before - value):.4g}")
+            before = value
+        return None
+
+    return crossing("survival"), crossing("low"), crossing("high")
 
 
 def _rounding_step(size: int) -> float:

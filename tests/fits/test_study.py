@@ -190,11 +190,13 @@ def test_small_categories_are_merged_or_withheld():
     assert "secret" not in repr(run_fit(table, "linear", "age ~ arm"))
 
 
-def test_median_survival_equals_that_of_the_pooled_times():
+def test_median_survival_is_near_that_of_the_pooled_times():
     table = survival_table(600)
     for each in run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ arm", (0, 60, 60)).medians:
-        survival = pooled_survival(table["arm = " + table["arm"] == each.group], np.arange(61))
-        assert each.low < each.median == np.argmax(survival <= 0.5) < each.high
+        around = [np.ceil(each.median) - 2, np.ceil(each.median) + 1]
+        before, after = pooled_survival(table["arm = " + table["arm"] == each.group], around)
+        assert before > 0.5 >= after
+        assert each.low < each.median < each.high
     assert run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 6, 6)).medians[0].median is None
 
 

@@ -149,7 +149,7 @@ def _describe_fit(fit: FitRequest, result: FitResult) -> Iterator[str]:
         yield f"restricted to {' and '.join(fit.include)}"
     if fit.times:
         yield "on a grid of {2} intervals from {0:g} to {1:g}".format(*fit.times)
-        yield "medians on that grid, with Brookmeyer-Crowley intervals"
+        yield "medians by linear interpolation, with Brookmeyer-Crowley intervals"
         if result.log_rank:
             yield "compared by a log-rank test" + ", stratified by site" * result.log_rank.is_stratified
     elif fit.method == "cox":
