@@ -106,7 +106,7 @@ class FitResult:
         lines += self.notes
         for each in self.medians:
             median, low, high = ("not reached" if time is None else f"{time:g}" for time in astuple(each)[1:])
-            lines.append(f"Median survival, {each.group}: {median} (95% CI {low} to {high}).")
+            lines.append(f"Median survival, {each.group}: {median} (interpolated; 95% CI {low} to {high}).")
         if test := self.log_rank:
             degrees = f"{pluralize(test.degrees_of_freedom, 'degree')} of freedom"
             lines.append(f"{_test_name(test)} test: chi-squared = {test.statistic:.2f}, {degrees}, {_format_p(test)}.")
