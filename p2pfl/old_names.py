@@ -38,6 +38,7 @@ MOVED: Mapping[str, str] = {
     "p2pfl.analysis.runs": "p2pfl.analysis.loading.run",
     "p2pfl.analysis.style": "p2pfl.analysis.plots.style",
     "p2pfl.cli.scenarios": "p2pfl.demo.scenarios",
+    "p2pfl.fits.request": "p2pfl.fits.requests.request",
     "p2pfl.grid.safe.files": "p2pfl.learning.inference.predictor",
     "p2pfl.learning.data": "p2pfl.data.sources.load",
     "p2pfl.learning.examples": "p2pfl.data.examples",

@@ -6,12 +6,12 @@ from typing import Any
 import pandas as pd
 
 from p2pfl.errors import UsageError
-from p2pfl.fits.agreement import LocalTable
-from p2pfl.fits.formula import make_request, parse_request
-from p2pfl.fits.history import SubsetHistory
-from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.guards.history import SubsetHistory
+from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import StudyReport
+from p2pfl.fits.requests.formula import make_request, parse_request
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import StudyReport
 from p2pfl.fits.result import FitResult, to_result
 from p2pfl.live.statistics.peer_query import PeerQuery, QueryScope, run_query
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SumRun

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 from p2pfl.analysis.formats.numbers import typeset_numbers
 from p2pfl.analysis.plots import style, ticks
-from p2pfl.fits.request import Method
+from p2pfl.fits.requests.request import Method
 from p2pfl.fits.tables import INTERCEPT, RATIO_NAMES, estimate_columns, format_count, format_table, to_records
 from p2pfl.printable import printable
 

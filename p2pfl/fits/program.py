@@ -10,18 +10,18 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.fits.agreement import LocalTable, agree_on_columns, compare_columns
-from p2pfl.fits.baseline import summarize_groups
-from p2pfl.fits.columns import DRAW, TRAINED, LocalRows
-from p2pfl.fits.disclosure import DisclosureGuard, RowConflict, Selection
-from p2pfl.fits.formula import Variable
-from p2pfl.fits.history import LOG_RANK_PREFIX, Answers, Subset, SubsetHistory
-from p2pfl.fits.plan import ParsedFit, StudyPlan, naming, parse_plan, source_columns
-from p2pfl.fits.regression import fit_regression
-from p2pfl.fits.request import FitReport, StudyReport
-from p2pfl.fits.selection import choose_selections, count_exclusions, explain_flow, find_alternatives
-from p2pfl.fits.sums import CHECKED, Program, add, contribution_bits, encode_program, share_list, together
-from p2pfl.fits.survival import estimate_survival
+from p2pfl.fits.guards.disclosure import DisclosureGuard, RowConflict, Selection
+from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Answers, Subset, SubsetHistory
+from p2pfl.fits.guards.selection import choose_selections, count_exclusions, explain_flow, find_alternatives
+from p2pfl.fits.methods.baseline import summarize_groups
+from p2pfl.fits.methods.regression import fit_regression
+from p2pfl.fits.methods.survival import estimate_survival
+from p2pfl.fits.pooling.agreement import LocalTable, agree_on_columns, compare_columns
+from p2pfl.fits.pooling.columns import DRAW, TRAINED, LocalRows
+from p2pfl.fits.pooling.sums import CHECKED, Program, add, contribution_bits, encode_program, share_list, together
+from p2pfl.fits.requests.formula import Variable
+from p2pfl.fits.requests.plan import ParsedFit, StudyPlan, naming, parse_plan, source_columns
+from p2pfl.fits.requests.request import FitReport, StudyReport
 from p2pfl.privacy.aggregation.totals import Bins
 from p2pfl.specs.matching import match_key
 

@@ -14,8 +14,8 @@ from msgspec.structs import astuple
 from p2pfl.analysis.formats import latex
 from p2pfl.analysis.formats.numbers import format_p_value
 from p2pfl.errors import DataError, NetworkError, UsageError
-from p2pfl.fits.formula import parse_request
-from p2pfl.fits.request import (
+from p2pfl.fits.requests.formula import parse_request
+from p2pfl.fits.requests.request import (
     METHOD_TITLES,
     Exclusion,
     FitError,

@@ -6,7 +6,7 @@ from typing import Any
 import pandas as pd
 
 from p2pfl.analysis.formats.numbers import format_p_value, format_significant
-from p2pfl.fits.request import Method
+from p2pfl.fits.requests.request import Method
 from p2pfl.printable import printable
 
 INTERCEPT = "intercept"

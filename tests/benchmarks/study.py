@@ -22,7 +22,7 @@ import statsmodels.api as sm
 
 import p2pfl
 from p2pfl.errors import UsageError
-from p2pfl.fits.history import SubsetHistory
+from p2pfl.fits.guards.history import SubsetHistory
 from p2pfl.grid.questions.review import group_history_folder
 from tests.support.live import LOOPBACK, TIMEOUT_S, Live
 

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.fits.survival_curve import SurvivalCurve
+from p2pfl.fits.methods.survival_curve import SurvivalCurve
 from tests.support.fits import fit_study
 
 INTERVALS = 12

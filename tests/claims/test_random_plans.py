@@ -15,7 +15,7 @@ import pandas as pd
 import pytest
 from scipy import special
 
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.request import FitError
 from tests.support.fits import MemoryHistory, run_fit, run_study
 
 ROWS, SITES = 180, 3
@@ -148,8 +148,8 @@ def count_recoveries(tries, *, has_guards):
         yield from ()
         return []
 
-    guards = patch("p2pfl.fits.disclosure.DisclosureGuard._near_pairs", nothing)
-    stacks = patch("p2pfl.fits.leverage._check_stack", lambda *arguments: [])
+    guards = patch("p2pfl.fits.guards.disclosure.DisclosureGuard._near_pairs", nothing)
+    stacks = patch("p2pfl.fits.guards.leverage._check_stack", lambda *arguments: [])
     with nullcontext() if has_guards else guards, nullcontext() if has_guards else stacks:
         return np.sum([attack(seed) for seed in range(tries)], axis=0)
 

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.request import FitError
 from tests.support.claims import assert_coverage, assert_valid_test, repeated
 from tests.support.fits import fit_study, pooled_survival
 

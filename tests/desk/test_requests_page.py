@@ -11,8 +11,8 @@ import pytest
 
 from p2pfl.desk.desk import WebConsole
 from p2pfl.errors import Denied
-from p2pfl.fits.plan import StudyPlan
-from p2pfl.fits.request import FitRequest
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import FitRequest
 from p2pfl.grid.client import Network
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.node.node import GridNode

@@ -26,7 +26,7 @@ from p2pfl.desk.scientist.trainings import describe_run, describe_run_status
 from p2pfl.desk.shared.console_tab import ConsoleContext
 from p2pfl.desk.shared.refusals import explain_all_denials, explain_denial
 from p2pfl.errors import UsageError
-from p2pfl.fits.formula import make_request
+from p2pfl.fits.requests.formula import make_request
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.mock_rows import mock_table
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema

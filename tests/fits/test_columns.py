@@ -4,8 +4,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.fits.columns import with_declared_categories
-from p2pfl.fits.request import FitError
+from p2pfl.fits.pooling.columns import with_declared_categories
+from p2pfl.fits.requests.request import FitError
 from tests.support.fits import by_hospital, run_fit, survival_table
 from tests.support.messages import naming
 

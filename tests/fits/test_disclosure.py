@@ -6,13 +6,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.fits.agreement import LocalTable
-from p2pfl.fits.columns import TRAINED
-from p2pfl.fits.formula import make_request, parse_request
-from p2pfl.fits.history import SubsetHistory
-from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.guards.history import SubsetHistory
+from p2pfl.fits.pooling.agreement import LocalTable
+from p2pfl.fits.pooling.columns import TRAINED
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.formula import make_request, parse_request
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import FitError
 from p2pfl.storage.files.home import network_folder
 from tests.support.fits import MemoryHistory, by_hospital, heart_table, run_fit, run_programs, survival_table
 from tests.support.messages import mentions, naming

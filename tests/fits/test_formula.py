@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.fits.formula import make_request, parse_request, quote
-from p2pfl.fits.request import FitError, FitRequest
+from p2pfl.fits.requests.formula import make_request, parse_request, quote
+from p2pfl.fits.requests.request import FitError, FitRequest
 from tests.support.messages import naming
 
 

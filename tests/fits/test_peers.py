@@ -8,7 +8,7 @@ import pytest
 from p2pfl.errors import NetworkError, UsageError
 from p2pfl.events import RoundFinished, Started
 from p2pfl.fits.peers import secure_fit, secure_fit_async
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.request import FitError
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from tests.support.fits import by_hospital, heart_table, run_fit

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from p2pfl.errors import DataError, NetworkError, UsageError
-from p2pfl.fits.request import FitReport, FitRequest, LogRankTest, to_columns
+from p2pfl.fits.requests.request import FitReport, FitRequest, LogRankTest, to_columns
 from p2pfl.fits.result import check_save_path, to_result
 from p2pfl.telemetry.csv_text import read_records
 from tests.support.fits import heart_table, run_fit, survival_table

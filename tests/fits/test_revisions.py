@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from p2pfl.errors import Denied
-from p2pfl.fits.agreement import LocalTable
-from p2pfl.fits.formula import make_request
-from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import StudyReport
+from p2pfl.fits.requests.formula import make_request
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import StudyReport
 from p2pfl.grid.messages.questions import ParticipationOffer, StudyQuestion
 from p2pfl.grid.questions import scientist
 from tests.support.fits import MemoryHistory, by_hospital, run_programs, survival_table

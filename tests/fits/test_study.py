@@ -8,10 +8,10 @@ import pytest
 
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.errors import DataError
-from p2pfl.fits import likelihoods
-from p2pfl.fits.agreement import LocalTable
-from p2pfl.fits.columns import with_declared_categories
-from p2pfl.fits.request import FitError
+from p2pfl.fits.methods import likelihoods
+from p2pfl.fits.pooling.agreement import LocalTable
+from p2pfl.fits.pooling.columns import with_declared_categories
+from p2pfl.fits.requests.request import FitError
 from p2pfl.fits.study.plan_file import load_plan
 from tests.support.fits import by_hospital, pooled_survival, run_fit, run_study, survival_table
 from tests.support.messages import mentions, naming

@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pfl.fits.request import FitError, FitReport, StudyReport
-from p2pfl.fits.sums import add, add_counts, contribution_bits, encode_program
+from p2pfl.fits.pooling.sums import add, add_counts, contribution_bits, encode_program
+from p2pfl.fits.requests.request import FitError, FitReport, StudyReport
 from tests.support.fits import run_programs
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.request import FitError
 from tests.support.fits import pooled_survival, run_fit, survival_table
 from tests.support.messages import line_mentions, naming
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.request import FitError
 from tests.support.live import LOOPBACK, TIMEOUT_S, Live
 from tests.support.messages import mentions, naming
 

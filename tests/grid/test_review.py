@@ -11,8 +11,8 @@ from p2pfl.budget.source import ReleaseSource
 from p2pfl.desk.requests.tab import RequestsTab
 from p2pfl.desk.shared.console_tab import ConsoleContext
 from p2pfl.errors import DataError, Denied
-from p2pfl.fits.plan import StudyPlan
-from p2pfl.fits.request import FitRequest
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import FitRequest
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset, update_dataset
 from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.messages.questions import Study

@@ -8,11 +8,11 @@ import numpy as np
 import pandas as pd
 from scipy import stats
 
-from p2pfl.fits.agreement import LocalTable
-from p2pfl.fits.formula import make_request
-from p2pfl.fits.history import SubsetHistory
-from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.guards.history import SubsetHistory
+from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.program import FitSums
+from p2pfl.fits.requests.formula import make_request
+from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.fits.result import FitResult, to_result
 from p2pfl.fits.study.plan_file import load_plan
 from p2pfl.fits.study.result import StudyResult, to_study_result

@@ -13,7 +13,7 @@ from p2pfl.errors import UsageError
 from p2pfl.printable import printable
 
 if TYPE_CHECKING:
-    from p2pfl.fits.request import FitRequest
+    from p2pfl.fits.requests.request import FitRequest
     from p2pfl.fits.result import FitResult
     from p2pfl.fits.study.result import StudyResult
 
@@ -49,7 +49,7 @@ def parse_fit_options(
             "a fit needs both --fit and --formula, and takes no other columns or --bins. For example: --fit logistic "
             "--formula 'ill ~ age + sex'"
         )
-    from p2pfl.fits.formula import make_request
+    from p2pfl.fits.requests.formula import make_request
     from p2pfl.fits.result import check_save_path
 
     try:

@@ -24,7 +24,7 @@ from p2pfl.specs.matching import find_name
 if TYPE_CHECKING:
     import pandas as pd
 
-    from p2pfl.fits.request import FitRequest
+    from p2pfl.fits.requests.request import FitRequest
     from p2pfl.live.statistics.secure_statistics import Statistics
 
 EXAMPLES = """Examples:
@@ -139,9 +139,9 @@ def _read_columns(
     from p2pfl.budget.ledger import name_of
     from p2pfl.budget.row_hashes import store_row_hashes
     from p2pfl.data.tables.interpreting.reading import read_with_schema
-    from p2pfl.fits.columns import with_declared_categories
-    from p2pfl.fits.formula import parse_request
-    from p2pfl.fits.request import FitRequest
+    from p2pfl.fits.pooling.columns import with_declared_categories
+    from p2pfl.fits.requests.formula import parse_request
+    from p2pfl.fits.requests.request import FitRequest
     from p2pfl.specs import did_you_mean_suffix
 
     table = read_with_schema(path, reading)

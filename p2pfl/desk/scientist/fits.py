@@ -3,7 +3,7 @@
 import re
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.fits.request import METHOD_TITLES, Method
+from p2pfl.fits.requests.request import METHOD_TITLES, Method
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.questions.columns import queryable_columns
 from p2pfl.printable import printable

@@ -10,7 +10,7 @@ import msgspec
 
 from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.budget.runs import RunReleaseSummary
-from p2pfl.fits.request import METHOD_TITLES
+from p2pfl.fits.requests.request import METHOD_TITLES
 from p2pfl.grid.catalog.published_datasets import read_published_datasets
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases

@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Meta
 
 from p2pfl.data.tables.declarations.schema_file import toml_value
-from p2pfl.fits.formula import make_request
-from p2pfl.fits.plan import DerivedColumn, StudyPlan, naming, parse_plan
-from p2pfl.fits.request import FitError, FitRequest
+from p2pfl.fits.requests.formula import make_request
+from p2pfl.fits.requests.plan import DerivedColumn, StudyPlan, naming, parse_plan
+from p2pfl.fits.requests.request import FitError, FitRequest
 from p2pfl.printable import printable
 from p2pfl.recipe.text_files import InvalidTomlError, TextDecodeError, parse_toml, read_text, toml_hint
 

@@ -11,8 +11,8 @@ import msgspec
 import pandas as pd
 
 from p2pfl.errors import DataError, NetworkError
-from p2pfl.fits.plan import StudyPlan, parse_plan
-from p2pfl.fits.request import METHOD_TITLES, FitError, FitRequest, StudyReport
+from p2pfl.fits.requests.plan import StudyPlan, parse_plan
+from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitRequest, StudyReport
 from p2pfl.fits.result import FitResult, check_save_path, to_result
 from p2pfl.printable import format_names, printable, without_period
 from p2pfl.telemetry.csv_text import dataframe_to_csv

@@ -9,7 +9,7 @@ from typing import TypeAlias
 import msgspec
 
 from p2pfl.events import RunEvent, from_json
-from p2pfl.fits.request import StudyReport
+from p2pfl.fits.requests.request import StudyReport
 from p2pfl.grid.messages.questions import ColumnStatistics, TakePart, TakePartInStudy
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.policy.proposal import Proposal

@@ -15,8 +15,8 @@ from typing import Annotated, ClassVar, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from p2pfl.fits.plan import StudyPlan
-from p2pfl.fits.request import FitReport, FitRequest, StudyReport
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import FitReport, FitRequest, StudyReport
 from p2pfl.grid.catalog.cards import MAX_NAME_LENGTH, Name
 from p2pfl.grid.catalog.schemas import MAX_CLASSES, Word
 from p2pfl.grid.node.requests import Request

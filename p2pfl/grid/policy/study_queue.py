@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from p2pfl.errors import Denied, UsageError
-from p2pfl.fits.plan import StudyPlan
+from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.queue import MAX_OPEN_PER_PROPOSER, MAX_OPEN_REQUESTS, approval_expiry, validate_note
 from p2pfl.storage.files.home import home

@@ -111,8 +111,8 @@ class FoundDatasets:
                 solution, or fewer than 3 owners participate.
             NetworkError: If the connection to an owner was lost.
         """
-        from p2pfl.fits.formula import make_request
-        from p2pfl.fits.plan import StudyPlan
+        from p2pfl.fits.requests.formula import make_request
+        from p2pfl.fits.requests.plan import StudyPlan
         from p2pfl.fits.result import to_result
         from p2pfl.grid.questions.scientist import request_study
 

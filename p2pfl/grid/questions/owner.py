@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from p2pfl.errors import Denied, NetworkError, UsageError
 from p2pfl.events import Listening
-from p2pfl.fits.plan import StudyPlan
-from p2pfl.fits.request import FitReport, StudyReport
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import FitReport, StudyReport
 from p2pfl.grid.child.jobs import FitJob, FitReply, JobFailed, StatisticsJob, StatisticsReply
 from p2pfl.grid.child.process import start_job
 from p2pfl.grid.child.rendezvous import Rendezvous

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from p2pfl.fits.formula import COMPARISONS, to_number
-from p2pfl.fits.plan import ParsedPlan, naming
-from p2pfl.fits.request import FitError
+from p2pfl.fits.requests.formula import COMPARISONS, to_number
+from p2pfl.fits.requests.plan import ParsedPlan, naming
+from p2pfl.fits.requests.request import FitError
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.questions.columns import build_column_query, missing_column_reason
 from p2pfl.printable import format_names

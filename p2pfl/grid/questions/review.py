@@ -9,8 +9,8 @@ from p2pfl.budget import queried_groups
 from p2pfl.budget.gate import totals_refusal_reason
 from p2pfl.budget.log import open_release_log
 from p2pfl.errors import Denied, UsageError
-from p2pfl.fits.plan import parse_plan
-from p2pfl.fits.request import REVISION, FitError
+from p2pfl.fits.requests.plan import parse_plan
+from p2pfl.fits.requests.request import REVISION, FitError
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
 from p2pfl.grid.messages.questions import MAX_GROUPS, ColumnQuery, ParticipationOffer, Study, format_column_names
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request

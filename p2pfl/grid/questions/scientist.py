@@ -12,8 +12,8 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from p2pfl.errors import Denied, NetworkError, P2pflError, UsageError
-from p2pfl.fits.plan import StudyPlan, parse_plan
-from p2pfl.fits.request import METHOD_TITLES, StudyReport
+from p2pfl.fits.requests.plan import StudyPlan, parse_plan
+from p2pfl.fits.requests.request import METHOD_TITLES, StudyReport
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import describe_range_mismatch
 from p2pfl.grid.messages.questions import (

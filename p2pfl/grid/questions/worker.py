@@ -19,13 +19,13 @@ from p2pfl.data.tables.encoding.preprocessing import (
 )
 from p2pfl.errors import BudgetError, DataError, NetworkError, UsageError
 from p2pfl.events import Listening, RunEvent
-from p2pfl.fits.agreement import LocalTable
-from p2pfl.fits.columns import TRAINED, with_declared_categories
-from p2pfl.fits.formula import to_number
-from p2pfl.fits.history import SubsetHistory
-from p2pfl.fits.plan import parse_plan
+from p2pfl.fits.guards.history import SubsetHistory
+from p2pfl.fits.pooling.agreement import LocalTable
+from p2pfl.fits.pooling.columns import TRAINED, with_declared_categories
 from p2pfl.fits.program import FitSums
-from p2pfl.fits.request import StudyReport
+from p2pfl.fits.requests.formula import to_number
+from p2pfl.fits.requests.plan import parse_plan
+from p2pfl.fits.requests.request import StudyReport
 from p2pfl.grid.catalog.published_datasets import PublishedDataset, get_published_dataset
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.catalog.table_rows import read_table_rows

@@ -81,7 +81,7 @@ _TOPICS = {
         "These classes and functions fit models to the rows of several owners. A scientist in the grid calls "
         "`FoundDatasets.fit` instead of `secure_fit`. See [Fit regressions over owners' rows](../../guides/fits.md).",
         "secure_fit FitResult StudyResult",
-        ("p2pfl.fits.request.LogRankTest",),
+        ("p2pfl.fits.requests.request.LogRankTest",),
     ),
     "errors": _Topic("Errors", "Catch `p2pfl.P2pflError` to handle any error that p2pfl reports.", "P2pflError"),
 }

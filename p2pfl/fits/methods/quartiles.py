@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.fits.request import Cell
-from p2pfl.fits.sums import Floats, Program, add
+from p2pfl.fits.pooling.sums import Floats, Program, add
+from p2pfl.fits.requests.request import Cell
 
 QUARTILES = {"q1": 0.25, "median": 0.5, "q3": 0.75}
 _HALF_BINS = 50  # the order statistics are within 2 standard deviations of the mean (Cantelli); a bin is at least 1/25

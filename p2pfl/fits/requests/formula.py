@@ -18,7 +18,7 @@ from typing import Literal, NoReturn, TypeAlias, cast, get_args
 
 import msgspec
 
-from p2pfl.fits.request import MAX_FORMULA_LENGTH, MAX_INTERVALS, METHOD_TITLES, FitError, FitRequest
+from p2pfl.fits.requests.request import MAX_FORMULA_LENGTH, MAX_INTERVALS, METHOD_TITLES, FitError, FitRequest
 from p2pfl.printable import printable
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name, match_key

@@ -10,9 +10,9 @@ from typing import NamedTuple
 import numpy as np
 from scipy import optimize, special
 
-from p2pfl.fits.columns import Mask
-from p2pfl.fits.request import Method, Ties
-from p2pfl.fits.sums import Floats
+from p2pfl.fits.pooling.columns import Mask
+from p2pfl.fits.pooling.sums import Floats
+from p2pfl.fits.requests.request import Method, Ties
 
 _MAX_LOG_RATE = 70.0  # keeps the totals finite after a step that is too long
 

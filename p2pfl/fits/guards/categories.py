@@ -7,10 +7,10 @@ from itertools import chain, pairwise
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.fits.disclosure import MAX_CELLS, DisclosureGuard, is_small
-from p2pfl.fits.formula import COMPARISONS, Formula, Term, Variable
-from p2pfl.fits.plan import DerivedColumn
-from p2pfl.fits.sums import Program, add
+from p2pfl.fits.guards.disclosure import MAX_CELLS, DisclosureGuard, is_small
+from p2pfl.fits.pooling.sums import Program, add
+from p2pfl.fits.requests.formula import COMPARISONS, Formula, Term, Variable
+from p2pfl.fits.requests.plan import DerivedColumn
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MINOR_SHARE = 0.15  # a larger category without an order, such as a treatment arm, is not merged for its few events

@@ -15,11 +15,19 @@ from p2pfl.data.schema.agreement import ColumnConflict, merge_column, unify_colu
 from p2pfl.data.tables.declarations.column import Column
 from p2pfl.data.tables.interpreting.column_types import merge_spellings
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES, missing_code_notes
-from p2pfl.fits.columns import UNDECLARED, YES_NO, ColumnDescription, LocalRows, find_cells, format_code, is_text
-from p2pfl.fits.formula import Variable, to_number
-from p2pfl.fits.plan import ParsedPlan
-from p2pfl.fits.request import REVISION, FitError
-from p2pfl.fits.sums import Program, add, add_and_share, exact_moments, mean_and_scatter
+from p2pfl.fits.pooling.columns import (
+    UNDECLARED,
+    YES_NO,
+    ColumnDescription,
+    LocalRows,
+    find_cells,
+    format_code,
+    is_text,
+)
+from p2pfl.fits.pooling.sums import Program, add, add_and_share, exact_moments, mean_and_scatter
+from p2pfl.fits.requests.formula import Variable, to_number
+from p2pfl.fits.requests.plan import ParsedPlan
+from p2pfl.fits.requests.request import REVISION, FitError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key

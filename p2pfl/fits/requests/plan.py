@@ -9,8 +9,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from p2pfl.fits.formula import Formula, Term, parse_criterion, parse_request
-from p2pfl.fits.request import FitError, FitRequest
+from p2pfl.fits.requests.formula import Formula, Term, parse_criterion, parse_request
+from p2pfl.fits.requests.request import FitError, FitRequest
 from p2pfl.printable import printable
 from p2pfl.specs.matching import match_key
 

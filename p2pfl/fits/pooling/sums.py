@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.errors import NetworkError
-from p2pfl.fits.request import FitError, StudyReport
+from p2pfl.fits.requests.request import FitError, StudyReport
 
 _T = TypeVar("_T")
 Floats: TypeAlias = npt.NDArray[np.float64]

@@ -11,9 +11,9 @@ import numpy as np
 import numpy.typing as npt
 from scipy import linalg
 
-from p2pfl.fits.columns import Mask
-from p2pfl.fits.history import Answers, Subset
-from p2pfl.fits.sums import Floats, Program, add
+from p2pfl.fits.guards.history import Answers, Subset
+from p2pfl.fits.pooling.columns import Mask
+from p2pfl.fits.pooling.sums import Floats, Program, add
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 MAX_LEVERAGE = 0.499  # a combination of terms that singles out one or two rows gives one a leverage of 0.5 or more

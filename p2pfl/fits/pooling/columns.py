@@ -12,10 +12,10 @@ import pandas as pd
 
 from p2pfl.data.tables.encoding.preprocessing import MISSING, category_indices
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
-from p2pfl.fits.formula import COMPARISONS, Operation, Variable, quote, to_number
-from p2pfl.fits.plan import DerivedColumn
-from p2pfl.fits.request import FitError
-from p2pfl.fits.sums import Floats
+from p2pfl.fits.pooling.sums import Floats
+from p2pfl.fits.requests.formula import COMPARISONS, Operation, Variable, quote, to_number
+from p2pfl.fits.requests.plan import DerivedColumn
+from p2pfl.fits.requests.request import FitError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key

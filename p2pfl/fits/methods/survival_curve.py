@@ -17,9 +17,9 @@ import numpy as np
 import numpy.typing as npt
 from scipy import special
 
-from p2pfl.fits.quartiles import round_step
-from p2pfl.fits.request import Cell
-from p2pfl.fits.sums import Floats
+from p2pfl.fits.methods.quartiles import round_step
+from p2pfl.fits.pooling.sums import Floats
+from p2pfl.fits.requests.request import Cell
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 Counts: TypeAlias = npt.NDArray[np.int64]

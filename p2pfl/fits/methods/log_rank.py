@@ -10,10 +10,10 @@ from collections.abc import Sequence
 import numpy as np
 from scipy import special
 
-from p2pfl.fits.columns import Mask
-from p2pfl.fits.request import LogRankTest
-from p2pfl.fits.sums import Floats, Program, add
-from p2pfl.fits.survival_curve import SurvivalCurve
+from p2pfl.fits.methods.survival_curve import SurvivalCurve
+from p2pfl.fits.pooling.columns import Mask
+from p2pfl.fits.pooling.sums import Floats, Program, add
+from p2pfl.fits.requests.request import LogRankTest
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _LEVEL = 0.05

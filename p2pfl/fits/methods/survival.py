@@ -4,15 +4,15 @@ from itertools import chain
 
 import numpy as np
 
-from p2pfl.fits.categories import merge_small_categories
-from p2pfl.fits.columns import Mask
-from p2pfl.fits.disclosure import DisclosureGuard, is_small, warn_of_selection
-from p2pfl.fits.formula import Formula, Term, Variable
-from p2pfl.fits.history import LOG_RANK_PREFIX, Subset
-from p2pfl.fits.log_rank import compare_groups
-from p2pfl.fits.request import MAX_INTERVALS, Cell, FitError, FitReport, MedianSurvival, to_columns
-from p2pfl.fits.sums import Floats, Program, add
-from p2pfl.fits.survival_curve import MAX_ERROR, Counts, SurvivalCurve, interpolate_median
+from p2pfl.fits.guards.categories import merge_small_categories
+from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small, warn_of_selection
+from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Subset
+from p2pfl.fits.methods.log_rank import compare_groups
+from p2pfl.fits.methods.survival_curve import MAX_ERROR, Counts, SurvivalCurve, interpolate_median
+from p2pfl.fits.pooling.columns import Mask
+from p2pfl.fits.pooling.sums import Floats, Program, add
+from p2pfl.fits.requests.formula import Formula, Term, Variable
+from p2pfl.fits.requests.request import MAX_INTERVALS, Cell, FitError, FitReport, MedianSurvival, to_columns
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
 
 MAX_GROUPS = 12

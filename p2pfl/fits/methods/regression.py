@@ -15,14 +15,14 @@ from typing import TypeAlias
 import numpy as np
 from scipy import linalg, special
 
-from p2pfl.fits import likelihoods
-from p2pfl.fits.categories import merge_small_categories
-from p2pfl.fits.disclosure import DisclosureGuard, warn_of_selection
-from p2pfl.fits.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
-from p2pfl.fits.leverage import singles_out
-from p2pfl.fits.request import Cell, FitError, FitReport, FitRequest, Method, to_columns
-from p2pfl.fits.sums import Floats, Program, add, exact_moments, mean_and_scatter
-from p2pfl.fits.survival import follow_up_times
+from p2pfl.fits.guards.categories import merge_small_categories
+from p2pfl.fits.guards.disclosure import DisclosureGuard, warn_of_selection
+from p2pfl.fits.guards.leverage import singles_out
+from p2pfl.fits.methods import likelihoods
+from p2pfl.fits.methods.survival import follow_up_times
+from p2pfl.fits.pooling.sums import Floats, Program, add, exact_moments, mean_and_scatter
+from p2pfl.fits.requests.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
+from p2pfl.fits.requests.request import Cell, FitError, FitReport, FitRequest, Method, to_columns
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 

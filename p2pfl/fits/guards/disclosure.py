@@ -10,12 +10,12 @@ from itertools import chain, product
 from math import prod
 from typing import Any, NamedTuple
 
-from p2pfl.fits.columns import LocalRows, Mask
-from p2pfl.fits.formula import Term, Variable, quote
-from p2pfl.fits.history import LOG_RANK_PREFIX, Answers, Subset, describe_cell
-from p2pfl.fits.leverage import find_revealing
-from p2pfl.fits.request import FitError
-from p2pfl.fits.sums import CHECKED, Program, add_and_share, add_counts
+from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Answers, Subset, describe_cell
+from p2pfl.fits.guards.leverage import find_revealing
+from p2pfl.fits.pooling.columns import LocalRows, Mask
+from p2pfl.fits.pooling.sums import CHECKED, Program, add_and_share, add_counts
+from p2pfl.fits.requests.formula import Term, Variable, quote
+from p2pfl.fits.requests.request import FitError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import match_key

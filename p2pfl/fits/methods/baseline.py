@@ -9,18 +9,18 @@ from itertools import chain, combinations, compress
 
 import numpy as np
 
-from p2pfl.fits.categories import merge_small_categories
-from p2pfl.fits.columns import Mask
-from p2pfl.fits.disclosure import DisclosureGuard, is_small
-from p2pfl.fits.formula import Formula, Term, Variable
-from p2pfl.fits.history import Subset
-from p2pfl.fits.leverage import find_revealing
-from p2pfl.fits.plan import source_columns
-from p2pfl.fits.quartiles import QUARTILES, QuartileSearch, find_quartiles
-from p2pfl.fits.request import Cell, FitReport, to_columns
-from p2pfl.fits.sums import Program, add, exact_moments, mean_and_scatter, together
-from p2pfl.fits.survival import find_groups
-from p2pfl.fits.survival_curve import Counts
+from p2pfl.fits.guards.categories import merge_small_categories
+from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small
+from p2pfl.fits.guards.history import Subset
+from p2pfl.fits.guards.leverage import find_revealing
+from p2pfl.fits.methods.quartiles import QUARTILES, QuartileSearch, find_quartiles
+from p2pfl.fits.methods.survival import find_groups
+from p2pfl.fits.methods.survival_curve import Counts
+from p2pfl.fits.pooling.columns import Mask
+from p2pfl.fits.pooling.sums import Program, add, exact_moments, mean_and_scatter, together
+from p2pfl.fits.requests.formula import Formula, Term, Variable
+from p2pfl.fits.requests.plan import source_columns
+from p2pfl.fits.requests.request import Cell, FitReport, to_columns
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MAX_OWN_LEVERAGE = 0.35  # in one variable, which leaves room for the leverage in the others

@@ -13,11 +13,11 @@ from itertools import takewhile
 import msgspec
 import numpy as np
 
-from p2pfl.fits.columns import DRAW, TRAINED, LocalRows, Mask
-from p2pfl.fits.formula import Term
-from p2pfl.fits.plan import DerivedColumn, source_columns
-from p2pfl.fits.request import FitError
-from p2pfl.fits.sums import Floats
+from p2pfl.fits.pooling.columns import DRAW, TRAINED, LocalRows, Mask
+from p2pfl.fits.pooling.sums import Floats
+from p2pfl.fits.requests.formula import Term
+from p2pfl.fits.requests.plan import DerivedColumn, source_columns
+from p2pfl.fits.requests.request import FitError
 from p2pfl.printable import format_names
 from p2pfl.specs.matching import match_key
 from p2pfl.storage.files.home import network_folder

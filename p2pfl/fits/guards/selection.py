@@ -5,13 +5,13 @@ from itertools import chain, compress
 
 import numpy as np
 
-from p2pfl.fits.columns import DRAW, UNDECLARED, LocalRows
-from p2pfl.fits.disclosure import DisclosureGuard, Selection, is_small
-from p2pfl.fits.formula import Term, Variable
-from p2pfl.fits.history import Subset
-from p2pfl.fits.plan import ParsedFit, ParsedPlan, naming, source_columns
-from p2pfl.fits.request import Exclusion
-from p2pfl.fits.sums import Program, add
+from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection, is_small
+from p2pfl.fits.guards.history import Subset
+from p2pfl.fits.pooling.columns import DRAW, UNDECLARED, LocalRows
+from p2pfl.fits.pooling.sums import Program, add
+from p2pfl.fits.requests.formula import Term, Variable
+from p2pfl.fits.requests.plan import ParsedFit, ParsedPlan, naming, source_columns
+from p2pfl.fits.requests.request import Exclusion
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name
 

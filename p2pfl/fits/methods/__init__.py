@@ -1,0 +1,1 @@
+"""Computes regressions, survival curves and baseline tables."""
