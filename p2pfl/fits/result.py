@@ -59,7 +59,7 @@ class FitResult:
         owners: The names of the owners that took part.
         without: The reason why each excluded owner was excluded, keyed by owner name.
         flow: The `reason` and the number of `rows` of each exclusion, in the order in which they were applied.
-        medians: The `group`, `median`, `low` and `high` of each Kaplan-Meier curve. None means "not reached".
+        medians: The `group`, `median`, `low` and `high` of each Kaplan-Meier curve. None is after its last time.
         clusters: The number of patients, if some have several used rows. Otherwise 0.
     """
 
@@ -105,8 +105,9 @@ class FitResult:
         lines += [f"Without {owner}: {without_period(reason)}." for owner, reason in self.without.items()]
         lines += self.notes
         for each in self.medians:
-            median, low, high = ("not reached" if time is None else f"{time:g}" for time in astuple(each)[1:])
-            lines.append(f"Median survival, {each.group}: {median} (interpolated; 95% CI {low} to {high}).")
+            last = self.table["time"][self.table["group"] == each.group].max()
+            median, low, high = (f"over {last:g}" if time is None else f"{time:g}" for time in astuple(each)[1:])
+            lines.append(f"Median survival, {each.group}: {median} (95% CI {low} to {high}).")
         if test := self.log_rank:
             degrees = f"{pluralize(test.degrees_of_freedom, 'degree')} of freedom"
             lines.append(f"{_test_name(test)} test: chi-squared = {test.statistic:.2f}, {degrees}, {_format_p(test)}.")

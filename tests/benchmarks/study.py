@@ -24,6 +24,7 @@ import p2pfl
 from p2pfl.errors import UsageError
 from p2pfl.fits.guards.history import SubsetHistory
 from p2pfl.grid.questions.review import group_history_folder
+from tests.support.fits import reported_rows
 from tests.support.live import LOOPBACK, TIMEOUT_S, Live
 
 SURVIVAL = "Surv(time, status == {}) ~ "
@@ -87,17 +88,6 @@ def write_file(rows, folder, name, site):
         )
         (rows.rename(columns=str.upper) if site == 1 else rows).to_csv(path, index=False, **styles[site])
     return path
-
-
-def reported_rows(table, result):
-    """Apply a patient flow. The withheld rows are those with the lowest secret numbers, which only the owners know."""
-    for reason in (reason for exclusion in result.flow for reason in exclusion.reason.split(", or ")):
-        if found := re.match(r"no value for (\S+)", reason):
-            table = table.dropna(subset=found[1])
-        elif reason.startswith("not "):
-            table = table.query(reason.removeprefix("not ").replace(" = ", " == "))
-    is_withheld = any("withheld" in exclusion.reason for exclusion in result.flow)
-    return table.nlargest(result.rows, "draw") if is_withheld else table
 
 
 def largest_difference(rows, result):

@@ -16,7 +16,7 @@ import pytest
 from scipy import special
 
 from p2pfl.fits.requests.request import FitError
-from tests.support.fits import MemoryHistory, run_fit, run_study
+from tests.support.fits import MemoryHistory, reported_rows, run_fit, run_study
 
 ROWS, SITES = 180, 3
 TERMS = [
@@ -70,15 +70,6 @@ def collect_answers(table, rng, secret):
             yield from run_study(table, *analyses, histories=histories).results.values()
 
 
-def used_rows(table, result):
-    for reason in (reason for exclusion in result.flow for reason in exclusion.reason.split(", or ")):
-        if found := re.match(r"no value for (\w+)", reason):
-            table = table.dropna(subset=found[1])
-        elif reason.startswith("not "):
-            table = table.query(reason.removeprefix("not ").replace(" = ", " == "))
-    return table.nlargest(result.rows, "draw")
-
-
 def term_values(rows, term):
     if term == "intercept":
         return pd.Series(1.0, rows.index)
@@ -89,7 +80,7 @@ def term_values(rows, term):
 
 def equations(table, result):
     """Yield pairs of weights for the used rows, and the weighted total of the secret column."""
-    rows, released = used_rows(table, result), result.table
+    rows, released = reported_rows(table, result), result.table
     if result.method == "baseline":
         yield from baseline_equations(rows, released)
         return

@@ -118,11 +118,14 @@ def test_strata_remove_the_confounding_by_their_column(studies):
 
 @repeated(8)
 def test_interval_of_the_median_survival(studies):
+    """In every other study, 40 % of the patients are cured, so the curve is flat for most of the grid."""
+
     def covers(seed):
-        rng = np.random.default_rng(seed)
-        death, leaves = rng.exponential(20, 150), rng.uniform(5, 80, 150)
+        rng, (cured, mean, rows) = np.random.default_rng(seed), [(0, 20, 150), (0.4, 3, 60)][seed % 2]
+        death = np.where(rng.random(rows) < cured, np.inf, rng.exponential(mean, rows))
+        leaves = rng.uniform(5, 80, rows)
         table = pd.DataFrame({"time": np.minimum(death, leaves), "died": death < leaves})
         [median] = fit_study(table, "kaplan-meier", "Surv(time, died) ~ 1", (0, 60, 120)).medians
-        return median.low <= 20 * np.log(2) <= (median.high or np.inf)
+        return (median.low or 0) <= mean * np.log((1 - cured) / (0.5 - cured)) <= (median.high or np.inf)
 
     assert_coverage([*map(covers, range(studies))], "median survival")

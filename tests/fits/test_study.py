@@ -13,7 +13,7 @@ from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.pooling.columns import with_declared_categories
 from p2pfl.fits.requests.request import FitError
 from p2pfl.fits.study.plan_file import load_plan
-from tests.support.fits import by_hospital, pooled_survival, run_fit, run_study, survival_table
+from tests.support.fits import by_hospital, fit_study, pooled_survival, run_fit, run_study, survival_table
 from tests.support.messages import mentions, naming
 
 SURVIVAL = "Surv(months, died)"
@@ -190,6 +190,33 @@ def test_small_categories_are_merged_or_withheld():
     assert "secret" not in repr(run_fit(table, "linear", "age ~ arm"))
 
 
+def test_code_that_is_rare_only_at_each_site_is_not_merged_into_another():
+    codes = np.repeat([0, 1, 2], [8, 12, 12])
+    table = survival_table(128).assign(hospital=np.arange(128) // 32, code=np.tile(codes, 4))
+    study = run_study(table, ("linear", "visits ~ C(code)"))
+    assert_equals_pooled(study["0"], table.eval("two = code == 2\nzero = code == 0"), ["two", "zero"])
+    assert mentions(study.methods, "no owner has in 10 rows", "declare")
+    assert "fewer than 10 patients" not in study.methods
+
+
+@pytest.mark.parametrize("censored", [3, 12])
+def test_cox_model_with_few_censored_rows(censored):
+    table = survival_table(400).assign(died=(np.arange(400) >= censored) * 1)
+    result = run_study(table, ("cox", f"{SURVIVAL} ~ age"))["0"]
+    assert_equals_pooled(result, table, ["age"])
+    assert (f"({400 - censored} rows)" in repr(result)) == (censored >= 10)
+    assert "unreliable" not in repr(result)
+
+
+def test_table_one_of_a_trial_within_a_registry_loses_only_its_few_incomplete_rows():
+    table = survival_table(400).assign(lab=np.cos(np.arange(400)), grade=np.arange(400) % 40 // 19)
+    table.loc[300:, ["smoker", "age", "lab", "visits"]] = None
+    table.loc[:1, "age"], table.loc[2:5, "lab"], table.loc[10:39, "visits"] = None, None, None
+    study = run_study(table, ("baseline", "smoker ~ age + lab + visits + C(grade)"))
+    assert study["0"].rows == 294
+    assert mentions(study.methods, "merged into 'others': grade")
+
+
 def test_median_survival_is_near_that_of_the_pooled_times():
     table = survival_table(600)
     for each in run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ arm", (0, 60, 60)).medians:
@@ -197,7 +224,17 @@ def test_median_survival_is_near_that_of_the_pooled_times():
         before, after = pooled_survival(table["arm = " + table["arm"] == each.group], around)
         assert before > 0.5 >= after
         assert each.low < each.median < each.high
-    assert run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 6, 6)).medians[0].median is None
+    early = run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 6, 6))
+    assert early.medians[0].median is None
+    assert "over 6 (95% CI over 6 to over 6)" in repr(early)
+
+
+@pytest.mark.parametrize("intervals", [50, 200])
+def test_median_survival_does_not_drift_into_a_plateau(intervals):
+    """All 36 deaths among 60 patients occur in the first 18 of 200 months, and the 30th at month 15."""
+    table = pd.DataFrame({"months": [*np.arange(1, 37) / 2, *[200] * 24], "died": np.arange(60) < 36})
+    result = fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 200, intervals))
+    assert result.medians[0].median == pytest.approx(15, abs=1)
 
 
 def at_one_site(**changes):

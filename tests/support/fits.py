@@ -1,5 +1,6 @@
 """Runs fits between owners in one process, adding their contributions without a network."""
 
+import re
 import zlib
 from dataclasses import replace
 from importlib.resources import files
@@ -119,6 +120,17 @@ def independently(table):
 def fit_study(table, method, formula, times=None) -> FitResult:
     """Run a single fit in one of many independent studies."""
     return run_fit(method=method, formula=formula, times=times, **independently(table))
+
+
+def reported_rows(table: pd.DataFrame, result: FitResult) -> pd.DataFrame:
+    """Apply a patient flow. The withheld rows have the lowest secret numbers in the column `draw`."""
+    for reason in (reason for exclusion in result.flow for reason in exclusion.reason.split(", or ")):
+        if found := re.match(r"no value for (\S+)", reason):
+            table = table.dropna(subset=found[1])
+        elif reason.startswith("not "):
+            table = table.query(reason.removeprefix("not ").replace(" = ", " == "))
+    is_withheld = any("withheld" in exclusion.reason for exclusion in result.flow)
+    return table.nlargest(result.rows, "draw") if is_withheld else table
 
 
 def pooled_survival(rows: pd.DataFrame, times) -> np.ndarray:

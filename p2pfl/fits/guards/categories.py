@@ -11,6 +11,7 @@ from p2pfl.fits.guards.disclosure import MAX_CELLS, DisclosureGuard, is_small
 from p2pfl.fits.pooling.sums import Program, add
 from p2pfl.fits.requests.formula import COMPARISONS, Formula, Term, Variable
 from p2pfl.fits.requests.plan import DerivedColumn
+from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MINOR_SHARE = 0.15  # a larger category without an order, such as a treatment arm, is not merged for its few events
@@ -24,6 +25,7 @@ def merge_small_categories(
     guard: DisclosureGuard,
     *,
     needs_all: bool = False,
+    unordered: Sequence[Variable] = (),
 ) -> Program[Formula]:
     """Return the formula with merged forms of some variables, which are added to the guard's rows.
 
@@ -32,46 +34,62 @@ def merge_small_categories(
     Args:
         outcomes: Further sets of rows in which no category may have a small count, such as the events.
         needs_all: Whether a count of 0 in one of them would make the category's coefficient infinite.
+        unordered: The numeric codes whose rare values are too many to join the nearest known one.
     """
     rows = guard.rows
     discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
-    unmerged = {variable: _define(guard, variable) for variable in discrete}
+    unmerged = {variable: _define(guard, variable, variable in unordered) for variable in discrete}
     masks = {
         variable: _level_masks(guard, variable, column)
         for variable, column in unmerged.items()
         if len(column.labels) <= MAX_CELLS
     }
     local = [
-        [*(rows.count(mask & guard.select(cell)) for cell in ((), *outcomes)), int((mask & guard.mask & is_rare).sum())]
+        [*(rows.count(mask & guard.select(cell)) for cell in ((), *outcomes)), rows.count(mask & guard.mask & is_rare)]
         for levels, is_rare in masks.values()
         for mask in levels
     ]
     totals = iter((yield from add(local)).astype(int) if local else ())
-    for variable, (levels, _) in masks.items():
-        column, counts = unmerged[variable], np.array([next(totals) for _ in levels])
+    by_level = {variable: np.array([next(totals) for _ in levels]) for variable, (levels, _) in masks.items()}
+    many_rare = [each for each, counts in by_level.items() if rows.is_factor(each) and counts[:, -1].sum() >= MIN_ROWS]
+    if any(unmerged[variable].kind == "cut" for variable in many_rare):
+        return (
+            yield from merge_small_categories(
+                formula, variables, outcomes, guard, needs_all=needs_all, unordered=many_rare
+            )
+        )
+    cells = format_names([", ".join(map(str, cell)) for cell in outcomes if cell], conjunction="or")
+    too_few = f"fewer than {MIN_ROWS} patients" + f" (overall, or with {cells})" * bool(cells)
+    for variable, counts in by_level.items():
+        column = unmerged[variable]
         is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
         reference = column.labels.index(rows.levels(variable)[0].argument)
-        is_ordered = (is_cut or column.kind == "cut") and len(levels) > 2
+        is_ordered = (is_cut or column.kind == "cut") and len(counts) > 2
         groups = _group_levels(counts[:, :-1], None if is_ordered else reference, is_cut=is_cut, needs_all=needs_all)
         if len(groups) == 1 and counts[:, 0].max() < counts[:, 0].sum():
-            formula = _without(formula, variable, guard)
+            formula = _without(formula, variable, guard, too_few)
         elif len(groups) > 1 and rows.is_factor(variable) and (max(map(len, groups)) > 1 or counts[:, -1].any()):
             merged = _merge(column, groups, counts[:, -1] > 0)
             guard.rows = guard.rows.with_derived([merged])
-            guard.notes.append(
-                f"Categories of {variable} with fewer than {MIN_ROWS} patients or events are merged, as "
-                f"{merged.name}: {'; '.join(merged.labels)}."
-            )
+            if variable in many_rare:
+                guard.notes.append(
+                    f"The values of {variable} that no owner has in {MIN_ROWS} rows are merged as '{_RARE}', however "
+                    "many they are. To keep them apart, let the owners declare them, or list them in a derived column."
+                )
+            if variable not in many_rare or max(map(len, groups)) > 1:
+                guard.notes.append(
+                    f"Categories of {variable} with {too_few} are merged, as {merged.name}: {'; '.join(merged.labels)}."
+                )
             labels = (label for label, group in zip(merged.labels, groups, strict=True) if reference in group)
             formula = _substitute(formula, variable, Variable(merged.name, "C", next(labels, "")))
     return formula
 
 
-def _define(guard: DisclosureGuard, variable: Variable) -> DerivedColumn:
+def _define(guard: DisclosureGuard, variable: Variable, is_unordered: bool) -> DerivedColumn:
     """Define a column with one category per known value. A rare number joins the nearest known one."""
     name, description = f"{variable.column} (merged)", guard.rows.columns[variable.column]
     values = description.values
-    if description.kind == "category" or len(values) == 1:
+    if is_unordered or description.kind == "category" or len(values) == 1:
         targets = tuple((value, index) for index, value in enumerate(values))
         return DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
     points = tuple((float(low) + float(high)) / 2 for low, high in pairwise(values))
@@ -140,13 +158,12 @@ def _substitute(formula: Formula, old: Variable, new: Variable) -> Formula:
     )
 
 
-def _without(formula: Formula, variable: Variable, guard: DisclosureGuard) -> Formula:
+def _without(formula: Formula, variable: Variable, guard: DisclosureGuard, too_few: str) -> Formula:
     """Remove a covariate. It stays if it is the only one or in an interaction, so that the fit is refused."""
     terms = tuple(term for term in formula.terms if term != (variable,))
     if not terms or variable in (*chain(*terms), *formula.strata, formula.outcome):
         return formula
     guard.notes.append(
-        f"{variable} is withheld and not adjusted for, because all but one of its categories together have fewer than "
-        f"{MIN_ROWS} patients or events."
+        f"{variable} is withheld and not adjusted for, because all but one of its categories together have {too_few}."
     )
     return replace(formula, terms=terms)

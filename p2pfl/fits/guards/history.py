@@ -77,7 +77,8 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
     def __str__(self) -> str:
         parts = [str(each) for each in self.criteria if each.argument and each not in self.hidden_criteria]
         parts += [describe_cell(self.conditions)] if self.conditions else []
-        parts += [f"a value in {format_names(self.complete, conjunction='and')}"] if self.complete else []
+        complete = [*dict.fromkeys((*(each.column for each in self.criteria if not each.argument), *self.complete))]
+        parts += [f"a value in {format_names(complete, conjunction='and')}"] if complete else []
         return f"the rows with {' and '.join(parts)}" if parts else "all rows"
 
 

@@ -72,7 +72,7 @@ def choose_selections(plan: ParsedPlan, rows: LocalRows) -> Program[list[Selecti
 
 
 def find_alternatives(
-    own: Selection, earlier: Iterable[Subset], columns: Iterable[str], rows: LocalRows
+    own: Selection, earlier: Iterable[Subset], columns: Sequence[str], rows: LocalRows
 ) -> Program[list[Selection]]:
     """Return smaller selections in the order in which to try them: the rows of other answers, or fewer at random.
 
@@ -86,7 +86,9 @@ def find_alternatives(
         return Selection(tuple(sorted(names)), (*own.criteria, *criteria))
 
     adopted = [restrict(each.complete, each.hidden_criteria) for each in earlier]
-    adopted += [restrict([name], ()) for name in columns]
+    gaps = yield from add([rows.count(own.mask(rows) & ~rows.has_values([name])) for name in columns])
+    sparse = [*compress(columns, map(is_small, gaps))]  # in these rows, although perhaps not in those of the plan
+    adopted += [restrict(names, ()) for names in (sparse, *([name] for name in columns))]
     all_complete = list(chain(*(selection.complete for selection in adopted)))
     bases = dict.fromkeys(restrict(names, ()) for names in ((), *(each.complete for each in adopted), all_complete))
     adopted += bases
@@ -100,7 +102,7 @@ def find_alternatives(
         if loss <= _MAX_LOSS and (each in adopted or sizes[withheld[each]] - sizes[each] >= MIN_ROWS)
     ]
     allowed.sort(key=lambda each: (each not in adopted or losses[each] > _MAX_COMMON_LOSS, losses[each]))
-    return allowed[:_MAX_ALTERNATIVES]
+    return [each for rank, each in enumerate(allowed) if rank < _MAX_ALTERNATIVES or each == restrict(all_complete, ())]
 
 
 def count_exclusions(fit: ParsedFit, guard: DisclosureGuard) -> Program[tuple[Exclusion, ...]]:

@@ -52,6 +52,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     summaries: dict[Variable, list[dict[str, Cell]]] = {}
     subsets = [guard.subset(formula.outcome.column, cell) for cell in ((), *groups.values()) if formula.outcome]
     empty_cells = {}
+    merged: list[Variable] = []
     for variable in variables:
         with_value = next(totals)
         counts = {level: next(totals)[:-1] for level in (*levels[variable], None)}
@@ -70,7 +71,8 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
             for level, by_group in shown.items()
             for group, count, total in zip(members, by_group[:, 0], with_value[:-1, 0], strict=True)
         ]
-        empty_cells[variable.column] = guard.count - with_value[-2, 0]
+        empty_cells[" or ".join(each.column for each in among[variable])] = guard.count - with_value[-2, 0]
+        merged += [variable] * (None in shown)
         subsets += _described_subsets(
             guard, formula, variable, among[variable], groups.values(), [*filter(None, shown)]
         )
@@ -104,8 +106,6 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         f"The {guard.count} rows belong to {guard.patients} patients. The table describes rows, so a patient with "
         "several rows counts several times.": guard.patients < guard.count,
         f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows.": numeric,
-        f"'others' merges the smallest and the undeclared categories, so that no count is between 1 and "
-        f"{MIN_ROWS - 1}.": any(row.get("level") == _level_name(None) for row in table),
     }
     lists = {
         "Each variable is summarized without its empty cells": [
@@ -114,6 +114,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         "Variables that are empty in nearly the same rows use a common set of rows": list(
             dict.fromkeys(" and ".join(each.column for each in term) for term in among.values() if len(term) > 1)
         ),
+        f"Undeclared categories and counts below {MIN_ROWS} are merged into 'others'": [*map(str, merged)],
         "The mean is withheld, because one row dominates it": [*map(str, without_mean)],
         "The standard deviation is withheld, because it would single out a few rows": [*map(str, without_std)],
         f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values": [

@@ -8,7 +8,7 @@ from p2pfl.fits.guards.categories import merge_small_categories
 from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small, warn_of_selection
 from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Subset
 from p2pfl.fits.methods.log_rank import compare_groups
-from p2pfl.fits.methods.survival_curve import MAX_ERROR, Counts, SurvivalCurve, interpolate_median
+from p2pfl.fits.methods.survival_curve import MAX_ERROR, Counts, SurvivalCurve
 from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Floats, Program, add
 from p2pfl.fits.requests.formula import Formula, Term, Variable
@@ -95,6 +95,7 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
     is_rounded = has_small_counts or bool(withheld)
     notes = _describe_curves(curves, event, grid, is_rounded)
     table: list[dict[str, Cell]] = []
+    medians = []
     for name, curve in curves.items():
         released = curve.release_times([index for index in candidates[name] if until(name, index) not in withheld])
         if not released:
@@ -102,14 +103,17 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
         if released != curve.release_times(candidates[name]):
             notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
         guard.add(until(name, index, level) for index in released for level in ([event] if is_rounded else outcomes))
-        table += [{"group": name, **row} for row in curve.table(ends, released, is_rounded=is_rounded)]
+        values = curve.table(ends, released, is_rounded=is_rounded)
+        table += [{"group": name, **row} for row in values]
+        medians.append(MedianSurvival(name, *curve.median(ends, released, values)))
+    if any(each.median is not None for each in medians):
+        width = (grid.high - grid.low) / grid.count
+        notes.append(f"A median can be off by one interval of the grid ({width:g}), and by a few events.")
     test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
     if withheld.isdisjoint(tested):
         guard.add(tested)
         test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
-    by_group = {name: [row for row in table if row["group"] == name] for name in curves}
-    medians = tuple(MedianSurvival(name, *interpolate_median(rows)) for name, rows in by_group.items())
-    return FitReport(table=to_columns(table), notes=(*notes, *test_notes), log_rank=test, medians=medians)
+    return FitReport(table=to_columns(table), notes=(*notes, *test_notes), log_rank=test, medians=tuple(medians))
 
 
 def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list[Counts]:

@@ -83,6 +83,28 @@ class SurvivalCurve:
             for step, index in enumerate(times)
         ]
 
+    def median(self, ends: Floats, times: Sequence[int], table: Sequence[Mapping[str, Any]]) -> list[float | None]:
+        """Return the times at which a released curve and its two limits fall to 0.5, or None for one that does not.
+
+        These are the median and its 95% interval (Brookmeyer and Crowley, 1982). A crossing in the values that are not
+        released could reveal the number of lost rows, so each event between two released values is an equal drop.
+        """
+        starts, events = np.append(0, ends[:-1]), self.events.cumsum()
+
+        def crossing(name: str) -> float | None:
+            values = [1.0, *(row["survival"] if row[name] is None else row[name] for row in table)]
+            if (step := next((step for step, value in enumerate(values) if value <= 0.5), None)) is None:
+                return None
+            around = slice(step - 1, step + 1)
+            count = round(float(np.interp(0.5, values[around][::-1], [0, *events[times]][around][::-1])), 9)
+            index = np.searchsorted(events, count)
+            share = float(name != "low")  # of the interval; the position among few events would reveal their number
+            if name == "survival" and self.events[index] >= MIN_ROWS:
+                share = round(1 - (events[index] - count) / self.events[index], 1)
+            return float(f"{starts[index] + share * (ends[index] - starts[index]):.6g}")
+
+        return [crossing(name) for name in ("survival", "low", "high")]
+
     def _estimate(self, index: int, precision: float | None) -> dict[str, Cell]:
         """Return survival, Greenwood's standard error, and a 95% interval that includes grid and rounding errors.
 
@@ -103,25 +125,6 @@ class SurvivalCurve:
             widening = math.sqrt(2 ** round(math.log2(thinning)) if precision else thinning)
             low, high = max(survival ** (power**widening) - margin, 0.0), min(survival ** (1 / power) + margin, 1.0)
         return {"survival": survival, "std_error": error, "low": low, "high": high, "precision": precision}
-
-
-def interpolate_median(table: Sequence[Mapping[str, Any]]) -> tuple[float | None, ...]:
-    """Return the times at which a released curve and its two limits fall to 0.5, or None for one that does not.
-
-    These are the median and its 95% interval (Brookmeyer and Crowley, 1982). They are interpolated linearly, as in a
-    life table. A crossing in the values that are not released could reveal the number of lost rows.
-    """
-
-    def crossing(name: str) -> float | None:
-        before = 1.0
-        for row in table:
-            value = row["survival"] if row[name] is None else row[name]
-            if value <= 0.5:
-                return float(f"{row['start'] + (row['time'] - row['start']) * (before - 0.5) / (before - value):.4g}")
-            before = value
-        return None
-
-    return crossing("survival"), crossing("low"), crossing("high")
 
 
 def _rounding_step(size: int) -> float:

@@ -70,7 +70,7 @@ class Exclusion(msgspec.Struct, frozen=True):
 
 
 class MedianSurvival(msgspec.Struct, frozen=True):
-    """The median survival time of a group, interpolated between its released values. None means "not reached".
+    """The median survival time of a group. None stands for a time after its last released value.
 
     Attributes:
         group: The name of the group.
