@@ -59,7 +59,8 @@ class FitResult:
         owners: The names of the owners that took part.
         without: The reason why each excluded owner was excluded, keyed by owner name.
         flow: The `reason` and the number of `rows` of each exclusion, in the order in which they were applied.
-        medians: The `group`, `median`, `low` and `high` of each Kaplan-Meier curve. None is after its last time.
+        medians: The `group`, `median`, `low` and `high` of each Kaplan-Meier curve. None stands for a time after the
+            curve's last value.
         clusters: The number of patients, if some have several used rows. Otherwise 0.
     """
 

@@ -237,6 +237,12 @@ def test_median_survival_does_not_drift_into_a_plateau(intervals):
     assert result.medians[0].median == pytest.approx(15, abs=1)
 
 
+@pytest.mark.parametrize(("grid", "width"), [((0, 100, 50), 2), ((60, 100, 20), 62)])
+def test_note_gives_the_width_of_the_medians_interval(grid, width):
+    table = pd.DataFrame({"months": np.arange(1, 101), "died": True})
+    assert f"one interval of the grid ({width})" in repr(fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", grid))
+
+
 def at_one_site(**changes):
     first, *others = by_hospital(survival_table(600).assign(grade=np.arange(600) % 3))
     return [first.assign(**changes), *others]

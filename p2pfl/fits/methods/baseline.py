@@ -114,7 +114,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         "Variables that are empty in nearly the same rows use a common set of rows": list(
             dict.fromkeys(" and ".join(each.column for each in term) for term in among.values() if len(term) > 1)
         ),
-        f"Undeclared categories and counts below {MIN_ROWS} are merged into 'others'": [*map(str, merged)],
+        "The smallest and the undeclared categories are merged into 'others'": [*map(str, merged)],
         "The mean is withheld, because one row dominates it": [*map(str, without_mean)],
         "The standard deviation is withheld, because it would single out a few rows": [*map(str, without_std)],
         f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values": [
