@@ -13,7 +13,15 @@ from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.pooling.columns import with_declared_categories
 from p2pfl.fits.requests.request import FitError
 from p2pfl.fits.study.plan_file import load_plan
-from tests.support.fits import by_hospital, fit_study, pooled_survival, run_fit, run_study, survival_table
+from tests.support.fits import (
+    by_hospital,
+    fit_study,
+    independently,
+    pooled_survival,
+    run_fit,
+    run_study,
+    survival_table,
+)
 from tests.support.messages import mentions, naming
 
 SURVIVAL = "Surv(months, died)"
@@ -165,8 +173,9 @@ def test_large_arm_with_few_events_is_not_merged_and_a_small_one_without_events_
     table.loc[low[6:], "died"] = 0
     with pytest.raises(FitError, match=naming("fewer than 10", "arm", "died")):
         run_fit(table, "cox", f"{SURVIVAL} ~ arm + age")
-    terms = run_fit(table.drop(index=low[:-12]), "cox", f"{SURVIVAL} ~ arm").table["term"]
-    assert list(terms) == ["arm (merged) = high or rare values"]
+    merged = run_fit(table.drop(index=low[:-12]), "cox", f"{SURVIVAL} ~ arm")
+    assert list(merged.table["term"]) == ["arm (merged) = high or rare values"]
+    assert mentions(" ".join(merged.notes), "fewer than 10 patients (overall, or with died = 1)")
 
 
 def test_minimums_count_patients():
@@ -195,26 +204,52 @@ def test_code_that_is_rare_only_at_each_site_is_not_merged_into_another():
     table = survival_table(128).assign(hospital=np.arange(128) // 32, code=np.tile(codes, 4))
     study = run_study(table, ("linear", "visits ~ C(code)"))
     assert_equals_pooled(study["0"], table.eval("two = code == 2\nzero = code == 0"), ["two", "zero"])
-    assert mentions(study.methods, "no owner has in 10 rows", "declare")
+    assert mentions(study.methods, "no owner has in 10 patients", "declare")
     assert "fewer than 10 patients" not in study.methods
 
 
-@pytest.mark.parametrize("censored", [3, 12])
-def test_cox_model_with_few_censored_rows(censored):
-    table = survival_table(400).assign(died=(np.arange(400) >= censored) * 1)
-    result = run_study(table, ("cox", f"{SURVIVAL} ~ age"))["0"]
-    assert_equals_pooled(result, table, ["age"])
-    assert (f"({400 - censored} rows)" in repr(result)) == (censored >= 10)
+def test_small_code_joins_its_neighbor_and_not_the_rare_codes():
+    stage = np.tile(np.repeat([1, 2, 3, 4, 5], [12, 30, 28, 26, 4]), 4)
+    table = survival_table(400).assign(hospital=np.arange(400) // 100, stage=stage)
+    table.loc[table.index[stage == 1][8:], "died"] = 0
+    result = run_study(table, ("cox", f"{SURVIVAL} ~ C(stage)"))["0"]
+    assert_equals_pooled(result, table.eval("three = stage == 3\ntop = stage >= 4"), ["three", "top"])
+    assert mentions(" ".join(result.notes), "1 or 2; 3; 4 or rare values")
+
+
+def test_cox_model_needs_ten_censored_rows_overall_and_in_each_category_of_an_interaction():
+    """With tied times, a single censored row has about the value mean - coefficient / standard error ** 2."""
+    table = survival_table(400).assign(smoker=np.arange(400) % 2, died=1)
+    table.loc[0, "died"] = 0
+    with pytest.raises(FitError, match=naming("fewer than 10", "died = 0")):
+        run_study(table, ("cox", f"{SURVIVAL} ~ age"))
+    with pytest.raises(FitError, match=naming("fewer than 10", "months != 0")):  # outliving all others is the same
+        run_study(table.assign(months=1 - table["died"], died=1), ("cox", f"{SURVIVAL} ~ age"))
+    table.loc[1:23:2, "died"] = 0
+    with pytest.raises(FitError, match=naming("fewer than 10", "smoker", "died")):
+        run_study(table, ("cox", f"{SURVIVAL} ~ age * smoker"))
+    result = run_study(table, ("cox", f"{SURVIVAL} ~ age + smoker"))["0"]
+    assert_equals_pooled(result, table, ["age", "smoker"])
     assert "unreliable" not in repr(result)
 
 
-def test_table_one_of_a_trial_within_a_registry_loses_only_its_few_incomplete_rows():
+def study_within_a_registry():
     table = survival_table(400).assign(lab=np.cos(np.arange(400)), grade=np.arange(400) % 40 // 19)
     table.loc[300:, ["smoker", "age", "lab", "visits"]] = None
     table.loc[:1, "age"], table.loc[2:5, "lab"], table.loc[10:39, "visits"] = None, None, None
-    study = run_study(table, ("baseline", "smoker ~ age + lab + visits + C(grade)"))
+    return table, run_study(table, ("baseline", "smoker ~ age + lab + visits + C(grade)"))
+
+
+def test_table_one_of_a_trial_within_a_registry_loses_only_its_few_incomplete_rows():
+    _, study = study_within_a_registry()
     assert study["0"].rows == 294
     assert mentions(study.methods, "merged into 'others': grade")
+
+
+def test_complete_cases_are_tried_after_the_last_alternative(monkeypatch):
+    monkeypatch.setattr("p2pfl.fits.guards.selection._MAX_ALTERNATIVES", 0)
+    table, study = study_within_a_registry()
+    assert study["0"].rows == len(table.dropna())
 
 
 def test_median_survival_is_near_that_of_the_pooled_times():
@@ -235,6 +270,31 @@ def test_median_survival_does_not_drift_into_a_plateau(intervals):
     table = pd.DataFrame({"months": [*np.arange(1, 37) / 2, *[200] * 24], "died": np.arange(60) < 36})
     result = fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 200, intervals))
     assert result.medians[0].median == pytest.approx(15, abs=1)
+
+
+def test_median_of_a_small_group_without_survivors_has_a_wide_interval():
+    """Without censoring, the 5th and 14th of 18 times are the exact 95% limits of the median."""
+    table = pd.DataFrame({"months": np.arange(10, 181, 10), "died": True})
+    [median] = fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 200, 200)).medians
+    assert median.low <= 50 < median.median == 90 < 140 <= median.high
+
+
+def test_median_stays_right_if_an_earlier_grid_hides_most_times():
+    rng = np.random.default_rng(38)
+    death, dropout = rng.exponential(20, 600), rng.uniform(0, 25, 600)
+    table = pd.DataFrame({"months": np.minimum(death, dropout), "died": death < dropout})
+    study = {"method": "kaplan-meier", "formula": f"{SURVIVAL} ~ 1", **independently(table)}
+    fine, coarse = (run_fit(times=grid, **study) for grid in ((0, 25, 200), (0, 24, 24)))
+    [first], [second] = fine.medians, coarse.medians
+    assert len(coarse.table) == 1
+    before, after = pooled_survival(table, [second.median - 1.5, second.median + 0.5])
+    assert before > 0.5 >= after
+    assert second.low <= first.low < first.high <= second.high
+
+
+def test_survival_that_is_rounded_to_one_half_has_a_note():
+    table = pd.DataFrame({"months": [*range(1, 50), *[200] * 50], "died": np.arange(99) < 49})
+    assert "may not be reached" in repr(fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 200, 200)))
 
 
 @pytest.mark.parametrize(("grid", "width"), [((0, 100, 50), 2), ((60, 100, 20), 62)])

@@ -1,8 +1,9 @@
 """Merges the categories of a covariate that are too small to be described, instead of refusing the fit."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, pairwise
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -18,6 +19,22 @@ _MINOR_SHARE = 0.15  # a larger category without an order, such as a treatment a
 _RARE = "rare values"  # those that no owner has declared or has in `MIN_ROWS` rows
 
 
+class _Grouping(NamedTuple):
+    """A way to merge the categories of a variable.
+
+    Attributes:
+        column: The definition of the categories before they are merged.
+        counts: For each category, its patients, those with each outcome, and those with a rare value.
+        groups: The indices of the categories that form each merged one.
+        reference: The index of the reference category.
+    """
+
+    column: DerivedColumn
+    counts: npt.NDArray[np.int64]
+    groups: list[list[int]]
+    reference: int
+
+
 def merge_small_categories(
     formula: Formula,
     variables: Sequence[Variable],
@@ -25,7 +42,6 @@ def merge_small_categories(
     guard: DisclosureGuard,
     *,
     needs_all: bool = False,
-    unordered: Sequence[Variable] = (),
 ) -> Program[Formula]:
     """Return the formula with merged forms of some variables, which are added to the guard's rows.
 
@@ -34,49 +50,24 @@ def merge_small_categories(
     Args:
         outcomes: Further sets of rows in which no category may have a small count, such as the events.
         needs_all: Whether a count of 0 in one of them would make the category's coefficient infinite.
-        unordered: The numeric codes whose rare values are too many to join the nearest known one.
     """
-    rows = guard.rows
-    discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
-    unmerged = {variable: _define(guard, variable, variable in unordered) for variable in discrete}
-    masks = {
-        variable: _level_masks(guard, variable, column)
-        for variable, column in unmerged.items()
-        if len(column.labels) <= MAX_CELLS
-    }
-    local = [
-        [*(rows.count(mask & guard.select(cell)) for cell in ((), *outcomes)), rows.count(mask & guard.mask & is_rare)]
-        for levels, is_rare in masks.values()
-        for mask in levels
-    ]
-    totals = iter((yield from add(local)).astype(int) if local else ())
-    by_level = {variable: np.array([next(totals) for _ in levels]) for variable, (levels, _) in masks.items()}
-    many_rare = [each for each, counts in by_level.items() if rows.is_factor(each) and counts[:, -1].sum() >= MIN_ROWS]
-    if any(unmerged[variable].kind == "cut" for variable in many_rare):
-        return (
-            yield from merge_small_categories(
-                formula, variables, outcomes, guard, needs_all=needs_all, unordered=many_rare
-            )
-        )
+    groupings = yield from _find_groupings(variables, outcomes, guard, needs_all=needs_all)
     cells = format_names([", ".join(map(str, cell)) for cell in outcomes if cell], conjunction="or")
     too_few = f"fewer than {MIN_ROWS} patients" + f" (overall, or with {cells})" * bool(cells)
-    for variable, counts in by_level.items():
-        column = unmerged[variable]
-        is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
-        reference = column.labels.index(rows.levels(variable)[0].argument)
-        is_ordered = (is_cut or column.kind == "cut") and len(counts) > 2
-        groups = _group_levels(counts[:, :-1], None if is_ordered else reference, is_cut=is_cut, needs_all=needs_all)
+    for variable, (column, counts, groups, reference) in groupings.items():
+        is_joined, rare = any(len(group) > 1 for group in groups), counts[:, -1]
         if len(groups) == 1 and counts[:, 0].max() < counts[:, 0].sum():
             formula = _without(formula, variable, guard, too_few)
-        elif len(groups) > 1 and rows.is_factor(variable) and (max(map(len, groups)) > 1 or counts[:, -1].any()):
-            merged = _merge(column, groups, counts[:, -1] > 0)
+        elif len(groups) > 1 and guard.rows.is_factor(variable) and (is_joined or rare.any()):
+            merged = _merge(column, groups, rare > 0)
             guard.rows = guard.rows.with_derived([merged])
-            if variable in many_rare:
+            if rare.sum() >= MIN_ROWS:
                 guard.notes.append(
-                    f"The values of {variable} that no owner has in {MIN_ROWS} rows are merged as '{_RARE}', however "
-                    "many they are. To keep them apart, let the owners declare them, or list them in a derived column."
+                    f"The values of {variable} that no owner has in {MIN_ROWS} patients are merged as '{_RARE}', "
+                    "however many they are. To keep them apart, let the owners declare them, or list them in a derived "
+                    "column."
                 )
-            if variable not in many_rare or max(map(len, groups)) > 1:
+            if rare.sum() < MIN_ROWS or is_joined or column.kind == "cut":
                 guard.notes.append(
                     f"Categories of {variable} with {too_few} are merged, as {merged.name}: {'; '.join(merged.labels)}."
                 )
@@ -85,15 +76,48 @@ def merge_small_categories(
     return formula
 
 
-def _define(guard: DisclosureGuard, variable: Variable, is_unordered: bool) -> DerivedColumn:
-    """Define a column with one category per known value. A rare number joins the nearest known one."""
+def _find_groupings(
+    variables: Sequence[Variable], outcomes: Sequence[Term], guard: DisclosureGuard, *, needs_all: bool
+) -> Program[dict[Variable, _Grouping]]:
+    """Count the categories of each discrete variable, and decide which of them to merge."""
+    rows = guard.rows
+    discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
+    masks = {
+        (variable, column): _level_masks(guard, variable, column)
+        for variable in discrete
+        for column in _define(guard, variable)
+        if len(column.labels) <= MAX_CELLS
+    }
+    local = [
+        [*(rows.count(mask & guard.select(cell)) for cell in ((), *outcomes)), rows.count(mask & guard.mask & is_rare)]
+        for levels, is_rare in masks.values()
+        for mask in levels
+    ]
+    totals = iter((yield from add(local)).astype(int) if local else ())
+    chosen: dict[Variable, _Grouping] = {}
+    for variable, column in masks:
+        counts = np.array([next(totals) for _ in column.labels])
+        is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
+        reference = column.labels.index(rows.levels(variable)[0].argument)
+        is_ordered = (is_cut or column.kind == "cut") and len(counts) > 2
+        groups = _group_levels(counts[:, :-1], None if is_ordered else reference, is_cut=is_cut, needs_all=needs_all)
+        # Rare numbers form their own category only if no category must be merged, because they have no neighbor.
+        is_large = all(len(group) == 1 for group in groups) and not any(map(is_small, counts.ravel()))
+        if variable not in chosen or (is_large and counts[:, -1].any()):
+            chosen[variable] = _Grouping(column, counts, groups, reference)
+    return chosen
+
+
+def _define(guard: DisclosureGuard, variable: Variable) -> Iterator[DerivedColumn]:
+    """Define columns with one category per known value. Rare values join the nearest number, or form a category."""
     name, description = f"{variable.column} (merged)", guard.rows.columns[variable.column]
     values = description.values
-    if is_unordered or description.kind == "category" or len(values) == 1:
+    if is_numeric := description.kind != "category" and len(values) > 1:
+        points = tuple((float(low) + float(high)) / 2 for low, high in pairwise(values))
+        yield DerivedColumn(name, "cut", (variable.column,), values, points)
+    if not is_numeric or guard.rows.is_factor(variable):
         targets = tuple((value, index) for index, value in enumerate(values))
-        return DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
-    points = tuple((float(low) + float(high)) / 2 for low, high in pairwise(values))
-    return DerivedColumn(name, "cut", (variable.column,), values, points)
+        yield DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
 
 
 def _level_masks(

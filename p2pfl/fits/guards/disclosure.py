@@ -144,7 +144,7 @@ class DisclosureGuard:
             if is_small(count) or (not count and len(cell) == 1 and self.rows.is_threshold(cell[0])):
                 raise FitError(
                     f"fewer than {MIN_ROWS} {unit} have {describe_cell(cell)}, so the result could reveal them. "
-                    "Remove the term from the formula, or use larger categories."
+                    "Remove the term from the formula, use larger categories, or include more patients."
                 )
         yield from self._compare_subsets(new, (suspects for _, suspects in messages))
         return size_by_cell

@@ -16,7 +16,7 @@ import numpy as np
 from scipy import linalg, special
 
 from p2pfl.fits.guards.categories import merge_small_categories
-from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small, warn_of_selection
+from p2pfl.fits.guards.disclosure import DisclosureGuard, warn_of_selection
 from p2pfl.fits.guards.leverage import singles_out
 from p2pfl.fits.methods import likelihoods
 from p2pfl.fits.methods.survival import follow_up_times
@@ -95,7 +95,7 @@ def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard
     errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
     estimates = zip(design.names, coefficients, errors, strict=True)
     table = [_table_row(*estimate, residual_df if method == "linear" else None) for estimate in estimates]
-    notes = [_describe_event(event, counts[event,], guard)] if event else []
+    notes = [f"The event is {event} ({counts[event,]} {guard.unit})."] if event else []
     notes += [f"Reference categories: {', '.join(map(str, references))}."] * bool(references)
     notes += _describe_model(request, formula, guard, design)
     # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
@@ -123,11 +123,6 @@ def _sandwich(covariance: Floats, scores: Floats, guard: DisclosureGuard) -> Pro
     by_patient = np.zeros((len(guard.mask), scores.shape[1]))
     np.add.at(by_patient, np.flatnonzero(guard.mask) if patients is None else patients[guard.mask], scores)
     return np.asarray(covariance @ (yield from add(by_patient.T @ by_patient)).astype(float) @ covariance)
-
-
-def _describe_event(event: Variable, count: int, guard: DisclosureGuard) -> str:
-    number = f"all but fewer than {MIN_ROWS}" if is_small(guard.patients - count) else count
-    return f"The event is {event} ({number} {guard.unit})."
 
 
 def _describe_model(request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design) -> Iterator[str]:
@@ -180,18 +175,18 @@ def _check_disclosure(
         raise FitError(f"{unusable[0]} is continuous, so it does not define strata. Use a threshold or categories.")
     outcomes = guard.rows.levels(outcome) or [_nonzero(outcome)]
     crossed = [(*cell, level) for term in formula.terms for cell in guard.cells(term) for level in revealed]
+    # A Cox model can reveal the terms of its few censored rows. An interaction is such a model within each category.
+    margins = (tuple(each for each in term if each != variable) for term in formula.terms for variable in term)
+    crossed += [(*cell, level) for margin in margins for cell in guard.cells(margin) for level in outcomes]
     is_exact = not is_centered and (method == "linear" or (method != "cox" and not continuous))
     subsets = [guard.subset(outcome.column)]
-    # A Cox model may have few censored rows. Their subset replaces that of the events, which are then nearly all rows.
-    hides_censored = method == "cox" and not guard.rows.is_threshold(outcome)
-    levels = guard.rows.levels(outcome)[: 1 if hides_censored else None]
-    subsets += [guard.subset(outcome.column, (level,), is_exact=is_exact) for level in levels]
+    subsets += [guard.subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
     subsets += [guard.subset(outcome.column, cell, is_exact=is_exact, is_centered=is_centered) for cell in cells]
     if method == "linear":  # the standard errors follow from the sums of the terms
         subsets += [guard.subset(variable.column) for variable in predictors]
     if guard.rows.is_threshold(outcome):  # moving it changes each predictor's counts by the rows in between
         subsets += [guard.subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes]
-    singles = [(level,) for level in (*(revealed if hides_censored else outcomes), *map(_nonzero, continuous))]
+    singles = [(level,) for level in (*outcomes, *map(_nonzero, filter(None, (*continuous, formula.time))))]
     counts = yield from guard.check_cells([*singles, *cells, *crossed], [outcome, *predictors], subsets)
     if method == "poisson" and not any(
         counts[level,] for level in outcomes if level != Variable(outcome.column, "==", "0")

@@ -88,19 +88,24 @@ class SurvivalCurve:
 
         These are the median and its 95% interval (Brookmeyer and Crowley, 1982). A crossing in the values that are not
         released could reveal the number of lost rows, so each event between two released values is an equal drop.
+        A step that spans several withheld or omitted values follows the curve instead, and its ends are the limits.
         """
-        starts, events = np.append(0, ends[:-1]), self.events.cumsum()
+        starts, possible = np.append(0, ends[:-1]), self.release_times(self.describable)
 
         def crossing(name: str) -> float | None:
             values = [1.0, *(row["survival"] if row[name] is None else row[name] for row in table)]
             if (step := next((step for step, value in enumerate(values) if value <= 0.5), None)) is None:
                 return None
-            around = slice(step - 1, step + 1)
-            count = round(float(np.interp(0.5, values[around][::-1], [0, *events[times]][around][::-1])), 9)
-            index = np.searchsorted(events, count)
+            around, row = slice(step - 1, step + 1), table[step - 1]
+            is_wide = sum(row["start"] < ends[index] < row["time"] for index in possible) > 1
+            if name != "survival" and (is_wide or row[name] is None):
+                return float(row["start" if name == "low" else "time"])
+            fallen = (1 - self._survival).round(9) if is_wide else self.events.cumsum()
+            target = np.interp(0.5, values[around][::-1], [0, *fallen[times]][around][::-1]).round(9)
+            index = np.searchsorted(fallen, target)
             share = float(name != "low")  # of the interval; the position among few events would reveal their number
             if name == "survival" and self.events[index] >= MIN_ROWS:
-                share = round(1 - (events[index] - count) / self.events[index], 1)
+                share = round(1 - (fallen[index] - target) / np.diff(fallen, prepend=0)[index], 1)
             return float(f"{starts[index] + share * (ends[index] - starts[index]):.6g}")
 
         return [crossing(name) for name in ("survival", "low", "high")]
