@@ -4,6 +4,7 @@ By definition, a number cannot be solved for if other rows with another number g
 """
 
 from itertools import product
+from operator import eq
 
 import numpy as np
 import pandas as pd
@@ -23,19 +24,21 @@ def released(counts):
 
 
 def lookalikes(counts, rng):
-    """Yield the counts of a random walk that changes the fates of a few rows at a time, but never the table."""
+    """Yield the counts of a random walk that changes the fates of a few rows at a time, but no table or median."""
 
-    def table(counts):
-        curve = SurvivalCurve(*counts)
-        return curve.table(np.arange(INTERVALS), curve.release_times(curve.accurate), is_rounded=True)
+    def outputs(counts):
+        curve, ends = SurvivalCurve(*counts), np.arange(INTERVALS) + 1
+        times = curve.release_times(curve.accurate)
+        yield (table := curve.table(ends, times, is_rounded=True))
+        yield curve.median(ends, times, table)
 
-    original, fates = table(counts), np.array([*range(2 * INTERVALS), counts.size - 1])
+    original, fates = [*outputs(counts)], np.array([*range(2 * INTERVALS), counts.size - 1])
     for _ in range(200_000):
         other = counts.copy()
         for _ in range(rng.integers(1, 4)):
             other.flat[rng.choice(np.flatnonzero(other))] -= 1
             other.flat[rng.choice(fates)] += 1
-        if table(other) == original:
+        if all(map(eq, outputs(other), original)):
             yield (counts := other)
 
 

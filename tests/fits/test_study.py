@@ -126,6 +126,7 @@ def test_single_fit_says_that_it_does_not_adjust():
 def test_flow_tells_undeclared_values_from_empty_cells_and_merges_small_counts():
     table = survival_table(400)
     table.loc[:11, "arm"], table.loc[20:34, "arm"] = "typo", None
+    table.loc[20:22, "arm"] = ["NA", "#N/A", "?"]
     table.loc[40:45, "age"], table.loc[50:54, "smoker"] = None, None
     table["arm"] = with_declared_categories(table["arm"], ["control", "high", "low"])
     result = run_fit(table, "linear", "visits ~ arm + age + smoker")
@@ -203,18 +204,29 @@ def test_code_that_is_rare_only_at_each_site_is_not_merged_into_another():
     codes = np.repeat([0, 1, 2], [8, 12, 12])
     table = survival_table(128).assign(hospital=np.arange(128) // 32, code=np.tile(codes, 4))
     study = run_study(table, ("linear", "visits ~ C(code)"))
-    assert_equals_pooled(study["0"], table.eval("two = code == 2\nzero = code == 0"), ["two", "zero"])
-    assert mentions(study.methods, "no owner has in 10 patients", "declare")
+    assert_equals_pooled(study["0"], table.eval("two = code == 2\nzero = code == 0"), ["zero", "two"])
+    assert mentions(study.methods, "no owner has in 10 patients")
     assert "fewer than 10 patients" not in study.methods
 
 
-def test_small_code_joins_its_neighbor_and_not_the_rare_codes():
-    stage = np.tile(np.repeat([1, 2, 3, 4, 5], [12, 30, 28, 26, 4]), 4)
+@pytest.mark.parametrize(
+    ("per_site", "terms"),
+    [
+        ([12, 30, 28, 26, 4], {"3": "stage == 3", "4": "stage == 4", "rare values above 4": "stage == 5"}),
+        ([12, 70, 9, 9, 0], {"rare values above 2": "stage > 2"}),
+        ([12, 43, 43, 1, 1], {"3 or rare values": "stage > 2"}),
+    ],
+)
+def test_codes_are_merged_only_with_their_neighbors(per_site, terms):
+    """Stage 1 has 8 events, and a stage with fewer than 10 patients per site is rare."""
+    stage = np.tile(np.repeat([1, 2, 3, 4, 5], per_site), 4)
     table = survival_table(400).assign(hospital=np.arange(400) // 100, stage=stage)
     table.loc[table.index[stage == 1][8:], "died"] = 0
+    table.loc[stage == 5, "died"] = 1
     result = run_study(table, ("cox", f"{SURVIVAL} ~ C(stage)"))["0"]
-    assert_equals_pooled(result, table.eval("three = stage == 3\ntop = stage >= 4"), ["three", "top"])
-    assert mentions(" ".join(result.notes), "1 or 2; 3; 4 or rare values")
+    assert list(result.table["term"]) == [f"stage (merged) = {label}" for label in terms]
+    assert_equals_pooled(result, table.assign(**{label: table.eval(rule) for label, rule in terms.items()}), [*terms])
+    assert "Reference categories: stage (merged) = 1 or 2." in result.notes
 
 
 def test_cox_model_needs_ten_censored_rows_overall_and_in_each_category_of_an_interaction():
@@ -226,8 +238,10 @@ def test_cox_model_needs_ten_censored_rows_overall_and_in_each_category_of_an_in
     with pytest.raises(FitError, match=naming("fewer than 10", "months != 0")):  # outliving all others is the same
         run_study(table.assign(months=1 - table["died"], died=1), ("cox", f"{SURVIVAL} ~ age"))
     table.loc[1:23:2, "died"] = 0
-    with pytest.raises(FitError, match=naming("fewer than 10", "smoker", "died")):
+    with pytest.raises(FitError, match=naming("smoker", "10 censored rows")):
         run_study(table, ("cox", f"{SURVIVAL} ~ age * smoker"))
+    with pytest.raises(FitError, match=naming("fewer than 10", "smoker", "months")):
+        run_study(table.assign(months=1 - table["died"], died=1), ("cox", f"{SURVIVAL} ~ age * smoker"))
     result = run_study(table, ("cox", f"{SURVIVAL} ~ age + smoker"))["0"]
     assert_equals_pooled(result, table, ["age", "smoker"])
     assert "unreliable" not in repr(result)
@@ -243,7 +257,7 @@ def study_within_a_registry():
 def test_table_one_of_a_trial_within_a_registry_loses_only_its_few_incomplete_rows():
     _, study = study_within_a_registry()
     assert study["0"].rows == 294
-    assert mentions(study.methods, "merged into 'others': grade")
+    assert mentions(study.methods, "merged into 'others': grade (1 or any rare value)")
 
 
 def test_complete_cases_are_tried_after_the_last_alternative(monkeypatch):
@@ -252,10 +266,10 @@ def test_complete_cases_are_tried_after_the_last_alternative(monkeypatch):
     assert study["0"].rows == len(table.dropna())
 
 
-def test_median_survival_is_near_that_of_the_pooled_times():
+def test_median_survival_is_in_the_interval_of_the_pooled_one():
     table = survival_table(600)
     for each in run_fit(table, "kaplan-meier", f"{SURVIVAL} ~ arm", (0, 60, 60)).medians:
-        around = [np.ceil(each.median) - 2, np.ceil(each.median) + 1]
+        around = [np.ceil(each.median) - 1, np.ceil(each.median)]
         before, after = pooled_survival(table["arm = " + table["arm"] == each.group], around)
         assert before > 0.5 >= after
         assert each.low < each.median < each.high
@@ -287,14 +301,14 @@ def test_median_stays_right_if_an_earlier_grid_hides_most_times():
     fine, coarse = (run_fit(times=grid, **study) for grid in ((0, 25, 200), (0, 24, 24)))
     [first], [second] = fine.medians, coarse.medians
     assert len(coarse.table) == 1
-    before, after = pooled_survival(table, [second.median - 1.5, second.median + 0.5])
+    before, after = pooled_survival(table, [np.floor(second.median), np.ceil(second.median)])
     assert before > 0.5 >= after
     assert second.low <= first.low < first.high <= second.high
 
 
-def test_survival_that_is_rounded_to_one_half_has_a_note():
+def test_survival_that_is_only_rounded_to_one_half_has_no_median():
     table = pd.DataFrame({"months": [*range(1, 50), *[200] * 50], "died": np.arange(99) < 49})
-    assert "may not be reached" in repr(fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 200, 200)))
+    assert fit_study(table, "kaplan-meier", f"{SURVIVAL} ~ 1", (0, 200, 200)).medians[0].median is None
 
 
 @pytest.mark.parametrize(("grid", "width"), [((0, 100, 50), 2), ((60, 100, 20), 62)])
@@ -355,6 +369,7 @@ ANALYSIS = '[[analysis]]\nname = "main"\nmethod = "cox"\nformula = "Surv(t, d) ~
         (f"{ANALYSIS}tie = 1", ("unknown field `tie`", "analysis 1")),
         (f'{ANALYSIS}ties = "exact"', ("'main'", "efron")),
         (f"{ANALYSIS}adjust_for_site = false", ("'main'", "always adjusts")),
+        (f"{ANALYSIS}times = [0, 180, 365, 730]", ("'main'", "start, end, intervals")),
         (ANALYSIS * 2, ("distinct names",)),
         (f"include = \"__import__('os')\"\n{ANALYSIS}", ("criterion", "one column with one value")),
         (f'include = "a > 1 and b > 2"\n{ANALYSIS}', ("criterion",)),

@@ -73,7 +73,7 @@ def add(
         str,
         typer.Argument(
             metavar="DATA",
-            help="A .csv or .npz file, a folder of images with a subfolder for each class, "
+            help="A .csv, .xlsx or .npz file, a folder of images with a subfolder for each class, "
             "package.module:function, or mnist10k.",
             show_default=False,
         ),

@@ -1,9 +1,9 @@
 """Merges the categories of a covariate that are too small to be described, instead of refusing the fit."""
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain, pairwise
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,22 +17,6 @@ from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MINOR_SHARE = 0.15  # a larger category without an order, such as a treatment arm, is not merged for its few events
 _RARE = "rare values"  # those that no owner has declared or has in `MIN_ROWS` rows
-
-
-class _Grouping(NamedTuple):
-    """A way to merge the categories of a variable.
-
-    Attributes:
-        column: The definition of the categories before they are merged.
-        counts: For each category, its patients, those with each outcome, and those with a rare value.
-        groups: The indices of the categories that form each merged one.
-        reference: The index of the reference category.
-    """
-
-    column: DerivedColumn
-    counts: npt.NDArray[np.int64]
-    groups: list[list[int]]
-    reference: int
 
 
 def merge_small_categories(
@@ -51,23 +35,37 @@ def merge_small_categories(
         outcomes: Further sets of rows in which no category may have a small count, such as the events.
         needs_all: Whether a count of 0 in one of them would make the category's coefficient infinite.
     """
-    groupings = yield from _find_groupings(variables, outcomes, guard, needs_all=needs_all)
+    rows = guard.rows
+    discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
+    unmerged = {v: column for v in discrete if len((column := _define(guard, v)).labels) <= 2 * MAX_CELLS}
+    local = [
+        [rows.count((codes == level) & guard.select(cell)) for cell in ((), *outcomes)]
+        for column in unmerged.values()
+        for codes in [rows.categorize(column)]
+        for level in range(len(column.labels))
+    ]
+    totals = iter((yield from add(local)).astype(int) if local else ())
     cells = format_names([", ".join(map(str, cell)) for cell in outcomes if cell], conjunction="or")
     too_few = f"fewer than {MIN_ROWS} patients" + f" (overall, or with {cells})" * bool(cells)
-    for variable, (column, counts, groups, reference) in groupings.items():
-        is_joined, rare = any(len(group) > 1 for group in groups), counts[:, -1]
+    for variable, column in unmerged.items():
+        counts = np.array([next(totals) for _ in column.labels])
+        is_rare = np.isin(column.labels, rows.columns[variable.column].values, invert=True)
+        is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
+        reference = column.labels.index(rows.levels(variable)[0].argument)
+        is_ordered = is_cut or (column.kind == "cut" and np.count_nonzero(counts[:, 0]) > 2)
+        groups = _group_levels(counts, None if is_ordered else reference, is_cut=is_cut, needs_all=needs_all)
+        is_joined, rare = any(len(group) > 1 for group in groups), counts[is_rare, 0].sum()
         if len(groups) == 1 and counts[:, 0].max() < counts[:, 0].sum():
             formula = _without(formula, variable, guard, too_few)
-        elif len(groups) > 1 and guard.rows.is_factor(variable) and (is_joined or rare.any()):
-            merged = _merge(column, groups, rare > 0)
+        elif len(groups) > 1 and rows.is_factor(variable) and (is_joined or rare):
+            merged = _merge(column, groups, is_rare)
             guard.rows = guard.rows.with_derived([merged])
-            if rare.sum() >= MIN_ROWS:
-                guard.notes.append(
-                    f"The values of {variable} that no owner has in {MIN_ROWS} patients are merged as '{_RARE}', "
-                    "however many they are. To keep them apart, let the owners declare them, or list them in a derived "
-                    "column."
-                )
-            if rare.sum() < MIN_ROWS or is_joined or column.kind == "cut":
+            if rare >= MIN_ROWS:
+                guard.notes += [
+                    f"The values of {variable} that no owner has in {MIN_ROWS} patients are merged as '{_RARE}'.",
+                    "To keep rare values apart, let the owners declare them, or list them in a derived column.",
+                ]
+            if is_joined:
                 guard.notes.append(
                     f"Categories of {variable} with {too_few} are merged, as {merged.name}: {'; '.join(merged.labels)}."
                 )
@@ -76,57 +74,17 @@ def merge_small_categories(
     return formula
 
 
-def _find_groupings(
-    variables: Sequence[Variable], outcomes: Sequence[Term], guard: DisclosureGuard, *, needs_all: bool
-) -> Program[dict[Variable, _Grouping]]:
-    """Count the categories of each discrete variable, and decide which of them to merge."""
-    rows = guard.rows
-    discrete = [v for v in dict.fromkeys(variables) if v.operation not in COMPARISONS and rows.levels(v)]
-    masks = {
-        (variable, column): _level_masks(guard, variable, column)
-        for variable in discrete
-        for column in _define(guard, variable)
-        if len(column.labels) <= MAX_CELLS
-    }
-    local = [
-        [*(rows.count(mask & guard.select(cell)) for cell in ((), *outcomes)), rows.count(mask & guard.mask & is_rare)]
-        for levels, is_rare in masks.values()
-        for mask in levels
-    ]
-    totals = iter((yield from add(local)).astype(int) if local else ())
-    chosen: dict[Variable, _Grouping] = {}
-    for variable, column in masks:
-        counts = np.array([next(totals) for _ in column.labels])
-        is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
-        reference = column.labels.index(rows.levels(variable)[0].argument)
-        is_ordered = (is_cut or column.kind == "cut") and len(counts) > 2
-        groups = _group_levels(counts[:, :-1], None if is_ordered else reference, is_cut=is_cut, needs_all=needs_all)
-        # Rare numbers form their own category only if no category must be merged, because they have no neighbor.
-        is_large = all(len(group) == 1 for group in groups) and not any(map(is_small, counts.ravel()))
-        if variable not in chosen or (is_large and counts[:, -1].any()):
-            chosen[variable] = _Grouping(column, counts, groups, reference)
-    return chosen
-
-
-def _define(guard: DisclosureGuard, variable: Variable) -> Iterator[DerivedColumn]:
-    """Define columns with one category per known value. Rare values join the nearest number, or form a category."""
+def _define(guard: DisclosureGuard, variable: Variable) -> DerivedColumn:
+    """Define a column with a category for each known value, and one for rare texts or each range of rare numbers."""
     name, description = f"{variable.column} (merged)", guard.rows.columns[variable.column]
     values = description.values
-    if is_numeric := description.kind != "category" and len(values) > 1:
-        points = tuple((float(low) + float(high)) / 2 for low, high in pairwise(values))
-        yield DerivedColumn(name, "cut", (variable.column,), values, points)
-    if not is_numeric or guard.rows.is_factor(variable):
+    if description.kind == "category" or (description.kind == "binary" and len(values) == 1):
         targets = tuple((value, index) for index, value in enumerate(values))
-        yield DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
-
-
-def _level_masks(
-    guard: DisclosureGuard, variable: Variable, column: DerivedColumn
-) -> tuple[list[npt.NDArray[np.bool_]], npt.NDArray[np.bool_]]:
-    """Return the rows of each category of a definition, and the rows with a rare value."""
-    rows, codes = guard.rows, guard.rows.categorize(column)
-    is_rare = rows.matches(Variable(variable.column, "!=", value) for value in rows.columns[variable.column].values)
-    return [codes == index for index in range(len(column.labels))], is_rare
+        return DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
+    ranges = [*(f"between {low} and {high}" for low, high in pairwise(values)), f"above {values[-1]}"]
+    labels = chain(*((value, f"{_RARE} {after}") for value, after in zip(values, ranges, strict=True)))
+    points = chain(*((number, math.nextafter(number, math.inf)) for number in map(float, values)))
+    return DerivedColumn(name, "cut", (variable.column,), (f"{_RARE} below {values[0]}", *labels), tuple(points))
 
 
 def _group_levels(
@@ -139,7 +97,7 @@ def _group_levels(
         reference: None for ordered levels. Otherwise the level to keep apart, because all others are compared with it.
         is_cut: Whether an empty level counts as small. Cut points could otherwise find a column's maximum.
     """
-    # The last level of a cut column has the rare values, of which there are none.
+    # The last level of a plan's cut column has the rare values, of which there are none.
     groups = [[level] for level in range(len(counts)) if counts[level, 0] or (is_cut and level < len(counts) - 1)]
 
     def needs_merging(total: npt.NDArray[np.int64]) -> bool:
@@ -159,13 +117,13 @@ def _group_levels(
     return groups
 
 
-def _merge(column: DerivedColumn, groups: Sequence[Sequence[int]], has_rare: npt.NDArray[np.bool_]) -> DerivedColumn:
-    labels = tuple(
-        " or ".join(
-            dict.fromkeys([*(column.labels[level] for level in sorted(group)), *[_RARE] * int(has_rare[group].any())])
-        )
-        for group in groups
-    )
+def _merge(column: DerivedColumn, groups: Sequence[Sequence[int]], is_rare: npt.NDArray[np.bool_]) -> DerivedColumn:
+    def name(group: Sequence[int]) -> str:
+        """Name a group. Beside a known value, the range of its rare values could describe only a few patients."""
+        known = [column.labels[level] for level in sorted(group) if not is_rare[level]]
+        return " or ".join(known + [_RARE] * (len(known) < len(group)) if known else [column.labels[k] for k in group])
+
+    labels = tuple(map(name, groups))
     if column.kind == "cut":
         return DerivedColumn(
             column.name, "cut", column.sources, labels, tuple(column.points[each[0] - 1] for each in groups[1:])

@@ -5,7 +5,7 @@ nearly the same rows, or with terms that together single out a few rows, because
 """
 
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, product
 from math import prod
 from typing import Any, NamedTuple
@@ -96,13 +96,18 @@ class DisclosureGuard:
         return self.mask & self.rows.matches(conditions)
 
     def check_cells(
-        self, cells: Iterable[Term], variables: Iterable[Variable], subsets: Iterable[Subset] = ()
+        self,
+        cells: Iterable[Term],
+        variables: Iterable[Variable],
+        subsets: Iterable[Subset] = (),
+        hints: Mapping[Variable, str] | None = None,
     ) -> Program[dict[Term, int]]:
         """Return the number of patients in each cell, or raise `FitError` if there are too few rows or owners.
 
         Args:
             variables: The discrete variables of the cells. Every row must have one of their known values.
             subsets: Subsets to check as in `check_subsets`, which takes one sum less here.
+            hints: A sentence for the refusal of a cell, by the cell's last comparison.
         """
         unique = list(dict.fromkeys(cells))
         if len(unique) > MAX_CELLS:
@@ -144,6 +149,7 @@ class DisclosureGuard:
             if is_small(count) or (not count and len(cell) == 1 and self.rows.is_threshold(cell[0])):
                 raise FitError(
                     f"fewer than {MIN_ROWS} {unit} have {describe_cell(cell)}, so the result could reveal them. "
+                    f"{(hints or {}).get(cell[-1], '')}"
                     "Remove the term from the formula, use larger categories, or include more patients."
                 )
         yield from self._compare_subsets(new, (suspects for _, suspects in messages))

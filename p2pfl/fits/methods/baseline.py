@@ -21,6 +21,7 @@ from p2pfl.fits.pooling.sums import Program, add, exact_moments, mean_and_scatte
 from p2pfl.fits.requests.formula import Formula, Term, Variable
 from p2pfl.fits.requests.plan import source_columns
 from p2pfl.fits.requests.request import Cell, FitReport, to_columns
+from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MAX_OWN_LEVERAGE = 0.35  # in one variable, which leaves room for the leverage in the others
@@ -52,7 +53,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     summaries: dict[Variable, list[dict[str, Cell]]] = {}
     subsets = [guard.subset(formula.outcome.column, cell) for cell in ((), *groups.values()) if formula.outcome]
     empty_cells = {}
-    merged: list[Variable] = []
+    merged: list[str] = []
     for variable in variables:
         with_value = next(totals)
         counts = {level: next(totals)[:-1] for level in (*levels[variable], None)}
@@ -72,7 +73,9 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
             for group, count, total in zip(members, by_group[:, 0], with_value[:-1, 0], strict=True)
         ]
         empty_cells[" or ".join(each.column for each in among[variable])] = guard.count - with_value[-2, 0]
-        merged += [variable] * (None in shown)
+        if None in shown:
+            hidden = [_level_name(level) for level in levels[variable] if level not in shown]
+            merged.append(f"{variable} ({format_names([*hidden, 'any rare value'], conjunction='or')})")
         subsets += _described_subsets(
             guard, formula, variable, among[variable], groups.values(), [*filter(None, shown)]
         )
@@ -114,7 +117,7 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         "Variables that are empty in nearly the same rows use a common set of rows": list(
             dict.fromkeys(" and ".join(each.column for each in term) for term in among.values() if len(term) > 1)
         ),
-        "The smallest and the undeclared categories are merged into 'others'": [*map(str, merged)],
+        "The smallest and the undeclared categories are merged into 'others'": merged,
         "The mean is withheld, because one row dominates it": [*map(str, without_mean)],
         "The standard deviation is withheld, because it would single out a few rows": [*map(str, without_std)],
         f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values": [

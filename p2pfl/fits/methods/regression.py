@@ -35,6 +35,7 @@ _MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a sma
 _PERFECT_FIT = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
 _OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
 _MILD_OVERDISPERSION = 1.15  # raises the false positives from 5% to 7%
+_FEW_CENSORED = f"A Cox model needs {MIN_ROWS} censored rows or none, also in each category of an interaction. "
 _MAX_TIE_BIAS = 0.3  # in standard errors; such a bias lowers the coverage of a 95% interval to 94%
 
 
@@ -176,8 +177,9 @@ def _check_disclosure(
     outcomes = guard.rows.levels(outcome) or [_nonzero(outcome)]
     crossed = [(*cell, level) for term in formula.terms for cell in guard.cells(term) for level in revealed]
     # A Cox model can reveal the terms of its few censored rows. An interaction is such a model within each category.
+    timed = [_nonzero(formula.time)] if formula.time else []  # outliving all other rows is like being censored
     margins = (tuple(each for each in term if each != variable) for term in formula.terms for variable in term)
-    crossed += [(*cell, level) for margin in margins for cell in guard.cells(margin) for level in outcomes]
+    crossed += [(*cell, level) for margin in margins for cell in guard.cells(margin) for level in (*outcomes, *timed)]
     is_exact = not is_centered and (method == "linear" or (method != "cox" and not continuous))
     subsets = [guard.subset(outcome.column)]
     subsets += [guard.subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
@@ -186,8 +188,9 @@ def _check_disclosure(
         subsets += [guard.subset(variable.column) for variable in predictors]
     if guard.rows.is_threshold(outcome):  # moving it changes each predictor's counts by the rows in between
         subsets += [guard.subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes]
-    singles = [(level,) for level in (*outcomes, *map(_nonzero, filter(None, (*continuous, formula.time))))]
-    counts = yield from guard.check_cells([*singles, *cells, *crossed], [outcome, *predictors], subsets)
+    singles = [(level,) for level in (*outcomes, *timed, *map(_nonzero, continuous))]
+    hints = {level: _FEW_CENSORED for level in outcomes if level not in revealed}
+    counts = yield from guard.check_cells([*singles, *cells, *crossed], [outcome, *predictors], subsets, hints)
     if method == "poisson" and not any(
         counts[level,] for level in outcomes if level != Variable(outcome.column, "==", "0")
     ):

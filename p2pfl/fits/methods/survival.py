@@ -106,11 +106,9 @@ def estimate_survival(formula: Formula, grid: Bins, guard: DisclosureGuard) -> P
         values = curve.table(ends, released, is_rounded=is_rounded)
         table += [{"group": name, **row} for row in values]
         medians.append(MedianSurvival(name, *curve.median(ends, released, values)))
-        if is_rounded and values[-1]["survival"] == 0.5:
-            notes.append(f"The last survival of '{name}' is rounded to 0.5, so its median may not be reached.")
     if reached := [each.median for each in medians if each.median is not None]:
         width = ends[0] if min(reached) <= ends[0] else ends[0] - grid.low  # the first interval starts at 0
-        notes.append(f"A median can be off by one interval of the grid ({width:g}), and by a few events.")
+        notes.append(f"A median is accurate to one interval of the grid ({width:g}), unless the curve is flat there.")
     test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
     if withheld.isdisjoint(tested):
         guard.add(tested)

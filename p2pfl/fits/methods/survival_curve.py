@@ -84,28 +84,25 @@ class SurvivalCurve:
         ]
 
     def median(self, ends: Floats, times: Sequence[int], table: Sequence[Mapping[str, Any]]) -> list[float | None]:
-        """Return the times at which a released curve and its two limits fall to 0.5, or None for one that does not.
+        """Return the times at which the curve and its two limits fall to 0.5, or None if that is after the table's end.
 
-        These are the median and its 95% interval (Brookmeyer and Crowley, 1982). A crossing in the values that are not
-        released could reveal the number of lost rows, so each event between two released values is an equal drop.
-        A step that spans several withheld or omitted values follows the curve instead, and its ends are the limits.
+        These are the median and its 95% interval (Brookmeyer and Crowley, 1982). They use every interval with an event.
+        A limit in an interval without one would show that a row was lost there.
         """
-        starts, possible = np.append(0, ends[:-1]), self.release_times(self.describable)
+        starts, survival = np.append(0, ends[:-1]), np.append(1, self._survival)
+        known = sorted({*np.flatnonzero(self.events[: times[-1] + 1]).tolist(), *times})
+        estimates: dict[int, Mapping[str, Any]] = {i: self._estimate(i, None) for i in known if self._survival[i] < 1}
 
         def crossing(name: str) -> float | None:
-            values = [1.0, *(row["survival"] if row[name] is None else row[name] for row in table)]
-            if (step := next((step for step, value in enumerate(values) if value <= 0.5), None)) is None:
+            index = next((i for i, each in estimates.items() if round(each[name] or 0, 9) <= 0.5), None)
+            if index is None:
                 return None
-            around, row = slice(step - 1, step + 1), table[step - 1]
-            is_wide = sum(row["start"] < ends[index] < row["time"] for index in possible) > 1
-            if name != "survival" and (is_wide or row[name] is None):
+            row = table[np.searchsorted(times, index)]
+            if name != "survival" and row[name] is None:  # the limit could date the first or last event of a few rows
                 return float(row["start" if name == "low" else "time"])
-            fallen = (1 - self._survival).round(9) if is_wide else self.events.cumsum()
-            target = np.interp(0.5, values[around][::-1], [0, *fallen[times]][around][::-1]).round(9)
-            index = np.searchsorted(fallen, target)
             share = float(name != "low")  # of the interval; the position among few events would reveal their number
             if name == "survival" and self.events[index] >= MIN_ROWS:
-                share = round(1 - (fallen[index] - target) / np.diff(fallen, prepend=0)[index], 1)
+                share = round((survival[index] - 0.5) / (survival[index] - survival[index + 1]), 1)
             return float(f"{starts[index] + share * (ends[index] - starts[index]):.6g}")
 
         return [crossing(name) for name in ("survival", "low", "high")]

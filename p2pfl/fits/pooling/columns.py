@@ -11,7 +11,7 @@ import numpy.typing as npt
 import pandas as pd
 
 from p2pfl.data.tables.encoding.preprocessing import MISSING, category_indices
-from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES, is_missing_among
 from p2pfl.fits.pooling.sums import Floats
 from p2pfl.fits.requests.formula import COMPARISONS, Operation, Variable, quote, to_number
 from p2pfl.fits.requests.plan import DerivedColumn
@@ -246,7 +246,9 @@ class LocalRows:
 def with_declared_categories(cells: "pd.Series[Any]", declared: Sequence[str]) -> "pd.Series[Any]":
     """Return a column with declared categories, which the other owners may learn. Others become `UNDECLARED`."""
     names = [*(name for name in declared if name != MISSING or (cells == MISSING).any()), UNDECLARED]
-    codes = np.where(cells.isna(), -1, category_indices(cells, names) % len(names))
+    indices = category_indices(cells, names)
+    markers = [cell for cell in cells[indices < 0].dropna().unique() if is_missing_among(str(cell), declared)]
+    codes = np.where(cells.isna() | cells.isin(markers), -1, indices % len(names))
     return pd.Series(pd.Categorical.from_codes(codes.tolist(), pd.Index(names)), index=cells.index)
 
 

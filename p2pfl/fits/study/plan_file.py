@@ -40,7 +40,7 @@ class _Analysis(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     method: str
     formula: str
     include: str | list[str] = []
-    times: str | tuple[float, float, int] | None = None
+    times: str | list[int | float] | None = None
     adjust_for_site: bool = True
     ties: str = "efron"
 

@@ -20,7 +20,8 @@ from p2pfl.telemetry.version import installed_version
 
 # The notes that say where an analysis differs from its plan, or may be biased.
 _DEVIATION = re.compile(
-    r"(?i)withheld|omitted|are merged|common set|^An owner|^Only \d|^There is no|bias|too narrow|unreliable"
+    r"(?i)withheld|omitted|are merged|and is rounded|common set|^An owner|^Only \d|^There is no|bias|too narrow"
+    r"|unreliable"
 )
 
 
@@ -151,7 +152,7 @@ def _describe_fit(fit: FitRequest, result: FitResult) -> Iterator[str]:
         yield f"restricted to {' and '.join(fit.include)}"
     if fit.times:
         yield "on a grid of {2} intervals from {0:g} to {1:g}".format(*fit.times)
-        yield "medians from the released curves, with Brookmeyer-Crowley intervals"
+        yield "medians from the unrounded curves, with Brookmeyer-Crowley intervals"
         if result.log_rank:
             yield "compared by a log-rank test" + ", stratified by site" * result.log_rank.is_stratified
     elif fit.method == "cox":

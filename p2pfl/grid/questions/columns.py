@@ -17,6 +17,7 @@ from p2pfl.specs.matching import find_name, unify_spellings
 
 CLASS_COLUMN = "class"  # column name that selects the class labels of an image dataset
 OTHERS = "others"
+_MAX_LISTED = 40  # columns in a message
 _ROW_COUNT_KEY = "rows"  # name of the sum when no column is requested
 _HISTOGRAM_SUFFIX = "\0bins"  # suffix for a column's histogram, which cannot occur in a CSV header
 
@@ -56,7 +57,7 @@ def build_column_query(
             )
         raise UsageError(
             f"unknown column {column!r}{did_you_mean_suffix(column, names) or '.'} Available columns: "
-            f"{format_names(names) or 'none'}."
+            f"{format_names(names, _MAX_LISTED) or 'none'}."
         )
     values = sort_labels(value for item in owner_categories for value in item)
     if bins is not None:

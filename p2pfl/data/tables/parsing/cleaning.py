@@ -203,6 +203,11 @@ def _clean_classes(name: str, counts: Mapping[str, int], known: Collection[str])
     return Cleaning(dict.fromkeys(markers, ""), tuple(notes))
 
 
+def is_missing_among(cell: str, categories: Collection[str]) -> bool:
+    """Return whether a cell that is none of the declared categories means "missing", as NA does."""
+    return is_missing_marker(cell) and not _belongs_to_series(cell, categories)
+
+
 def _belongs_to_series(marker: str, classes: Collection[str]) -> bool:
     """Return whether a marker looks like one more of the classes: None and Mild, - and 1+, .c and .py, NA and EU."""
     if match_key(marker) == "none":
