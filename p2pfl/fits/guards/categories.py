@@ -83,7 +83,7 @@ def _define(guard: DisclosureGuard, variable: Variable) -> DerivedColumn:
         return DerivedColumn(name, "merge", (variable.column,), (*values, _RARE), (), targets, len(values))
     ranges = [*(f"between {low} and {high}" for low, high in pairwise(values)), f"above {values[-1]}"]
     labels = chain(*((value, f"{_RARE} {after}") for value, after in zip(values, ranges, strict=True)))
-    points = chain(*((number, math.nextafter(number, math.inf)) for number in map(float, values)))
+    points = chain(*((number, number + math.ulp(number or 1.0)) for number in map(float, values)))
     return DerivedColumn(name, "cut", (variable.column,), (f"{_RARE} below {values[0]}", *labels), tuple(points))
 
 

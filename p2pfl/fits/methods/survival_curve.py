@@ -97,7 +97,7 @@ class SurvivalCurve:
             index = next((i for i, each in estimates.items() if round(each[name] or 0, 9) <= 0.5), None)
             if index is None:
                 return None
-            row = table[np.searchsorted(times, index)]
+            row = table[int(np.searchsorted(times, index))]
             if name != "survival" and row[name] is None:  # the limit could date the first or last event of a few rows
                 return float(row["start" if name == "low" else "time"])
             share = float(name != "low")  # of the interval; the position among few events would reveal their number
