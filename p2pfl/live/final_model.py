@@ -37,7 +37,7 @@ def final_result(run: RunState, outcome: RunOutcome) -> Result:
 
 
 def save_before_leaving(run: RunState, vector: Vector, metadata: ModelMetadata) -> bool:
-    """Save the final model while the members can still be told so, and return whether the user now has it.
+    """Save the final model before the peer confirms it to the members, and return whether the user now has it.
 
     `final_result` saves it again, with the metadata that is known only at the very end.
     """

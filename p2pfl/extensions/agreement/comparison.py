@@ -28,7 +28,9 @@ class Comparison:
     def __init__(
         self, components: PeerComponents, context: RoundContext, board: Board, config: AgreementConfig
     ) -> None:
-        self._components, self._context, self._board = components, context, board
+        self._components = components
+        self._context = context
+        self._board = board
         self._models = FinalModels(context, config.weights)
         self._save = config.save_result
         self._is_saving = False

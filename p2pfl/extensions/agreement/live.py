@@ -10,10 +10,11 @@ from msgspec import structs
 from p2pfl.errors import BudgetError, ModelError, UsageError
 from p2pfl.extensions.agreement.consensus.notices import split_tags, tag_of
 from p2pfl.extensions.agreement.outcome import Outcome, describe_outcome
-from p2pfl.extensions.agreement.protocol import SETTING, Agreement
+from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.run_folder import checkpoint_with_run, model_with_end, read_folder
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.records import RunEnd, RunMemory
+from p2pfl.extensions.agreement.runs.setup import SETTING
 from p2pfl.extensions.agreement.runs.weights import SharedWeights
 from p2pfl.extensions.agreement.saved_votes import ReleaseTerms, SavedVotes
 from p2pfl.learning.learner import Learner

@@ -15,15 +15,13 @@ from p2pfl.extensions.agreement.consensus.notices import (
     State,
     Status,
     decode,
-    join_tags,
-    short_digest,
     tag_of,
 )
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import END
 from p2pfl.extensions.agreement.runs.identity import RunIdentity
 from p2pfl.extensions.agreement.runs.records import CheckpointedRun, Lineage, RunEnd
-from p2pfl.extensions.agreement.runs.restart import choose_lineage
+from p2pfl.extensions.agreement.runs.setup import SETTING, RunSetup
 from p2pfl.extensions.agreement.runs.standing import recipe_digest
 from p2pfl.extensions.agreement.stages.transfers import MODEL_ORIGIN, MODEL_REQUEST
 from p2pfl.protocol.extension.hooks import ProtocolExtension, RoundDecision, TransferStep
@@ -40,15 +38,9 @@ if TYPE_CHECKING:
     from p2pfl.extensions.agreement.consensus.quorum import Quorum
     from p2pfl.extensions.agreement.ending import Ending
 
-SETTING = "common_model"
 _POLL_S = 0.5  # for timeouts and suspicions
 _LARGE_NETWORK_INTERVAL_S = 0.05  # minimum time between two updates, each of which visits every member
 _MAX_ROUNDS_ALONE = 2  # after these, a peer waits to learn whether it or its neighbors are cut off
-_CONFLICT_ERROR = "the run has common_model = {}, but this peer asks for the opposite. Omit the setting to join it."
-_UNSAFE_ERROR = (
-    "with --secure on this topology, a member could subtract its own sum from any common model and be left with one "
-    "peer's model. Choose the topology complete, or remove --common-model."
-)
 
 
 class Agreement(ProtocolExtension):
@@ -66,12 +58,12 @@ class Agreement(ProtocolExtension):
         self._lifecycle = components.lifecycle
         self._board = Board(components, self._wake)
         self._context: RoundContext | None = None
-        self._is_implied = False  # whether `auto` has asked for a common model
         self._updated_at = self._polled_at = -inf
         self._update_at = inf
         self._published: object = None  # the facts from which the standing was last derived
         self._links: list[PeerId] = []
         self.identity = RunIdentity(config, components)
+        self._setup = RunSetup(config, components, self.identity)
         self.me = components.table.me.peer
         self.signer = components.config.member.identity
         self.quorum: Quorum | None = None
@@ -170,7 +162,7 @@ class Agreement(ProtocolExtension):
         return self.identity.delays_start
 
     def on_model_built(self, prepared: Prepared) -> Prepared | None:
-        self._is_implied |= prepared.rules.common_model
+        self._setup.is_implied |= prepared.rules.common_model
         return self.identity.with_result(prepared)
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
@@ -178,56 +170,12 @@ class Agreement(ProtocolExtension):
         return self.identity.describe_model(ready)
 
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
-        """Add the ID and the first state. The setting itself is left out, because earlier releases would reject it."""
-        settings = {name: value for name, value in running.settings.items() if name != SETTING}
-        instance, prepared = self._components.config.member.instance, self._components.lobby.prepared
-        assert prepared is not None  # the lobby starts a run only once the model is built
-        resumed = self.identity.resumed_state()
-        state = resumed or self._first_state(running, members, instance)
-        agreement = b"" if state is None else msgspec.msgpack.encode(state)
-        running = msgspec.structs.replace(running, settings=settings, agreement=agreement)
-        if resumed is not None:
-            predecessors = (ready.predecessor for ready in members.values() if ready.run == resumed.run)
-            lineage = Lineage(resumed.run, next(predecessors, ""))
-        else:
-            new_id = short_digest(self.me, instance) if state is None else state.run
-            has_rounds_left = not 0 < prepared.rules.rounds <= running.start
-            lineage = choose_lineage(running, members, new_id, has_rounds_left=has_rounds_left)
-        self.identity.tracker.is_confirmed = True
-        return msgspec.structs.replace(running, id=lineage.id, predecessor=lineage.predecessor)
-
-    def _first_state(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object) -> State | None:
-        choices = {ready.common_model for ready in members.values()} - {None}
-        if not (any(choices) if choices else self._is_implied) or self._would_reveal_models(running):
-            return None
-        voters = join_tags(tag_of(peer) for peer, ready in members.items() if ready.votes)
-        return State(short_digest(voters, running.start, salt), recipe_digest(running), len(members), voters)
-
-    def _would_reveal_models(self, running: RunDescriptor) -> bool:
-        """Return whether secure sums leave no member a model that it may send as the result."""
-        prepared = self._components.lobby.prepared
-        if prepared is None or not prepared.rules.secure or not running.size:
-            return False
-        from p2pfl.extensions.agreement.consensus.proposals import has_safe_model
-
-        return not has_safe_model(prepared.rules.topology(running.size, running.start))
+        return self._setup.describe_run(running, members)
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
-        running, requested = self._components.lobby.running, self._config.requested
-        if running is None or not running.size or requested in (None, bool(running.agreement)):
-            return [], True
-        is_unsafe = requested and self._would_reveal_models(running)
-        error = _UNSAFE_ERROR if is_unsafe else _CONFLICT_ERROR.format("false" if requested else "true")
-        return self._lifecycle.fail(error, "run differs"), False
-
-    def _initial_state(self, running: RunDescriptor) -> State | None:
-        """Return the run's first state. If an earlier release has started the run, each initial member derives it."""
-        table, lobby = self._components.table, self._components.lobby
-        if running.size or table.me.since != running.start or lobby.prepared is None:
-            return decode(running.agreement, State)
-        ready = {**lobby.ready_messages, table.me.peer: lobby.ready_message(lobby.prepared)}
-        members = [member for member in table.view(running.start).members if member.peer in ready]
-        return self._first_state(running, {m.peer: ready[m.peer] for m in members}, [m.exchange for m in members])
+        if error := self._setup.find_conflict():
+            return self._lifecycle.fail(error, "run differs"), False
+        return [], True
 
     def on_run_entered(self, context: RoundContext) -> None:
         running = self._components.lobby.running
@@ -236,7 +184,7 @@ class Agreement(ProtocolExtension):
         self._context = context
         self.identity.enter(running)
         self._restore_sums(context.history)
-        if (state := self._initial_state(running)) is not None:
+        if (state := self._setup.initial_state(running)) is not None:
             self._begin(state)
 
     def _begin(self, state: State) -> None:
@@ -268,7 +216,7 @@ class Agreement(ProtocolExtension):
                 self._begin(end.state)
             return
         others = {tag: state for tag, state in states.items() if own is None or state.run != own.run}
-        if not others or (own is None and (running.size or self._config.requested is False)):  # see `_initial_state`
+        if not others or (own is None and (running.size or self._config.requested is False)):  # see `initial_state`
             return
         larger = tracker.larger_run()
         stating = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}

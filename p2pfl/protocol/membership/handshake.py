@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2pfl.errors import ProtocolError
 from p2pfl.events import PeerJoined, Refusal, Warned
 from p2pfl.printable import printable, shell_quote
-from p2pfl.protocol.membership.identity_conflicts import find_identity_conflict
+from p2pfl.protocol.membership.identity_conflicts import IdentityConflict, find_identity_conflict
 from p2pfl.protocol.membership.links import LinkTable
 from p2pfl.protocol.membership.run_separation import RunSeparation
 from p2pfl.protocol.membership.table import DEPARTED_STATES, MemberTable
@@ -172,24 +172,12 @@ class PeerMessenger:
         """
         if link not in self._sent_hellos:
             return [], None  # the connection was already rejected when it opened
-        network, own = hello.network.partition("/"), self._hello_template.network.partition("/")
-        if network != own and network[0] == own[0]:
-            option = f"with --run {shell_quote(printable(network[2]))}" if network[2] else "without --run"
-            detail = "" if hello.me.state == "observer" else f"{printable(hello.me.name)} was started {option}"
-            if self._links.authenticated_peer(link) in ("", hello.me.peer):
-                self.separation.add(link, self._sent_hellos[link], hello)
-            return self._open_bridge(link, network[2], _BRIDGES_PER_NAMED_RUN, detail), None
+        network, _, run_name = hello.network.partition("/")
+        own_network = self._hello_template.network
+        if hello.network != own_network and network == own_network.partition("/")[0]:
+            return self._meet_named_run(link, hello, run_name), None
         try:
-            self._links.validate_hello(link, hello)
-            if hello.me.peer in self._banned():
-                raise ProtocolError("banned")
-            if not hello.digest and self._table.active_count > MAX_LEGACY_MEMBERS:
-                raise ProtocolError("no common version", f"its release supports only {MAX_LEGACY_MEMBERS} members")
-            self._check_record(hello.me)
-            self.validate_settings(hello.asked)
-            self.validate_settings(hello.running.settings if hello.running is not None else {})
-            if hello.standing is None and self.separation.refuses(hello):
-                raise ProtocolError("other run")
+            self._validate_hello(link, hello)
         except ProtocolError as error:
             warning_effects = self._warn_version_mismatch(hello) if error.reason == "no common version" else []
             return [*warning_effects, *self.reject(link, error)], None
@@ -198,37 +186,67 @@ class PeerMessenger:
             return self._open_bridge(link, f"/{contact.standing.id}", MAX_MESH_MEMBERS), None
         if contact is not None and self.separation.is_outdated(contact):
             return [Close(link, "other run")], None  # this peer's standing has changed since its hello
-        peer, me = hello.me.peer, self._table.me
-        earlier_hello = self._links.latest_hello(peer) if self._links.is_connected(peer) else None
-        conflict = find_identity_conflict(
+        conflict = self._find_conflict(link, hello)
+        if conflict is not None:
+            return self._resolve_conflict(link, hello, conflict)
+        return self._accept_hello(link, hello, now)
+
+    def _meet_named_run(self, link: LinkId, hello: Hello, run_name: str) -> list[Effect]:
+        """Open a bridge to a peer of this network whose run has another name."""
+        option = f"with --run {shell_quote(printable(run_name))}" if run_name else "without --run"
+        detail = "" if hello.me.state == "observer" else f"{printable(hello.me.name)} was started {option}"
+        if self._links.authenticated_peer(link) in ("", hello.me.peer):
+            self.separation.add(link, self._sent_hellos[link], hello)
+        return self._open_bridge(link, run_name, _BRIDGES_PER_NAMED_RUN, detail)
+
+    def _validate_hello(self, link: LinkId, hello: Hello) -> None:
+        """Raise `ProtocolError` if the hello is invalid, or if its sender must not connect."""
+        self._links.validate_hello(link, hello)
+        if hello.me.peer in self._banned():
+            raise ProtocolError("banned")
+        if not hello.digest and self._table.active_count > MAX_LEGACY_MEMBERS:
+            raise ProtocolError("no common version", f"its release supports only {MAX_LEGACY_MEMBERS} members")
+        self._check_record(hello.me)
+        self.validate_settings(hello.asked)
+        self.validate_settings(hello.running.settings if hello.running is not None else {})
+        if hello.standing is None and self.separation.refuses(hello):
+            raise ProtocolError("other run")
+
+    def _find_conflict(self, link: LinkId, hello: Hello) -> IdentityConflict | None:
+        peer = hello.me.peer
+        return find_identity_conflict(
             hello,
-            me,
+            self._table.me,
             self._sent_hellos[link],
-            earlier_hello,
+            self._links.latest_hello(peer) if self._links.is_connected(peer) else None,
             self.connected_members(),
             is_authenticated=self._links.authenticated_peer(link) == peer,
             is_unconfirmed=any(
                 (peer, hello.me.seat) not in listed for other, listed in self._members_in_hello.items() if other != peer
             ),
         )
-        if conflict is not None:
-            if conflict.reason == "self":
-                self._links.remove_target(self._links.dial_key(link) or "")
-                return [Close(link, conflict.reason)], None
-            if conflict.local_peer_loses:
-                return [Close(link, conflict.reason)], IdentityLost(conflict.detail)
-            warning_effects = self._warn_duplicate_identity() if peer == me.peer else []
-            return [*warning_effects, *self.reject(link, ProtocolError(conflict.reason, conflict.detail))], None
-        sent_hello = self._sent_hellos.pop(link)
+
+    def _resolve_conflict(
+        self, link: LinkId, hello: Hello, conflict: IdentityConflict
+    ) -> tuple[list[Effect], IdentityLost | None]:
+        if conflict.reason == "self":
+            self._links.remove_target(self._links.dial_key(link) or "")
+            return [Close(link, conflict.reason)], None
+        if conflict.local_peer_loses:
+            return [Close(link, conflict.reason)], IdentityLost(conflict.detail)
+        warning_effects = self._warn_duplicate_identity() if hello.me.peer == self._table.me.peer else []
+        return [*warning_effects, *self.reject(link, ProtocolError(conflict.reason, conflict.detail))], None
+
+    def _accept_hello(self, link: LinkId, hello: Hello, now: float) -> tuple[list[Effect], HelloAccepted | None]:
+        """Complete the handshake. Of two connections to the same peer, one is retired."""
+        accepted = HelloAccepted(link, hello, self._sent_hellos.pop(link))
         if not hello.member_count:
-            self._members_in_hello.setdefault(peer, frozenset((member.peer, member.seat) for member in hello.members))
+            listed = frozenset((member.peer, member.seat) for member in hello.members)
+            self._members_in_hello.setdefault(hello.me.peer, listed)
         redundant_link = self._links.complete_handshake(link, hello, now)
-        effects: list[Effect] = [] if redundant_link is None else [self._retire_link(redundant_link)]
-        if redundant_link == link:
-            return effects, None
         if redundant_link is None:
-            effects += self.report_joined(hello.me)
-        return effects, HelloAccepted(link, hello, sent_hello)
+            return self.report_joined(hello.me), accepted
+        return [self._retire_link(redundant_link)], None if redundant_link == link else accepted
 
     def _open_bridge(self, link: LinkId, run: str, max_bridges: int, detail: str = "") -> list[Effect]:
         event = self.refusal_event(link, "hello", ProtocolError("other run", detail))

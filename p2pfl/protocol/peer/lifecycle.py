@@ -499,11 +499,9 @@ class Lifecycle:
         if not self.rounds.finished:
             assert isinstance(self.rounds, SynchronousRound)  # only common rounds can be ended early
             self.rounds.end_now()
-        self.state, self.attached.review, self._linger_until = (
-            "finished",
-            None,
-            now + max(LINGER_S, self.rounds.linger_s()),
-        )
+        self.state = "finished"
+        self.attached.review = None
+        self._linger_until = now + max(LINGER_S, self.rounds.linger_s())
         self.has_reached_end = True
         self._joiner.cancel_retry()
         return [

@@ -92,7 +92,7 @@ class FileLock:
         while not self._try_acquire():
             if remaining_s <= 0:
                 return False
-            time.sleep(delay_s)
+            time.sleep(delay_s)  # the system calls that wait for a lock have no timeout
             remaining_s -= delay_s
             delay_s = min(2 * delay_s, _MAX_RETRY_DELAY_S)
         return True

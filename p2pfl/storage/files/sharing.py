@@ -20,7 +20,7 @@ def retry_while_in_use(operation: Callable[[], _T]) -> _T:
         try:
             return operation()
         except PermissionError:
-            time.sleep(delay_s)
+            time.sleep(delay_s)  # Windows does not report when the other process closes the file
     return operation()
 
 
