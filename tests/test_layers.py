@@ -25,6 +25,7 @@ LAYERS = {
     "seeds": 0,
     "specs": 0,
     "types": 0,
+    "wording": 0,
     # mathematics
     "averaging": 1,
     "graphs": 1,
@@ -60,10 +61,10 @@ LAYERS = {
     "fits": 6,
     "grid": 6,
     "invitation": 6,
+    "loop": 6,
     "page": 6,
     "service": 6,
     "cli": 7,
-    "loop": 7,  # like the commands, it serves a page and writes a run folder
     # public modules
     "__main__": 8,
     "huggingface": 8,
@@ -312,6 +313,7 @@ def test_layer_table_matches_package_contents() -> None:
             "import torch\ntorch.load('model')",
             "p2pfl.storage.models.model_files calls torch.load",
         ),
+        ("p2pfl.loop.bad", "import p2pfl.cli.app", "p2pfl.loop.bad (6) imports p2pfl.cli.app (7)"),
         ("p2pfl.cli.bad", "eval('1')", "p2pfl.cli.bad calls eval"),
         ("p2pfl.novelty", "", "p2pfl.novelty has no layer"),
         ("p2pfl.live.peer", "from p2pfl.novelty import x", "p2pfl.live.peer imports p2pfl.novelty, which has no layer"),

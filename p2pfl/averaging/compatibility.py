@@ -16,6 +16,7 @@ from p2pfl.graphs.sample_weighting import check_supports_sample_weighting
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.weighting import drift_warning
 from p2pfl.vectors.layout import ModelLayout
+from p2pfl.wording import worded
 
 _ROUNDS_TO_CHECK = 4  # rounds checked if the topology is resampled every round
 _STABILITY_ROUNDS = 1000  # rounds of the stability test, enough to detect a growth of 0.3% per round
@@ -49,16 +50,20 @@ def _no_requirement(name: str, schedule: Schedule) -> str:
 def _check_symmetric(name: str, schedule: Schedule) -> str:
     """Return an error message unless the mixing weights are symmetric and the same in every round."""
     if not schedule.static:
-        return (
-            f"{name} needs a static topology, but {schedule.name} changes every round. Use --topology ring, torus or "
-            "exponential-symmetric, or use --algorithm gradient-tracking."
+        return f"{name} needs a static topology, but {schedule.name} changes every round. " + worded(
+            "Use --topology ring, torus or exponential-symmetric, or use --algorithm gradient-tracking.",
+            in_loop='Use topology="ring", "torus" or "exponential-symmetric".',
         )
     from p2pfl.graphs.spectra import is_symmetric
 
     if not is_symmetric(mixing_csr(schedule.at(0))):
         return (
             f"{name} needs symmetric mixing weights, but the weights of topology {schedule.name} are not symmetric. "
-            "Use an undirected topology with --mixing metropolis, or use --algorithm gradient-tracking or push-sum."
+            + worded(
+                "Use an undirected topology with --mixing metropolis, or use --algorithm gradient-tracking or "
+                "push-sum.",
+                in_loop='Use an undirected topology with mixing="metropolis", or use algorithm="push-sum".',
+            )
         )
     return ""
 
@@ -73,7 +78,8 @@ def _check_d2(name: str, schedule: Schedule) -> str:
     if lowest < -1 / 3 + 1e-9 * schedule.nodes:  # exactly -1/3 fails too, so allow for rounding error
         return (
             f"{name} diverges on topology {schedule.name}: the mixing matrix has the eigenvalue {lowest:.3f}, but all "
-            "eigenvalues must be above -1/3. Use --algorithm exact-diffusion or --mixing lazy."
+            "eigenvalues must be above -1/3. "
+            + worded("Use --algorithm exact-diffusion or --mixing lazy.", in_loop='Use mixing="lazy".')
         )
     return ""
 
@@ -101,8 +107,11 @@ def _check_stable(method: Method, schedule: Schedule) -> str:
     alternative = "use a static, undirected topology" if fraction == 1 else "raise the fraction of random-k"
     return (
         f"{algorithm.name} diverges on topology {schedule.name} with {schedule.nodes} peers: the outer step amplifies "
-        "the differences between their models. Lower its options lr and momentum, as in --algorithm "
-        f"outer-momentum:lr=0.7,momentum=0.5, or {alternative}."
+        "the differences between their models. Lower its options lr and momentum, as in "
+        + worded(
+            "--algorithm outer-momentum:lr=0.7,momentum=0.5", in_loop='algorithm="outer-momentum:lr=0.7,momentum=0.5"'
+        )
+        + f", or {alternative}."
     )
 
 
@@ -118,7 +127,7 @@ def _check_chebyshev(name: str, schedule: Schedule) -> str:
     if not problem and not schedule.at(0).connected:
         return (
             f"{name} needs a connected topology, but {schedule.name} is disconnected. Add links to the topology, or "
-            "use --algorithm gossip."
+            + worded("use --algorithm gossip.", in_loop='use algorithm="gossip".')
         )
     return problem
 
@@ -128,7 +137,11 @@ def _check_preserves_average(name: str, schedule: Schedule) -> str:
     warning = drift_warning(schedule)
     return warning and (
         f"{name} needs mixing weights that preserve the average of the models, but the weights of topology "
-        f"{schedule.name} do not. Use an undirected topology with --mixing metropolis, or use --algorithm push-sum."
+        f"{schedule.name} do not. "
+        + worded(
+            "Use an undirected topology with --mixing metropolis, or use --algorithm push-sum.",
+            in_loop='Use an undirected topology with mixing="metropolis", or use algorithm="push-sum".',
+        )
     )
 
 
@@ -156,7 +169,9 @@ def _check_tree(name: str, schedule: Schedule) -> str:
     topology = schedule.at(0)
     if schedule.static and not topology.directed and topology.connected and len(topology.pairs) == topology.nodes - 1:
         return ""
-    return f"{name} needs a static tree topology, but {schedule.name} is not one. Use --topology chain, star or tree."
+    return f"{name} needs a static tree topology, but {schedule.name} is not one. " + worded(
+        "Use --topology chain, star or tree.", in_loop='Use topology="chain", "star" or "tree".'
+    )
 
 
 _TOPOLOGY_CHECKS: Mapping[str, Callable[[str, Schedule], str]] = {
@@ -188,6 +203,10 @@ def _check_robust_rule(method: Method, schedule: Schedule) -> str:
         if min(weights.diagonal().min(), weights.data.min()) <= 0:
             return (
                 f"robust rule {method.rule.name} needs positive mixing weights, but topology {schedule.name} has zero "
-                "or negative weights. Use --mixing metropolis, or disable the rule with --robust mean."
+                "or negative weights. "
+                + worded(
+                    "Use --mixing metropolis, or disable the rule with --robust mean.",
+                    in_loop='Use mixing="metropolis", or disable the rule with robust="mean".',
+                )
             )
     return ""

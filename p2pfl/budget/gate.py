@@ -26,6 +26,7 @@ from p2pfl.privacy.release_chain import HashChainSuffix, Release, release_spends
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.storage.models.model_metadata import UNACCOUNTED, ModelPrivacy, round_up_epsilon
 from p2pfl.types import PeerId
+from p2pfl.wording import worded
 
 
 class ReleaseAccount(Protocol):
@@ -348,8 +349,8 @@ class ReleaseGate:
         self._ledger.refresh()
         if self._ledger.limit(self.source.data) is None:
             return ""
-        return (
-            f"{self.source.data} has a privacy budget, but this run trains without differential privacy. Set --epsilon."
+        return f"{self.source.data} has a privacy budget, but this run trains without differential privacy. " + worded(
+            "Set --epsilon.", in_loop="Use p2pfl.Peer with `epsilon`."
         )
 
     def _recipient_limit_reason(self, entry: ReleaseLogEntry, last_release: Release) -> str:

@@ -23,6 +23,7 @@ from p2pfl.protocol.starting.scale_sum import empty_contribution
 from p2pfl.recipe.auto import describe_choices, is_auto
 from p2pfl.recipe.from_settings import build_network_recipe, custom_code_flags
 from p2pfl.storage import column_scales
+from p2pfl.wording import worded
 
 
 class RunBuilder:
@@ -75,8 +76,10 @@ class RunBuilder:
         if peer.release.uses_gate:
             if recipe.secure and recipe.seed:
                 run.warn(
-                    "with secure aggregation, two runs with the same --seed reveal the model of a peer that takes "
-                    "part in only one of them. Remove --seed."
+                    "with secure aggregation, two runs with "
+                    + worded("the same --seed", in_loop="the same `seed`")
+                    + " reveal the model of a peer that takes part in only one of them. "
+                    + worded("Remove --seed.", in_loop="Remove `seed`.")
                 )
             self.close_gate()  # the gate of an earlier recipe, if any
             prepared, run.gate = open_release_gate(

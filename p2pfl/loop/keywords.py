@@ -1,34 +1,38 @@
-"""Spells the connection flags in a peer's messages as the keywords of `p2pfl.gossip`."""
+"""Gives the errors, events and result of a peer the wording for a loop. See `p2pfl.wording`."""
 
-import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 
-_SWITCHES = {"--insecure": "insecure=True", "--no-common-model": "common_model=False"}
-_KEYWORDS = {  # the keyword of each flag, and the notation of its value
-    "--announce": ("announce", '["{}"]'),
-    "--interface": ("interface", '"{}"'),
-    "--min-peers": ("min_peers", "{}"),
-    "--network": ("network", '"{}"'),
-    "--peer": ("peers", '["{}"]'),
-    "--port": ("port", "{}"),
-    "--quorum-wait": ("quorum_wait", "{}"),
-    "--run": ("run_name", '"{}"'),
-    "--wait": ("wait_s", "{}"),
-}
-_COMMAND = r"p2pfl (?:doctor|forward|network|peers|start)\b.*?(?=[.,;] |'|  |$)"  # keeps its flags
-_VALUE = r"[A-Z][A-Z:]*\b|\S*\d\b"  # a placeholder, a number or an address
-_COMMAND_OR_FLAG = re.compile(rf"{_COMMAND}|(?<![\w-])(?P<flag>--[a-z-]+)(?: (?P<value>{_VALUE}))?")
+from msgspec import structs
+
+from p2pfl.errors import P2pflError
+from p2pfl.events import RunEvent, Told, Warned
+from p2pfl.live.result import Result
+from p2pfl.wording import for_loop
 
 
-def with_keywords(text: str) -> str:
-    """Return a message in which, for example, `--min-peers 3` reads `min_peers=3`."""
-    return _COMMAND_OR_FLAG.sub(_spell_as_keyword, text)
+@contextmanager
+def errors_for_loop() -> Iterator[None]:
+    """Reword an error of p2pfl that leaves the `with` block. Its type, attributes and traceback are kept."""
+    try:
+        yield
+    except P2pflError as error:
+        error.args = tuple(for_loop(part) if isinstance(part, str) else part for part in error.args)
+        raise
 
 
-def _spell_as_keyword(match: re.Match[str]) -> str:
-    flag, value = match.group("flag", "value")
-    if flag in _SWITCHES:
-        return match[0].replace(flag, _SWITCHES[flag])
-    if flag not in _KEYWORDS:
-        return match[0]
-    keyword, notation = _KEYWORDS[flag]
-    return f"{keyword}={notation.format(value)}" if value else f"`{keyword}`"
+def event_for_loop(event: RunEvent) -> RunEvent:
+    """Return an event as a loop's page shows it."""
+    return structs.replace(event, text=for_loop(event.text)) if isinstance(event, Told | Warned) else event
+
+
+def result_for_loop(result: Result) -> Result:
+    """Return a result whose text about the common model suits a loop, which saves no model and cannot resume."""
+    outcome = result.common_model
+    if not outcome:
+        return result
+    text = outcome["text"]
+    if cause := outcome.get("cause"):
+        text = f"This peer has no common model: {cause}. If the others have finished, ask one of them for its weights."
+    return replace(result, extras={**result.extras, "common_model": {**outcome, "text": for_loop(text)}})

@@ -8,20 +8,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import FolderInUse, ModelError, UsageError
-from p2pfl.events import Listening, PeerGone, RunEvent, Sink, Started, StateChanged, Told, Warned
+from p2pfl.events import Listening, PeerGone, RunEvent, Started, StateChanged, Told, Warned
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
 from p2pfl.live.summary import build_summary
-from p2pfl.loop.keywords import with_keywords
+from p2pfl.loop.keywords import errors_for_loop, event_for_loop
 from p2pfl.printable import format_names, printable
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.event_messages import event_message
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
+from p2pfl.wording import for_loop
 
 if TYPE_CHECKING:
-    from p2pfl.cli.peer.start_page import PeerPage
+    from p2pfl.page.peer_site import PeerSite
 
 _MAX_NAMES = 12
 
@@ -29,13 +30,14 @@ _MAX_NAMES = 12
 class LoopOutput:
     """An event sink for all output of a loop's peer. `open` adds the run folder and the page."""
 
-    def __init__(self, name: str, every: int, *, is_quiet: bool) -> None:
-        self._name, self._every, self._is_quiet = name, every, is_quiet
-        self._network = self._last_warning = ""
+    def __init__(self, name: str, *, is_quiet: bool) -> None:
+        self._name = name
+        self._is_quiet = is_quiet
+        self._network = ""
+        self._last_warning = ""
         self._is_training = False
-        self._sinks: list[Sink] = []
         self._files: RunFolderSink | None = None
-        self._page: PeerPage | None = None
+        self._page: PeerSite | None = None
 
     def open(self, stack: ExitStack, network: str, out: Path | str | None, page: int | str | None) -> None:
         """Create the run folder and serve the page, until `stack` is closed."""
@@ -47,27 +49,25 @@ class LoopOutput:
             except OSError as error:
                 raise UsageError(f"cannot write to {out}: {error.strerror}. Choose another folder as out.") from error
             stack.callback(self._files.close)
-            self._sinks.append(self._files)
             self.tell(f"writing the run to {self._files.folder}")
         if page is not None:
-            from p2pfl.cli.options.page import is_shared, print_address
-            from p2pfl.cli.output.printing import console
-            from p2pfl.cli.peer.start_page import serve_peer_page
+            from p2pfl.loop.page import serve_loop_page
 
-            self._page = stack.enter_context(serve_peer_page(console(False), self._name, network, str(page), False))
-            self._sinks += self._page.sinks
-            print_address(console(False), self._page.address, is_shared(str(page), None))
+            with errors_for_loop():
+                self._page = stack.enter_context(serve_loop_page(self._name, network, str(page), self.warn))
 
     def __call__(self, event: RunEvent) -> None:
-        for sink in self._sinks:
-            sink(event)
+        if self._files is not None:
+            self._files(event)
+        if self._page is not None:
+            self._page.feed(event_for_loop(event))
         match event:
             case Listening(addresses=addresses):
                 self.tell(f"waiting for other peers in network {self._network!r}, at {', '.join(addresses)}")
             case Started():
                 self._report_start(event)
-            case StateChanged(state="observer"):  # the loop would wait forever
-                raise ModelError(self._last_warning.partition(". The peer stays")[0])
+            case StateChanged(state="observer"):  # the loop would wait forever; the preceding warning has the cause
+                raise ModelError(self._last_warning)
             case PeerGone(reason="left", name=name) if self._is_training:
                 self.tell(f"{name} has left")
             case StateChanged(state=state):
@@ -80,22 +80,17 @@ class LoopOutput:
     def _report_start(self, event: Started) -> None:
         self._name = dict(zip(event.ids, event.members, strict=False)).get(event.peer, self._name)
         self.tell(f"round {event.round + 1} starts with {format_names(event.members, _MAX_NAMES)}")
-        if (every := event.settings.get("steps")) != self._every:
-            self.tell(
-                f"this loop has every={self._every}, and another has every={every}. For a good common model, all "
-                "loops should end after about the same number of rounds."
-            )
 
     def tell(self, text: str) -> None:
         """Print a status message."""
         if not self._is_quiet:
             with suppress(OSError):  # a closed pipe must not end the run
-                print(printable(f"p2pfl {self._name}: {with_keywords(text)}"), file=sys.stderr, flush=True)
+                print(printable(f"p2pfl {self._name}: {for_loop(text)}"), file=sys.stderr, flush=True)
 
     def warn(self, text: str) -> None:
         """Log a warning. By default, Python prints it to stderr."""
         self._last_warning = text
-        logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {with_keywords(text)}"))
+        logging.getLogger("p2pfl").warning("%s", printable(f"p2pfl {self._name}: warning: {for_loop(text)}"))
 
     def show_result(self, peer: Peer, result: Result, stopped_by: str, *, encrypted: bool) -> None:
         """Write summary.json, and mark the run as ended on the page."""

@@ -17,12 +17,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from p2pfl.budget.ledger import name_of
-from p2pfl.errors import ModelError, NetworkError, RecipeError, UsageError
+from p2pfl.errors import ModelError, NetworkError, UsageError
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Evaluation
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
-from p2pfl.loop.keywords import with_keywords
+from p2pfl.loop.keywords import errors_for_loop, result_for_loop
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.settings import check_options, default_settings
@@ -90,6 +90,7 @@ class LoopPeer:
             the values that were logged after the last average.
     """
 
+    @errors_for_loop()
     def __init__(
         self,
         model: nn.Module | Sequence[nn.Module],
@@ -115,7 +116,7 @@ class LoopPeer:
         self._is_encrypted = not options.get("insecure")
         self._learner = LoopLearner(self._model, default_settings(self._model, every))
         name = name or socket.gethostname().partition(".")[0] or "peer"
-        self._output = LoopOutput(name, every, is_quiet=options.get("progress") is False)
+        self._output = LoopOutput(name, is_quiet=options.get("progress") is False)
         if self._optimizer is not None and (outside := _count_outside_tensors(self._optimizer, self._model)):
             self._output.warn(
                 f"the optimizer trains {pluralize(outside, 'tensor')} outside the model, which will differ between "
@@ -270,10 +271,9 @@ class LoopPeer:
         waiting.add_done_callback(stop)
         ready()
         try:
-            self.result = replace(await self._peer.run(), model=self._model)
+            with errors_for_loop():
+                self.result = replace(result_for_loop(await self._peer.run()), model=self._model)
         except Exception as error:  # raised or reported in the loop's thread
-            if isinstance(error, NetworkError | RecipeError):
-                error.args = (with_keywords(str(error)),)
             self._error = self._error or error
         finally:
             self._learner.end()

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from p2pfl.printable import printable
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
+from p2pfl.wording import worded
 
 
 @dataclass(frozen=True)
@@ -55,10 +56,15 @@ class FrozenWeights:
         if not differs:
             return ""
         local, remote = (f" ({printable(text)})" if text else "" for text in (self.revision, running.revision))
-        fix = "Give every peer the same --init file" if running.init_from else "Load the same revision on every peer"
+        fix = (
+            worded("Give every peer the same --init file", in_loop="Load the same weights on every peer")
+            if running.init_from
+            else "Load the same revision on every peer"
+        )
         return (
             f"this peer's pretrained weights{local} differ from the network's{remote}, and the buffers of frozen "
-            f"layers, such as BatchNorm statistics, are not sent. {fix}, or start all peers with --buffers mix."
+            f"layers, such as BatchNorm statistics, are not sent. {fix}, or "
+            + worded("start all peers with --buffers mix.", in_loop='start all peers with buffers="mix".')
         )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from p2pfl.types import AUTO, Setting
+from p2pfl.wording import worded
 
 # Mutually exclusive settings. A request for one setting also decides its counterpart.
 _EXCLUSIVE_SETTINGS: Mapping[str, str] = {"epochs": "steps", "steps": "epochs", "epsilon": "noise", "noise": "epsilon"}
@@ -23,14 +24,17 @@ class SettingConflict:
 
     def __str__(self) -> str:
         if self.local_setting in _PRIVACY_SETTINGS and not self.agreed_value:
-            return (
-                f"{self.requested_by} trains without {self.local_setting}, which you requested. Start all peers with "
-                f"--{self.local_setting}, or add --run NAME to train separately."
+            return f"{self.requested_by} trains without {self.local_setting}, which you requested. " + worded(
+                f"Start all peers with --{self.local_setting}, or add --run NAME to train separately.",
+                in_loop=f'Start all peers with `{self.local_setting}`, or add run_name="NAME" to train separately.',
             )
         return (
             f"{self.requested_by} {self.verb} {self.setting}={self.agreed_value}, but you asked for "
-            f"{self.local_setting}={self.local_value}; leave out --{self.local_setting.replace('_', '-')}, or add "
-            "--run NAME to train separately"
+            f"{self.local_setting}={self.local_value}; "
+            + worded(
+                f"leave out --{self.local_setting.replace('_', '-')}, or add --run NAME to train separately",
+                in_loop=f'leave out `{self.local_setting}`, or add run_name="NAME" to train separately',
+            )
         )
 
 

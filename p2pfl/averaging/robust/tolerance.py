@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from p2pfl.averaging.robust.rule import NeighborCountCheck
 from p2pfl.errors import RecipeError
+from p2pfl.wording import worded
 
 _MIN_NEIGHBORS = 3  # with two neighbors, as on a ring, an attacker on each side can isolate a peer
 
@@ -44,11 +45,14 @@ def make_majority_check(
             return ""
         suggestion = "a topology with more edges"
         if peers is not None and peers <= min_neighbors:
-            suggestion = f"at least {min_neighbors + 1} peers with --topology complete"
+            suggestion = f"at least {min_neighbors + 1} peers " + worded(
+                "with --topology complete", in_loop='with topology="complete"'
+            )
         return (
             f"{name} needs at least {min_neighbors} neighbors to tolerate {attacker_count} "
             f"attacker{'s' * (attacker_count > 1)}, but a peer has only {neighbors}. Use {suggestion}, "
-            f"{'assume fewer attackers, ' * (attacker_count > 1)}or disable the rule with --robust mean."
+            f"{'assume fewer attackers, ' * (attacker_count > 1)}"
+            + worded("or disable the rule with --robust mean.", in_loop='or disable the rule with robust="mean".')
         )
 
     return check_neighbors

@@ -14,6 +14,7 @@ from p2pfl.lazy_torch import Tensor
 from p2pfl.printable import format_names
 from p2pfl.types import Buffers
 from p2pfl.vectors.layout import ModelLayout
+from p2pfl.wording import worded
 
 _MAX_LISTED_TENSORS = 12  # maximum number of tensor names in an error message
 
@@ -120,7 +121,8 @@ def _select_shared_tensors(layout: ModelLayout, pattern: str, buffers: Buffers) 
     for name_pattern in patterns:
         if not any(fnmatchcase(name, name_pattern) for name in names):
             raise RecipeError(
-                f"the --share pattern {name_pattern!r} matches no tensor of the model. The tensor names are: "
+                worded("the --share pattern", in_loop="the `share` pattern")
+                + f" {name_pattern!r} matches no tensor of the model. The tensor names are: "
                 f"{format_names(names, _MAX_LISTED_TENSORS)}."
             )
     is_selected = [
@@ -133,8 +135,9 @@ def _select_shared_tensors(layout: ModelLayout, pattern: str, buffers: Buffers) 
     tensors = tuple(tensor for tensor, shared in zip(layout.tensors, is_selected, strict=True) if shared)
     if not sum(prod(shape) for _, shape in tensors):
         raise RecipeError(
-            f"the --share pattern {pattern!r} matches only buffers, which are set to stay local. Include parameters "
-            "in the pattern, or use --buffers mix."
+            worded("the --share pattern", in_loop="the `share` pattern")
+            + f" {pattern!r} matches only buffers, which are set to stay local. Include parameters in the pattern, "
+            + worded("or use --buffers mix.", in_loop='or use buffers="mix".')
         )
     shared_buffers = sum(is_selected[first_buffer:])
     return SharedTensors(

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,7 +18,7 @@ from rich.text import Text
 from p2pfl.cli.options.service import is_service
 from p2pfl.cli.output.printing import print_line
 from p2pfl.errors import NetworkError, UsageError
-from p2pfl.printable import printable, shell_quote
+from p2pfl.printable import printable
 from p2pfl.recipe.settings import OUTPUT
 
 if TYPE_CHECKING:
@@ -64,17 +65,6 @@ VisibleAllowHost = Annotated[
 _HIDDEN_TIMEOUT_S = 3600.0  # a finished command exits after its page has been hidden for this long
 _RELOAD_TIMEOUT_S = 3.0  # time for a closed page to reconnect, in case it was only reloaded
 _HOST_NAME = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
-_VIEWER_PERMISSIONS = "read-only, shows the results of runs"
-_OWNER_PERMISSIONS = "keep it private, because it can also run the models and shows file paths"
-_CONSOLE_PERMISSIONS = "keep it private, because it can read your files, publish data and admit others to your networks"
-_UNENCRYPTED_WARNING = (
-    "the page is not encrypted, so anyone who can monitor the network between this machine and your browser can view "
-    "it."
-)
-_CONSOLE_WARNING = (
-    " An eavesdropper can also act as you, release your data and admit others to your networks. To avoid this, omit "
-    "the host from --page and connect through ssh -L."
-)
 
 
 @contextmanager
@@ -114,8 +104,8 @@ def serve_page(
     host, port = _parse_page_address(page)
     import msgspec
 
+    from p2pfl.page.hosting import announce_page
     from p2pfl.page.server import serve_page
-    from p2pfl.storage.open_pages import register_page
 
     with ExitStack() as stack:
         try:
@@ -128,15 +118,9 @@ def serve_page(
             _warn(console, f"cannot serve the web page: {error}")
             address = ""
         if address:
-            if not _is_loopback(host):
-                _warn(console, _UNENCRYPTED_WARNING + ("" if desk is None else _CONSOLE_WARNING))
             has_viewers = is_shared(page, allow_host) and not read_only
-            try:
-                stack.enter_context(
-                    register_page(msgspec.structs.replace(page_record, address=address, has_viewers=has_viewers))
-                )
-            except UsageError as error:
-                _warn(console, f"cannot register this page, so p2pfl page will not list it: {error}")
+            record = msgspec.structs.replace(page_record, address=address, has_viewers=has_viewers)
+            stack.enter_context(announce_page(record, host, partial(_warn, console), has_console=desk is not None))
         yield address
 
 
@@ -206,7 +190,9 @@ def check_page_options(page: str | None, no_page: bool = False, allow_host: Sequ
 
 def is_shared(page: str | None, allow_host: Sequence[str] | None) -> bool:
     """Return whether other machines can reach the page, through a non-loopback address or a proxy."""
-    return bool(allow_host) or not _is_loopback(_parse_page_address(page)[0])
+    from p2pfl.network.addresses.host_port import is_loopback_host
+
+    return bool(allow_host) or not is_loopback_host(_parse_page_address(page)[0])
 
 
 def print_address(console: Console, address: str, shared: bool = False, has_console: bool = False) -> None:
@@ -221,43 +207,34 @@ def print_address(console: Console, address: str, shared: bool = False, has_cons
     """
     if not address or console.stderr:
         return
-    if not writes_to_terminal(console):
-        description = "viewer address (read-only) and owner address (private)" if shared else "address"
-        print_line(console, f"page: to see the web page's {description}, run  p2pfl page")
-        return
-    if shared:
-        print_both_addresses(console, "page", address, has_console)
-    else:
-        print_line(console, f"page: {address}")
-    print_ssh_tunnel_hint(console, address)
+    from p2pfl.page.hosting import describe_address
+
+    is_terminal = writes_to_terminal(console)
+    for line in describe_address(address, is_terminal=is_terminal, is_shared=shared, has_console=has_console):
+        print_line(console, line)
 
 
 def print_both_addresses(console: Console, title: str, owner_address: str, has_console: bool) -> None:
     """Print the viewer address and the owner address of a page, each with its permissions."""
-    from p2pfl.page.guard import to_viewer_url
+    from p2pfl.page.hosting import describe_both_addresses
 
-    print_viewer_address(console, title, to_viewer_url(owner_address))
-    permissions = _CONSOLE_PERMISSIONS if has_console else _OWNER_PERMISSIONS
-    print_line(console, printable(f"{title}, owner address ({permissions}):  {owner_address}"))
+    for line in describe_both_addresses(title, owner_address, has_console):
+        print_line(console, line)
 
 
 def print_viewer_address(console: Console, title: str, address: str) -> None:
     """Print the read-only viewer address of a page, with its permissions."""
-    print_line(console, printable(f"{title}, viewer address ({_VIEWER_PERMISSIONS}):  {address}"))
+    from p2pfl.page.hosting import describe_viewer_address
+
+    print_line(console, describe_viewer_address(title, address))
 
 
 def print_ssh_tunnel_hint(console: Console, address: str) -> None:
     """In an SSH session, print the `ssh -L` command that forwards a loopback page to the user's machine."""
-    from getpass import getuser
-    from urllib.parse import urlsplit
+    from p2pfl.page.hosting import ssh_tunnel_hint
 
-    parts, connection = urlsplit(address), os.environ.get("SSH_CONNECTION", "").split()
-    if len(connection) != 4 or parts.hostname is None or not _is_loopback(parts.hostname):
-        return
-    _, _, server_host, port = connection
-    port_option = "" if port == "22" else f" -p {port}"
-    tunnel = f"ssh -C -N -L {parts.port}:{parts.netloc}{port_option} {shell_quote(f'{getuser()}@{server_host}')}"
-    print_line(console, f"to open the page, first run this on the machine with the browser:  {printable(tunnel)}")
+    if hint := ssh_tunnel_hint(address):
+        print_line(console, hint)
 
 
 def writes_to_terminal(console: Console) -> bool:
@@ -327,15 +304,6 @@ def _is_host(name: str) -> bool:
     except ValueError:
         return _HOST_NAME.fullmatch(host) is not None
     return True
-
-
-def _is_loopback(host: str) -> bool:
-    from ipaddress import ip_address
-
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _warn(console: Console, text: str) -> None:

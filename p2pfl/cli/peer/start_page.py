@@ -17,8 +17,7 @@ from p2pfl.telemetry.run_folder.summary import PeerSummary
 if TYPE_CHECKING:
     from p2pfl.live.peer import Peer
     from p2pfl.page.inference.client import InferenceClient
-    from p2pfl.page.runs.run_view import RunView
-    from p2pfl.page.server import SingleRunSite
+    from p2pfl.page.peer_site import PeerSite
 
 
 class PeerPage:
@@ -50,15 +49,12 @@ class PeerPage:
 class _ServedPeerPage(PeerPage):
     """The web page that shows the progress of one peer."""
 
-    def __init__(self, site: "SingleRunSite", view: "RunView", address: str) -> None:
-        from p2pfl.page.runs.event_feed import EventFeed
-
+    def __init__(self, site: "PeerSite", address: str) -> None:
         self.address = address
         self.sinks = (self._handle_event,) if address else ()
         self._site = site
-        self._view = view
+        self._view = site.run_view
         self._inference_client: InferenceClient | None = None
-        self._feed = EventFeed(view)
         self._label_counts: Callable[[], Mapping[str, int]] = dict
         self._earlier_metrics: Path | None = None
         self._peer: Peer | None = None
@@ -73,10 +69,7 @@ class _ServedPeerPage(PeerPage):
         self._site.models = self._inference_client = InferenceClient(folder)
 
     def show_result(self, summary: PeerSummary, commands: list[str]) -> None:
-        from p2pfl.page.runs.member_metrics import parse_peer_results
-
-        stopped = summary["stopped_by"] or summary["error"]
-        self._view.update_run(state="stopped" if stopped else "finished", next=commands, **parse_peer_results(summary))
+        self._site.show_result(summary, commands)
 
     def wait_until_closed(self, console: Console) -> None:
         wait_until_closed(console, self._view)
@@ -87,7 +80,7 @@ class _ServedPeerPage(PeerPage):
             self._inference_client.close()
 
     def _handle_event(self, event: RunEvent) -> None:
-        self._feed(event)
+        self._site.feed(event)
         if self._peer is not None and ((status := self._peer.run_status).state or isinstance(event, Told)):
             self._view.update_run(control=asdict(status) if status.is_opener and status.state != "ended" else None)
         if isinstance(event, Started):  # use a thread, because millions of samples or rounds take long to read
@@ -116,16 +109,11 @@ def serve_peer_page(
         check_page_options(page, no_page, allow_host)
         yield PeerPage()
         return
-    from p2pfl.page.runs.run_view import RunView
-    from p2pfl.page.server import SingleRunSite
-    from p2pfl.storage.open_pages import OpenPage
+    from p2pfl.page.peer_site import PeerSite
 
-    view = RunView("peer", kind="peer", me=0, title=f"{name} in network {network}", state="starting")
-    view.update_peer(0, name=name, state="starting", round=0, me=True)
-    page_record = OpenPage(address="", kind="peer", name=name, network=network)
-    site = SingleRunSite(view)
-    with serve_page(console, site, page_record, page, allow_host=allow_host) as address:
-        served_page = _ServedPeerPage(site, view, address)
+    site = PeerSite(name, network)
+    with serve_page(console, site, site.record, page, allow_host=allow_host) as address:
+        served_page = _ServedPeerPage(site, address)
         try:
             yield served_page
         finally:

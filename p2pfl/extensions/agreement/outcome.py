@@ -8,10 +8,14 @@ from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.extensions.agreement.runs.resumption import HELP_ADVICE
 from p2pfl.protocol.messages import MemberRecord
+from p2pfl.wording import worded
 
 _HASH_CHARS = 6
 _MAX_NAMES = 3
-_ADVICE = "To end with one common model, start the run with --common-model."
+_ADVICE = worded(
+    "To end with one common model, start the run with --common-model.",
+    in_loop="To end with one common model, remove common_model=False.",
+)
 
 
 class Outcome(TypedDict, total=False):
@@ -99,7 +103,13 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
     elif len(set(hashes.values())) > 1:
         text = f"The members' models differ. This peer's is from round {round}. {_ADVICE}"
     else:
-        text = f"Not all members' models could be compared. This peer's is from round {round}. {_ADVICE}"
+        text = (
+            worded(
+                "Not all members' models could be compared.",
+                in_loop="This peer left before all members had reported their models, which may be the same.",
+            )
+            + f" This peer's is from round {round}. {_ADVICE}"
+        )
     return Outcome(required=False, agreed=False, text=text, hash=own.hex(), same_at=count, members=total)
 
 

@@ -66,6 +66,7 @@ from p2pfl.storage.models.checkpoint import CheckpointContents, CheckpointFiles
 from p2pfl.storage.models.model_files import CheckpointMetadata
 from p2pfl.vectors.layout import Vector, vector_digest
 from p2pfl.vectors.state import Stateful
+from p2pfl.wording import worded
 
 Build: TypeAlias = Callable[[NetworkRecipe], Learner]  # called in a worker thread once the network's recipe is known
 
@@ -311,7 +312,11 @@ class LearnerSetup:
             attach_metrics(learner, self.metrics, validation_data)
         if recipe.secure and not self.encrypted:
             raise RecipeError(
-                "secure aggregation (--secure) requires authenticated connections. Start the peer without --insecure."
+                worded(
+                    "secure aggregation (--secure) requires authenticated connections. Start the peer without "
+                    "--insecure.",
+                    in_loop="secure aggregation requires authenticated connections. Remove insecure=True.",
+                )
             )
         if learner.layout.digits and not recipe.secure:
             raise RecipeError(
@@ -320,8 +325,12 @@ class LearnerSetup:
             )
         if recipe.secure and learner.layout.dtype != "float32":
             raise RecipeError(
-                "secure aggregation (--secure) only supports float32 models. Convert the model with model.float(), "
-                "or remove --secure."
+                worded(
+                    "secure aggregation (--secure) only supports float32 models. Convert the model with "
+                    "model.float(), or remove --secure.",
+                    in_loop="secure aggregation only supports float32 models. Call model.float(), or remove "
+                    "secure=True.",
+                )
             )
         sample_count = _sample_count(learner, recipe)
         frozen = _exclude_frozen(learner, recipe, include_frozen, isinstance(self.model, nn.Module | HasSchema))

@@ -25,6 +25,7 @@ from p2pfl.events import (
 from p2pfl.printable import format_names
 from p2pfl.reasons import explain_reason
 from p2pfl.types import PeerId
+from p2pfl.wording import worded
 
 MIN_FAILED_ROUNDS = 5  # consecutive rounds without a model before a warning (fewer would cause false alarms)
 WARNING_DELAY_S = 3.0  # minimum duration before a warning, so that peers can reconnect if rounds are short
@@ -310,8 +311,9 @@ class IsolationDetector:
             explanation = f"Training has already ended at {format_names(finished, _MAX_NAMED_PEERS)}."
         elif any(status.state == "member" for status in statuses.values()):
             explanation = (
-                "The topology assigns no neighbor to this peer. Choose another --topology, or connect more of the "
-                "peers."
+                "The topology assigns no neighbor to this peer. "
+                + worded("Choose another --topology", in_loop="Choose another `topology`")
+                + ", or connect more of the peers."
             )
         else:
             explanation = (

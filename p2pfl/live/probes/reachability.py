@@ -27,13 +27,15 @@ from p2pfl.network.http.connect_errors import NOT_A_PEER
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
 from p2pfl.network.paths.reachability import Reachability
+from p2pfl.wording import worded
 
 _STATUS_TIMEOUT_S = 2.5
 _MAX_HEADER_BYTES = 1 << 14
 # Smaller clock offsets are not reported, since only the policies and approvals of data owners expire by the clock.
 _MAX_CLOCK_OFFSET_S = 60.0
 _MAX_CONCURRENT_PROBES = 32
-_OWN_ADDRESS_FIX = "pass the address of another machine with --peer"
+_SEED_ORIGIN = worded("this address is from --peer", in_loop="this address is from `peers`") + " or an invitation"
+_OWN_ADDRESS_FIX = "pass the address of " + worded("another machine with --peer", in_loop="another machine in `peers`")
 OTHER_PROGRAM = "another program is listening on this port"
 
 
@@ -207,14 +209,13 @@ def check_reachability(
             findings += (item for each in peer_results for item in check_transfers(each.address, each.failed_transfers))
             if not reached.peer and parse_host(reached.address) in local_addresses:
                 text = (
-                    "this address is from --peer or an invitation, but it belongs to this machine, so connections to "
-                    "other machines were not tested"
+                    f"{_SEED_ORIGIN}, but it belongs to this machine, so connections to other machines were not tested"
                 )
                 findings.append(note("own address", reached.address, text, _OWN_ADDRESS_FIX))
             continue
         best = min(peer_results, key=lambda probe: ("open", "closed", "proxy", "silent", UNKNOWN_NAME).index(probe.tcp))
         host, port = split_address(best.address)
-        seed_prefix = "" if best.peer else "this address is from --peer or an invitation, "
+        seed_prefix = "" if best.peer else f"{_SEED_ORIGIN}, "
         if best.tcp == UNKNOWN_NAME:
             text = best.why.partition(". ")[0]  # the second sentence is the fix, which is reported separately
             fix = "check the spelling of the host name, or use the IP address instead"
@@ -223,10 +224,7 @@ def check_reachability(
             text, _, fix = best.why.partition(". ")
             findings.append(problem("proxy", best.address, text, fix))
         elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
-            text = (
-                "this address is from --peer or an invitation, but it belongs to this machine, and nothing is "
-                f"listening on port {port}"
-            )
+            text = f"{_SEED_ORIGIN}, but it belongs to this machine, and nothing is listening on port {port}"
             findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))
         elif seed_prefix and best.tcp == "silent" and not is_on_local_subnet(host):
             text = f"{seed_prefix}but TCP connections get no response"

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from p2pfl.errors import UsageError
 from p2pfl.printable import without_period
+from p2pfl.wording import worded
 
 MAX_ANNOUNCED, _MAX_ANNOUNCED_CHARS = 4, 120  # other peers dial only the first few addresses of a member
 _HOST_NAME_PATTERN = re.compile(r"(?!-)[\w-]{1,63}(\.(?!-)[\w-]{1,63})*\.?")  # allows underscores and non-ASCII letters
@@ -64,7 +65,8 @@ def validate_seed_addresses(addresses: Iterable[str]) -> None:
             _validate_host(split_address(address)[0])
         except ValueError as error:
             raise UsageError(
-                f"--peer: {without_period(error)}. Use the form HOST:PORT, for example 192.168.1.20:7470."
+                worded("--peer:", in_loop="`peers`:")
+                + f" {without_period(error)}. Use the form HOST:PORT, for example 192.168.1.20:7470."
             ) from error
 
 
@@ -72,7 +74,12 @@ def validate_announced_addresses(addresses: Sequence[str] | None) -> Sequence[st
     """Return the values of --announce, or raise `UsageError` unless another machine could dial each of them."""
     addresses = addresses or ()
     if len(addresses) > MAX_ANNOUNCED:
-        raise UsageError(f"--announce was passed {len(addresses)} times. Pass at most {MAX_ANNOUNCED} addresses.")
+        raise UsageError(
+            worded(
+                f"--announce was passed {len(addresses)} times.", in_loop=f"`announce` has {len(addresses)} entries."
+            )
+            + f" Pass at most {MAX_ANNOUNCED} addresses."
+        )
     for address in addresses:
         try:
             has_port = address.count(":") == 1 or "]:" in address
@@ -82,7 +89,8 @@ def validate_announced_addresses(addresses: Sequence[str] | None) -> Sequence[st
                 raise ValueError(f"other machines cannot dial {address!r}")
         except ValueError as error:
             raise UsageError(
-                f"--announce: {without_period(error)}. Use the form HOST or HOST:PORT, for example hub.example.org:443."
+                worded("--announce:", in_loop="`announce`:")
+                + f" {without_period(error)}. Use the form HOST or HOST:PORT, for example hub.example.org:443."
             ) from error
     return addresses
 
@@ -96,3 +104,11 @@ def _validate_host(host: str) -> None:
         raise ValueError(f"{host!r} is not a valid IP address")
     if not _HOST_NAME_PATTERN.fullmatch(host):
         raise ValueError(f"{host!r} is not a valid host name")
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether only this machine can reach a server that listens at a host name or IP address."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -11,6 +11,7 @@ from p2pfl.errors import Unreachable
 from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
 from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.transport import BANNED_STATUS
+from p2pfl.wording import worded
 
 NOT_A_PEER = "not a p2pfl peer"
 
@@ -70,8 +71,9 @@ def _explain_connect_error(error: OSError) -> str:
     is_invalid_record = "record layer failure" in str(error)  # Python 3.12 has no name for this reason
     if is_invalid_record or reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_MESSAGE"):
         return (
-            "the remote end does not use TLS, so it is either a peer started with --insecure (unlike this one) or "
-            "another program"
+            "the remote end does not use TLS, so it is either a peer "
+            + worded("started with --insecure", in_loop="started with insecure=True")
+            + " (unlike this one) or another program"
         )
     if isinstance(error, ssl.SSLCertVerificationError):
         return "the peer is a member of another network (its certificate was signed with a different network key)"
@@ -113,7 +115,9 @@ def _explain_missing_response(error: Exception, encrypted: bool) -> str:
 def _explain_error_response(error: aiohttp.ClientResponseError) -> str:
     """Return a readable explanation of an HTTP error response from a peer."""
     if "\\x15\\x03" in error.message or "\x15\x03" in error.message:
-        return "the remote peer uses TLS, but this peer was started with --insecure"
+        return "the remote peer uses TLS, but this peer was " + worded(
+            "started with --insecure", in_loop="started with insecure=True"
+        )
     if error.status == BANNED_STATUS:
         return "the remote peer has banned this peer"
     if error.status == 503:

@@ -27,6 +27,7 @@ from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, Lobb
 from p2pfl.protocol.starting.other_runs import run_difference, run_rank
 from p2pfl.protocol.starting.start_barrier import StartBarrier
 from p2pfl.types import PeerId
+from p2pfl.wording import worded
 
 
 class RunStarter:
@@ -229,7 +230,10 @@ class RunStarter:
             size = sum(hello.running is not None and not run_difference(hello.running, other) for hello in hellos)
             other = structs.replace(other, size=min(other.size, size if size > 1 else 0))
         if run_rank(own) < run_rank(other):
-            advice = "Start this peer again without --resume to join the other run, or add --run NAME to stay apart."
+            advice = worded(
+                "Start this peer again without --resume to join the other run, or add --run NAME to stay apart.",
+                in_loop='Start the script again to join the other run, or add run_name="NAME" to stay apart.',
+            )
             return self._lifecycle.fail(f"{met} The other run continues. {advice}", "run differs")
         return self._lifecycle.warnings.warn(
             f"{met} Its peers stop, unless they have an earlier release of p2pfl. In that case, stop them yourself."

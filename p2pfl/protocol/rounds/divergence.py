@@ -6,10 +6,15 @@ from p2pfl.protocol.participant import Effect, Emit, Mixed
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
+from p2pfl.wording import worded
 
 _LOCAL_DIVERGENCE_WARNING = (
     "this peer's model has diverged, so the peer continues from its previous model and its neighbors ignore the "
-    "diverged one. Lower --lr, use --model auto, or check this peer's data."
+    "diverged one. "
+    + worded(
+        "Lower --lr, use --model auto, or check this peer's data.",
+        in_loop="Lower the learning rate, or check this peer's data.",
+    )
 )
 _SUM_DIVERGENCE_WARNING = (
     "a neighbor's model has diverged, and secure aggregation hides which one. Sums that include the diverged model "
@@ -43,6 +48,10 @@ def warn_diverged_peers(
         for peer in peers
         for effect in warnings.warn(
             f"the model of {names.get(peer, peer[:8])} has diverged and is excluded from averaging while its weights "
-            "are too large. Lower --lr on that peer or check its data."
+            "are too large. "
+            + worded(
+                "Lower --lr on that peer or check its data.",
+                in_loop="Lower the learning rate on that peer or check its data.",
+            )
         )
     ]

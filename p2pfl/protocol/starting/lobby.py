@@ -19,6 +19,7 @@ from p2pfl.protocol.starting.lobby_actions import KeepWaiting, LobbyAction, Lobb
 from p2pfl.protocol.starting.ready_peers import ReadyPeers
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, SchemaNegotiation, have_same_schema
 from p2pfl.types import AUTO, PeerId
+from p2pfl.wording import worded
 
 # Time for which the set of peers must be stable before a run starts. Another peer may be about to start a run with the
 # same peers.
@@ -529,8 +530,11 @@ class Lobby:
         ]:
             return f"{summary}: {'; '.join(reason.removesuffix('.') for reason in reasons)}."
         advice = (
-            "Start p2pfl on another machine, or pass --peer HOST:PORT. Run p2pfl doctor to diagnose connection "
-            "problems."
+            worded(
+                "Start p2pfl on another machine, or pass --peer HOST:PORT.",
+                in_loop='Start the script on another machine, or pass peers=["HOST:PORT"].',
+            )
+            + " Run p2pfl doctor to diagnose connection problems."
         )
         return f"{summary}. {advice}"
 

@@ -11,6 +11,7 @@ from p2pfl.protocol.participant import Effect, Emit
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.prepared import ProtocolRules
 from p2pfl.types import PeerId
+from p2pfl.wording import worded
 
 _VERDICT_S = 15.0  # a member that has not been declared dead this long after its link was lost is reachable by others
 _SILENT_PINGS = 3  # periods of the failure detector without any message
@@ -129,7 +130,11 @@ class Quorum:
         if was_paused == bool(self.pause):
             return []
         if self.pause:
-            text = f"{self.pause}. Press Ctrl-C to save this peer's model and exit."
+            text = f"{self.pause}. " + worded(
+                "Press Ctrl-C to save this peer's model and exit.",
+                in_loop="Press Ctrl-C to stop waiting. The block then ends normally, and the model keeps its own "
+                "weights.",
+            )
         elif self._components.lifecycle.state == "finished":
             text = "enough members are present to end the run"
         else:

@@ -22,6 +22,7 @@ from p2pfl.protocol.rounds.snapshots import choose_snapshot_sender
 from p2pfl.protocol.rounds.synchronous.overlap_round import OverlapRound
 from p2pfl.protocol.rounds.synchronous.round import SynchronousRound
 from p2pfl.types import PeerId
+from p2pfl.wording import worded
 
 
 class SecureRound(SynchronousRound):
@@ -55,7 +56,8 @@ class SecureRound(SynchronousRound):
         # Receivers cannot detect divergence in a masked model, so the sender has to check.
         if not self._context.rules.totals and is_norm_excessive(event.norm, self._norm or 0.0, event.vector.shape[0]):
             effects = self._warnings.warn(
-                "this peer's model has diverged and is excluded from secure averaging. Lower --lr."
+                "this peer's model has diverged and is excluded from secure averaging. "
+                + worded("Lower --lr.", in_loop="Lower the learning rate.")
             ) + self._outgoing.notify_withheld(current.number, outgoing_sums)
             outgoing_sums = {}
         else:
