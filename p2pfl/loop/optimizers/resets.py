@@ -1,0 +1,63 @@
+"""Resets optimizer state that would spoil new weights: a history of steps, or values that are not finite."""
+
+import math
+from collections.abc import Set
+
+import torch
+from torch import Tensor
+from torch.optim import LBFGS, Adagrad, Optimizer
+
+from p2pfl.loop.optimizers.structure import is_built_in, is_dense_float, tensors_in
+
+_RESTART_ITERATIONS = 20  # one step with PyTorch's defaults; more frequent restarts leave no time to learn a curvature
+
+
+def reset_history(optimizer: Optimizer) -> None:
+    """Discard the history of L-BFGS, whose curvature is wrong at new weights. A short one loses only its last step."""
+    if not isinstance(optimizer, LBFGS):
+        return
+    for state in optimizer.state.values():
+        if state.get("n_iter", 0) >= _RESTART_ITERATIONS:
+            state.clear()
+        elif state.get("d") is not None:
+            state["d"].zero_()  # L-BFGS records no step of length zero
+
+
+def reset_diverged_state(optimizer: Optimizer, parameters: Set[Tensor], copies: Set[Tensor]) -> None:
+    """Reset the state of each of the parameters if it is not finite, except for the copies of the weights."""
+    for parameter, state in vars(optimizer).get("state", {}).items():  # not state that a wrapper only forwards
+        if parameter not in parameters or not isinstance(state, dict):
+            continue
+        tensors = [tensor for tensor in tensors_in(list(state.values())) if is_dense_float(tensor)]
+        # A scalar may be a counter, or a bound that starts at infinity.
+        statistics = [
+            tensor for tensor in tensors if tensor.ndim > 0 or parameter.ndim == 0 or math.isnan(tensor.item())
+        ]
+        if all(map(_is_finite, statistics)):
+            continue
+        if is_built_in(optimizer) and not isinstance(optimizer, Adagrad):
+            state.clear()  # the next step creates it again, whereas other optimizers may create it only once
+            continue
+        for tensor in statistics:
+            if tensor not in copies and tensor.data_ptr() != parameter.data_ptr():
+                tensor.detach().zero_()
+
+
+def has_diverged_settings(optimizer: Optimizer) -> bool:
+    """Return whether a parameter group contains NaN, such as an estimated step size. Its initial value is unknown."""
+    values = [value for group in optimizer.param_groups for value in group.values()]
+    return any(isinstance(value, float) and math.isnan(value) for value in values)
+
+
+def overestimates_step_size(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer derives its step size from a sum of local gradients, as D-Adaptation's Adam does.
+
+    With different data at the sites, that sum keeps growing. Resetting it causes divergence on equal data too.
+    """
+    if not any("numerator_weighted" in group for group in optimizer.param_groups):
+        return False
+    return any("s" in state and "x0" not in state for state in optimizer.state.values())
+
+
+def _is_finite(tensor: Tensor) -> bool:
+    return all(map(math.isfinite, torch.aminmax(tensor.detach())))  # `isfinite` would allocate a mask

@@ -1,0 +1,147 @@
+"""Connects a loop's peer to the optimizers that train its model."""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from p2pfl.loop.optimizers import hooks
+from p2pfl.loop.optimizers.copies import Replacement
+from p2pfl.loop.optimizers.counter import StepCounter
+from p2pfl.loop.optimizers.finder import CopyFinder
+from p2pfl.loop.optimizers.resets import (
+    has_diverged_settings,
+    overestimates_step_size,
+    reset_diverged_state,
+    reset_history,
+)
+from p2pfl.loop.optimizers.samples import Samples, sample_weights
+from p2pfl.loop.optimizers.structure import inner_optimizers, parameters_of, unwrap_optimizer
+from p2pfl.printable import pluralize
+
+
+class OptimizerWatcher:
+    """Counts the steps of a loop, and corrects the state of its optimizers when p2pfl replaces the weights.
+
+    Args:
+        model: The module that is averaged.
+        optimizer: The optimizer whose steps are counted, or None to count no steps.
+        on_step: Called once for each step of that optimizer, or of a later one that replaces it.
+        warn: Called once with each warning.
+
+    Raises:
+        UsageError: If `optimizer` is not one optimizer.
+        ModelError: If it updates no parameter of the model.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizer: object | None, on_step: Callable[[], None], warn: Callable[[str], None]
+    ) -> None:
+        self._parameters: set[Tensor] = set(model.parameters())
+        self._on_step = on_step
+        self._warn = cache(warn)
+        self._finders: WeakKeyDictionary[Optimizer, CopyFinder] = WeakKeyDictionary()
+        self._discarded: Samples = {}  # the weights before the run
+        self._stepped: dict[int, list[Optimizer]] = {}  # by thread, until the outermost step ends
+        self._counter: StepCounter | None = None
+        if optimizer is not None:
+            given = unwrap_optimizer(optimizer, model)
+            self._counter = StepCounter(given, self._warn)
+            self._warn_about_outside_tensors(given)
+            self.add(optimizer)
+
+    def start(self) -> None:
+        """Start watching steps."""
+        hooks.add_listener(self)
+
+    def stop(self) -> None:
+        """Stop watching steps. `replacing_weights` still corrects the optimizers that are known."""
+        hooks.remove_listener(self)
+
+    def add(self, optimizer: object) -> None:
+        """Make an optimizer and those inside it known, without counting them. Ignores optimizers of other models."""
+        if not isinstance(optimizer, Optimizer) or not self._is_new(optimizer):
+            return
+        finder = CopyFinder(self._parameters)
+        finder.replace_discarded(optimizer, self._discarded)
+        finder.find(optimizer)
+        self._finders[optimizer] = finder
+        for inner in inner_optimizers(optimizer):
+            self.add(inner)
+
+    @contextmanager
+    def replacing_weights(self, kind: Replacement) -> Iterator[None]:
+        """Adapt the state of all known optimizers to the weights that are written inside the block."""
+        if kind == "start" and not self._discarded:
+            self._discarded = sample_weights(self._parameters)
+        copies = [found for optimizer, finder in self._finders.items() for found in finder.find(optimizer)]
+        for copy, tensors in copies:
+            copy.end_round(tensors)
+        copied = {parameter for _, tensors in copies for parameter in tensors}
+        old = {parameter: parameter.detach().to("cpu", copy=True) for parameter in copied}
+        yield
+        moved: set[Tensor] = set()  # a wrapper may share its state with the inner optimizer
+        for copy, tensors in copies:
+            for parameter, tensor in tensors.items():
+                if tensor not in moved:
+                    copy.move(tensor.detach(), _like(tensor, old[parameter]), _like(tensor, parameter), kind)
+                    moved.add(tensor)
+            copy.start_round(tensors)
+        for optimizer in self._finders:
+            reset_history(optimizer)
+            reset_diverged_state(optimizer, self._parameters, moved)
+            self._warn_about_uncorrected_state(optimizer)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Discover an optimizer that is about to step, and its wrappers."""
+        if self._is_new(optimizer):
+            for found in (optimizer, *hooks.calling_optimizers()):
+                self.add(found)
+        if optimizer in self._finders:
+            self._finders[optimizer].before_step(optimizer)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count a step once the outermost optimizer has finished it."""
+        thread = threading.get_ident()
+        if optimizer in self._finders:
+            self._stepped.setdefault(thread, []).append(optimizer)
+        if thread not in self._stepped or hooks.is_nested_step():
+            return
+        stepped = self._stepped.pop(thread)
+        for known in stepped:
+            self._finders[known].after_step(known)
+        if self._counter is not None:
+            for _ in range(self._counter.count(stepped)):
+                self._on_step()
+
+    def _is_new(self, optimizer: Optimizer) -> bool:
+        return optimizer not in self._finders and not self._parameters.isdisjoint(parameters_of(optimizer))
+
+    def _warn_about_uncorrected_state(self, optimizer: Optimizer) -> None:
+        if overestimates_step_size(optimizer):
+            self._warn(
+                f"{type(optimizer).__name__} estimates its step size from this site's gradients, and can diverge if "
+                "the sites have different data. In that case, use an optimizer with a learning rate, such as Adam."
+            )
+        if has_diverged_settings(optimizer):
+            self._warn(
+                f"the parameter groups of {type(optimizer).__name__} contain NaN, which p2pfl cannot reset. "
+                "Create a new optimizer, and check the data and the learning rate."
+            )
+
+    def _warn_about_outside_tensors(self, optimizer: Optimizer) -> None:
+        trained = {parameter for parameter in parameters_of(optimizer) if parameter.requires_grad}
+        if outside := len(trained - self._parameters):
+            self._warn(
+                f"the optimizer trains {pluralize(outside, 'tensor')} outside the model, which will differ between "
+                "peers. To average everything, pass a list of all modules as the model."
+            )
+
+
+def _like(tensor: Tensor, weights: Tensor) -> Tensor:
+    """Return weights with the device, type and shape of a state tensor."""
+    return weights.detach().to(tensor.device, tensor.dtype).reshape(tensor.shape)
