@@ -1,37 +1,137 @@
 """Provides the callback that turns a Lightning `Trainer` into a peer."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from p2pfl.loop.callback import TrainerPeer
+from p2pfl.loop.callback import TrainerPeer, overrides
+from p2pfl.loop.peer import LoopPeer
+from p2pfl.loop.trainers.checkpoints import LastCheckpoints
+from p2pfl.loop.trainers.weight_averaging import AveragedCopy, averages_weights
+from p2pfl.loop.trainers.wrapping import wrap_method
 
 __all__ = ["GossipCallback"]
 
 # Lightning has two package names, and a trainer accepts only the callbacks of its own package.
 _uses_old_name = "lightning" not in sys.modules and ("pytorch_lightning" in sys.modules or not find_spec("lightning"))
-_Callback: Any = import_module("pytorch_lightning" if _uses_old_name else "lightning.pytorch").Callback
+_lightning: Any = import_module("pytorch_lightning" if _uses_old_name else "lightning.pytorch")
+_Callback: Any = _lightning.Callback
+_BEST_ADVICE = "To keep the common model, use ModelCheckpoint(save_last=True), or call save_checkpoint() after fit()."
 
 
 class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning is optional
-    """A callback with which `Trainer.fit` learns together with other peers, and ends with the common model."""
+    """A callback with which `Trainer.fit` learns together with other peers, and ends with the common model.
+
+    Validation and checkpoints use the latest average, and the last checkpoint has the common model.
+    """
+
+    _trainer: Any  # set at the start of a training
+    _checkpoints: LastCheckpoints  # likewise
+    _copies: Sequence[AveragedCopy] = ()
+    _is_in_batch = False
+    _has_reached_limit = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        self._start(pl_module, trainer.global_step, trainer.world_size)
+        copies = [AveragedCopy(callback, pl_module) for callback in trainer.callbacks if averages_weights(callback)]
+        peer = self._start(pl_module, trainer.optimizers, trainer.global_step, trainer.world_size)
+        self._trainer = trainer
+        self._checkpoints = LastCheckpoints()
+        self._copies = copies
+        self._has_reached_limit = False
+        for copy in copies:
+            copy.start(peer, self._wrappers)
+        trainer.callbacks = _with_weight_averaging_before(self, trainer.callbacks)
+
+        # Hooks would miss the module's own validation hooks, and checkpoints with save_weights_only.
+        wrap_method(self._wrappers, trainer.fit_loop.epoch_loop.val_loop, "run", self._validate)
+        wrap_method(self._wrappers, trainer, "save_checkpoint", self._save)
+        for callback in trainer.early_stopping_callbacks:
+            self._patience.guard_method(callback, "_run_early_stopping_check")
+        for config in trainer.lr_scheduler_configs:
+            self._patience.guard_scheduler(config.scheduler)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        self._is_in_batch = True
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:  # Lightning has divided it for the accumulation of gradients
             self._log({"loss": loss * trainer.accumulate_grad_batches})
         self._advance(trainer.global_step)
+        self._is_in_batch = False
+        self._has_reached_limit = _is_last_batch_of_fit(trainer, batch_idx)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         self._log({name: value for name, value in trainer.callback_metrics.items() if name.startswith("val")})
 
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        for copy in self._copies:
+            copy.restore_constants()
+
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._finish()
+        for copy in self._copies:  # later validations and checkpoints use the copy
+            copy.load_model()
+        self._copies = ()
+        self._checkpoints.rewrite(trainer.global_step)
+        for callback in trainer.checkpoint_callbacks:
+            if isinstance(callback, _lightning.callbacks.ModelCheckpoint) and not trainer.fast_dev_run:
+                self._checkpoints.complete(trainer, callback)
+                if self._checkpoints.is_earlier(callback.best_model_path):
+                    self._warn_of_best_checkpoint(callback.best_model_path, _BEST_ADVICE)
+        self._detach()
+
+    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage != "fit" and trainer.ckpt_path:
+            self._check_result(f"the trainer has loaded the checkpoint {trainer.ckpt_path}")
+        else:
+            self._check_result("a hook or the script has changed the weights after the training")
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._leave(type(exception).__name__)
+
+    def _has_final_weights(self) -> bool:
+        trainer = self._trainer
+        if self._is_in_batch or _may_change_final_weights(trainer):
+            return False
+        return self._has_reached_limit or bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+    def _swap_weights(self, peer: LoopPeer, stack: ExitStack) -> None:
+        super()._swap_weights(peer, stack)
+        for copy in self._copies:
+            stack.enter_context(copy.shared_weights())
+
+    def _save(self, save_checkpoint: Callable[..., None], /, filepath: Any, *arguments: Any, **keywords: Any) -> None:
+        save = partial(save_checkpoint, filepath, *arguments, **keywords)
+        with self._shared_weights():
+            save()
+        self._checkpoints.record(str(filepath), self._trainer.global_step, save, is_final=not self._is_open)
+
+
+def _with_weight_averaging_before(gossip: GossipCallback, callbacks: list[Any]) -> list[Any]:
+    """Return the callbacks in an order in which the last round shares the result of weight averaging."""
+    position = callbacks.index(gossip)
+    averaging = [callback for callback in callbacks[position:] if averages_weights(callback)]
+    others = [callback for callback in callbacks[position:] if not averages_weights(callback)]
+    return [*callbacks[:position], *averaging, *others]
+
+
+def _is_last_batch_of_fit(trainer: Any, batch_index: int) -> bool:
+    if 0 <= trainer.max_steps <= trainer.global_step:
+        return True
+    ends_epoch = trainer.is_last_batch or batch_index + 1 == trainer.num_training_batches
+    return bool(ends_epoch and trainer.current_epoch + 1 == trainer.max_epochs)
+
+
+def _may_change_final_weights(trainer: Any) -> bool:
+    """Return whether a hook runs after the last step that is not known to leave the weights unchanged."""
+    built_in = _lightning.callbacks
+    harmless = (GossipCallback, built_in.Checkpoint, built_in.EarlyStopping, built_in.ProgressBar, built_in.Timer)
+    others = [callback for callback in trainer.callbacks if not isinstance(callback, harmless)]
+    if any(overrides(callback, _Callback, "on_train_epoch_end", "on_train_end") for callback in others):
+        return True
+    return overrides(trainer.lightning_module, _lightning.LightningModule, "on_train_epoch_end")

@@ -1,17 +1,22 @@
 """Holds what the callbacks for Lightning and Hugging Face have in common."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from numbers import Real
 from typing import Any
 
 from torch import Tensor, nn
 
 from p2pfl.errors import UsageError
+from p2pfl.learning.learner import Evaluation
 from p2pfl.loop.logged_values import RESERVED_NAMES
 from p2pfl.loop.peer import DEFAULT_EVERY, LoopPeer
+from p2pfl.loop.trainers.patience import PatienceGuard
 from p2pfl.loop.weights import DISTRIBUTED_REASON
 
-_LOSSES, _ACCURACIES = ("val_loss", "eval_loss"), ("val_acc", "val_accuracy", "eval_accuracy")
+_LOSSES = ("val_loss", "eval_loss")
+_ACCURACIES = ("val_acc", "val_accuracy", "eval_accuracy")
 
 
 class TrainerPeer:
@@ -21,35 +26,126 @@ class TrainerPeer:
         peer: The peer of the current or latest training, or None before the first.
     """
 
+    _patience: PatienceGuard  # set at the start of a training
+
     def __init__(self, *, every: int = DEFAULT_EVERY, **options: Any) -> None:
         """Average after every `every` optimizer steps. The other keywords are those of `p2pfl.gossip`."""
-        self._every, self._options, self._step = every, options, 0
+        self._every = every
+        self._options = options
+        self._step = 0
+        self._optimizers: Sequence[Any] = ()
+        self._wrappers = ExitStack()  # closing it restores the trainer's methods
+        self._is_training = False
+        self._is_scoring_or_saving = False
         self.peer: LoopPeer | None = None
 
-    def _start(self, model: nn.Module, step: int, processes: int) -> None:
+    def _start(self, model: nn.Module, optimizers: Sequence[Any], step: int, processes: int) -> LoopPeer:
         if processes > 1:
             raise UsageError(f"the trainer is distributed over {processes} processes. {DISTRIBUTED_REASON}")
         self._leave("a new start")
-        self._step, self.peer = step, LoopPeer(model, None, self._every, **self._options)
+        self._step = step
+        self._optimizers = optimizers
+        self.peer = LoopPeer(model, None, self._every, **self._options)
+        self._patience = PatienceGuard(self.peer, self._wrappers)
+        for optimizer in optimizers:
+            self.peer.optimizers.add(optimizer)
         self.peer.__enter__()
+        self._is_training = True
+        return self.peer
 
     def _advance(self, step: int) -> None:
-        steps, self._step = step - self._step, step
+        steps = step - self._step
+        self._step = step
         if self.peer is not None:
             self.peer.count_steps(steps)
 
+    @property
+    def _is_open(self) -> bool:
+        return self.peer is not None and self.peer.is_open
+
+    def _has_final_weights(self) -> bool:
+        """Return whether it is certain that neither the trainer nor a hook will change the weights again."""
+        raise NotImplementedError
+
+    @contextmanager
+    def _shared_weights(self) -> Iterator[None]:
+        """Put the weights to score or save into the model. After the last step, those are the common model's."""
+        if self._is_scoring_or_saving:
+            yield
+            return
+        if self._is_open and self._has_final_weights():
+            self._finish()
+        self._is_scoring_or_saving = True
+        try:
+            with ExitStack() as stack:
+                if self.peer is not None and self.peer.is_open:
+                    self._swap_weights(self.peer, stack)
+                yield
+        finally:
+            self._is_scoring_or_saving = False
+
+    def _swap_weights(self, peer: LoopPeer, stack: ExitStack) -> None:
+        stack.enter_context(peer.shared_weights())
+        for optimizer in self._optimizers:
+            # A schedule-free optimizer moves the weights when its mode changes, so the mode must be restored first.
+            if any(group.get("train_mode") for group in optimizer.param_groups):
+                stack.callback(optimizer.train)
+
+    def _validate(self, validate: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        with self._shared_weights():
+            self._patience.record_validation(self._step)
+            return validate(*arguments, **keywords)
+
     def _log(self, values: Mapping[str, Any]) -> None:
-        """Log the trainer's numbers, with its usual names of validation scores as those of test scores."""
-        for name, value in values.items():
-            is_number = isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
-            if self.peer is not None and name not in RESERVED_NAMES and is_number:
-                is_accuracy = name in _ACCURACIES and value <= 1
-                self.peer.log(**{"test_loss" if name in _LOSSES else "test_accuracy" if is_accuracy else name: value})
+        if self.peer is None or not self._is_training:
+            return
+        numbers = _select_numbers(values)
+        result = self.peer.result
+        if self.peer.is_open:
+            self.peer.log(**numbers)
+        elif result is not None and result.common_model.get("agreed"):  # the final validation follows the run's end
+            metrics = {**result.metrics, **{name: float(value) for name, value in numbers.items()}}
+            self.peer.result = replace(result, tuned=Evaluation(metrics=metrics))
 
     def _finish(self) -> None:
         if self.peer is not None:
             self.peer.__exit__(None)
 
+    def _check_result(self, cause: str) -> None:
+        if self.peer is not None:
+            self.peer.check_result(cause)
+
+    def _warn_of_best_checkpoint(self, path: str, advice: str) -> None:
+        if self.peer is not None and self.peer.result is not None and self.peer.result.common_model.get("agreed"):
+            self.peer.warn(f"the best checkpoint, {path}, was saved before the common model was agreed. {advice}")
+
     def _leave(self, cause: str) -> None:
+        self._detach()
         if self.peer is not None:
             self.peer.leave(cause)
+
+    def _detach(self) -> None:
+        self._is_training = False
+        self._optimizers = ()
+        self._wrappers.close()
+
+
+def overrides(instance: object, base: type, *hooks: str) -> bool:
+    """Return whether an object implements any of the named hooks of its base class."""
+    return any(getattr(getattr(instance, hook), "__func__", None) is not getattr(base, hook) for hook in hooks)
+
+
+def _select_numbers(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a trainer's numbers, with its usual names of validation scores as those of test scores."""
+    numbers = {}
+    for name, value in values.items():
+        is_number = isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
+        if name in RESERVED_NAMES or not is_number:
+            continue
+        if name in _LOSSES:
+            numbers["test_loss"] = value
+        elif name in _ACCURACIES and value <= 1:
+            numbers["test_accuracy"] = value
+        else:
+            numbers[name] = value
+    return numbers

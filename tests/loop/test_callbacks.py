@@ -71,7 +71,7 @@ def test_callback_counts_optimizer_steps_logs_the_loss_and_ends_with_the_common_
     site, neighbor = start_neighbor(loops)
     result = fit(loops.options("trainer"), tmp_path, fails=False).result
     results(neighbor)
-    assert [(round.steps, round.train_loss) for round in result.history] == [(2, 3), (2, 3), (1, 3)]
+    assert [(round.steps, round.train_loss) for round in result.history if round.steps] == [(2, 3), (2, 3), (1, 3)]
     assert torch.equal(result.model.layer.weight, site.model.layer.weight)
 
 

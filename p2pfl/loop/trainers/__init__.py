@@ -1,0 +1,1 @@
+"""Adapts the validation, checkpoints and weight averaging of trainers to the shared model."""
