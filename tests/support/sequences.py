@@ -160,6 +160,8 @@ class Sequence:
         node = experiment.first_results.get(machine)
         if node is None or node.done is None or machine in experiment.affected:
             return False
+        if node.agreement.problem:  # without a result, the run is unfinished even after its last round
+            return False
         return node.done.round == experiment.settings["rounds"] and node.folder.model is not None
 
     def _finished_machines(self, experiment: Experiment) -> list[int]:

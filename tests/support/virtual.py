@@ -249,7 +249,21 @@ class VirtualNetwork:
             self.feed_later(node, PeerDiscovered(other.peer, (other.address,)))
             if discovers == "all":
                 self.feed_later(other, PeerDiscovered(node.peer, (node.address,)))
+        if discovers == "all":
+            self._repeat_announcements(node, others)
         self.feed(node, Tick())
+
+    def _repeat_announcements(self, node: VirtualPeer, others: list[VirtualPeer]) -> None:
+        """Announce restarted peers again, as mDNS does, since the record of an exited process may have arrived last."""
+        exited = {other.peer for other in others if other.done is not None}
+
+        def repeat() -> None:
+            for other in others:
+                if other.peer in exited and other.alive and other.done is None:
+                    self.feed(node, PeerDiscovered(other.peer, (other.address,)))
+
+        if exited:
+            self.at(self.now + 1.0, repeat)
 
     def __getitem__(self, index: int) -> VirtualPeer:
         return self.nodes[index]
