@@ -60,6 +60,7 @@ nav:
       - Use your own model and data:
           - guides/project.md
           - guides/own_loop.md
+          - guides/trainers.md
           - guides/custom_model.md
           - guides/initial_weights.md
           - guides/data_files.md
@@ -168,6 +169,8 @@ nav:
           - reference/data_formats.md
           - reference/pytorch.md
           - reference/training.md
+          - reference/unequal_loops.md
+          - reference/loop_optimizers.md
           - reference/algorithm_interface.md
           - reference/simulation.md
           - reference/analysis.md

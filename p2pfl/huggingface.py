@@ -44,7 +44,7 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
             )
         optimizer = objects.get("optimizer")
         optimizers = [] if optimizer is None else [getattr(optimizer, "optimizer", optimizer)]  # Accelerate wraps it
-        peer = self._start(objects["model"], optimizers, state.global_step, args.world_size)
+        peer = self._start(objects["model"], optimizers, state.global_step, state.max_steps, args.world_size)
         self._has_final_checkpoint = False
         self._is_ending = False
         self._thread = threading.get_ident()

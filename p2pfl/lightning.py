@@ -37,7 +37,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         copies = [AveragedCopy(callback, pl_module) for callback in trainer.callbacks if averages_weights(callback)]
-        peer = self._start(pl_module, trainer.optimizers, trainer.global_step, trainer.world_size)
+        total_steps = trainer.estimated_stepping_batches if pl_module.automatic_optimization else trainer.max_steps
+        peer = self._start(pl_module, trainer.optimizers, trainer.global_step, total_steps, trainer.world_size)
         self._trainer = trainer
         self._checkpoints = LastCheckpoints()
         self._copies = copies

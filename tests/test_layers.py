@@ -77,6 +77,7 @@ LAYERS = {
 EXTENSION_LAYERS = {
     "protocol": 2,
     "monitor": 2,
+    "arrivals": 2,
     "live": 5,
     "saved_votes": 5,
     "run_folder": 5,

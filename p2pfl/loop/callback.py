@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from math import inf
 from numbers import Real
 from typing import Any
 
@@ -39,7 +40,10 @@ class TrainerPeer:
         self._is_scoring_or_saving = False
         self.peer: LoopPeer | None = None
 
-    def _start(self, model: nn.Module, optimizers: Sequence[Any], step: int, processes: int) -> LoopPeer:
+    def _start(
+        self, model: nn.Module, optimizers: Sequence[Any], step: int, total_steps: float, processes: int
+    ) -> LoopPeer:
+        """Join a run at the trainer's current step. `total_steps` is infinite or not positive if it is unknown."""
         if processes > 1:
             raise UsageError(f"the trainer is distributed over {processes} processes. {DISTRIBUTED_REASON}")
         self._leave("a new start")
@@ -49,6 +53,8 @@ class TrainerPeer:
         self._patience = PatienceGuard(self.peer, self._wrappers)
         for optimizer in optimizers:
             self.peer.optimizers.add(optimizer)
+        if step < total_steps < inf:
+            self.peer.pace.remaining = int(total_steps) - step
         self.peer.__enter__()
         self._is_training = True
         return self.peer

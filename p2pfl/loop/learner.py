@@ -18,14 +18,19 @@ from typing import Literal
 from torch import nn
 
 from p2pfl.learning.learner import Evaluation, Training, TrainingFinished
+from p2pfl.loop.drift import DriftMeter, parameter_count
 from p2pfl.loop.logged_values import LoggedValues
+from p2pfl.loop.optimizers.copies import Replacement
+from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.settings import complete_settings
 from p2pfl.loop.weights import LoopWeights
+from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
 from p2pfl.protocol.messages import Settings
 from p2pfl.recipe.recipe import NetworkRecipe
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 _POLL_S = 0.5  # for stop requests, and for Ctrl-C on Windows
+_OVERLAP_PULL = 0.25  # with overlap, an update takes effect a round late, so a full one would oscillate
 
 
 class LoopLearner:
@@ -34,20 +39,37 @@ class LoopLearner:
     Attributes:
         logged: The values that the loop has logged in this round.
         has_ended: Whether the peer has left the network, as far as the loop knows.
+        round: The index of the round that the loop trains.
+        roster: What the loop and the protocol know about the run's loops.
     """
 
     data = ""
-    _weights: LoopWeights  # set when the learner is built
+    recipe: NetworkRecipe  # set when the learner is built
+    weights: LoopWeights  # likewise
+    drift: DriftMeter  # set at the start of the first round
 
-    def __init__(self, model: nn.Module, defaults: Settings) -> None:
-        self._model, self._defaults = model, defaults
+    def __init__(self, model: nn.Module, defaults: Settings, optimizers: OptimizerWatcher) -> None:
+        self._model = model
+        self._defaults = defaults
+        self._optimizers = optimizers
         self._requests: SimpleQueue[Callable[[], None] | Literal["train", "ended"]] = SimpleQueue()  # to the loop
         self._replies: SimpleQueue[Training | None] = SimpleQueue()  # to the worker; None only wakes it
         self._is_closed = threading.Event()  # set once the loop takes no more steps
-        self._loaded: Vector | None = None  # the last vector from the peer, until the loop has trained it
-        self._is_written = self._overlaps = self.has_ended = False
-        self._evaluation, self._resumed_at = Evaluation(), 0.0
+        self._has_news = threading.Event()
+        self._has_left = False
+        self._has_started = False
+        self._loaded: Vector | None = None  # the weights with which the round starts
+        self._is_written = False
+        self._anchor: Vector | None = None  # the weights toward which the previous round has trained
+        self._gain = 1.0  # see `end_round`
+        self._missing_part = 0.0
+        self._is_round_trained = False
+        self._evaluation = Evaluation()
+        self._resumed_at = 0.0
         self.logged = LoggedValues()
+        self.has_ended = False
+        self.round = 0
+        self.roster = LoopRoster(LoopNotice(), wake_loop=self._has_news.set)
 
     # The peer's side
 
@@ -55,30 +77,54 @@ class LoopLearner:
         return complete_settings(self._defaults, settings)
 
     def __call__(self, recipe: NetworkRecipe) -> "LoopLearner":
-        self._overlaps = recipe.overlap
-        self._ask_loop(lambda: setattr(self, "_weights", LoopWeights(self._model, recipe.buffers)))
+        self.recipe = recipe
+        self._ask_loop(lambda: setattr(self, "weights", LoopWeights(self._model, recipe.buffers)))
         return self
 
     @property
     def layout(self) -> ModelLayout:
         # A run's result would hold a copy of the frozen parameters, which may be most of the model.
-        return replace(self._weights.layout, whole=None) if self._is_closed.is_set() else self._weights.layout
+        return replace(self.weights.layout, whole=None) if self._is_closed.is_set() else self.weights.layout
 
     def leave_out_frozen(self, leave: bool = True) -> None:
-        self._weights.layout = self._weights.trained if leave else self._weights.complete
+        self.weights.layout = self.weights.trained if leave else self.weights.complete
 
     def parameters(self, out: Vector) -> None:
         self._ask_loop(self._write_loaded)
-        self._ask_loop(partial(self._weights.read, out))
+        self._ask_loop(partial(self.weights.read, out))
+        if self._is_round_trained:
+            self._is_round_trained = False
+            self._complete_update(out)
+        else:  # the peer does not load the weights that it has read
+            self._loaded = out
+            self._is_written = True
+
+    def _complete_update(self, trained: Vector) -> None:
+        """Make up for the steps that this loop lacks in a round. See `end_round`."""
+        start = self._loaded
+        assert start is not None  # the round has started
+        size = parameter_count(self.weights.layout)
+        if self._gain != 1:
+            trained[:size].lerp_(start[:size], 1 - self._gain)
+        if self._anchor is not None:
+            pull = self._missing_part * _OVERLAP_PULL if self.recipe.overlap else self._missing_part
+            trained.sub_(start, alpha=pull).add_(self._anchor, alpha=pull)
+        self.drift.record_training(start, trained)
+        self._anchor = trained
+        if self.recipe.overlap:  # which overwrites `trained`. A more distant anchor makes up for the weaker pull.
+            self._anchor = trained.clone()
+            self._anchor[:size].lerp_(start[:size], 1 - 1 / _OVERLAP_PULL)
 
     def load(self, vector: Vector) -> None:
-        self._loaded, self._is_written = vector, False  # written when the loop resumes
+        self._loaded = vector
+        self._is_written = False  # it is written when the loop resumes
 
     def train(self, round: int, budget_s: float | None, stopped: Callable[[], bool]) -> Training:
+        self.round = round
         self._requests.put("train")
         while not (self._is_closed.is_set() or stopped()):
             if training := self._wait_for_reply():
-                self._loaded = None
+                self._is_round_trained = True
                 return training
         raise TrainingFinished
 
@@ -90,6 +136,8 @@ class LoopLearner:
     def end(self) -> None:
         """Release the loop for good, because the peer has left the network."""
         self._requests.put("ended")
+        self._has_left = True
+        self._has_news.set()
 
     def _wait_for_reply(self) -> Training | None:
         with suppress(Empty):
@@ -124,40 +172,70 @@ class LoopLearner:
             elif self._is_closed.is_set():
                 continue
             elif request == "train":
-                self._write_loaded()
-                self._weights.check_unshared()
-                self._resumed_at = time.perf_counter()
+                self._start_round()
                 return
             else:
                 request()
                 del request  # it refers to a whole model, which must not be kept while waiting
 
-    def end_round(self, steps: int, deadline: float = inf) -> None:
-        """Hand the trained weights to the peer, and return once the model holds the average."""
-        self._weights.check_unshared()
+    def wait_for_news(self, deadline: float) -> None:
+        """Wait briefly within a round, or until the roster has changed."""
+        self._has_news.wait(min(_POLL_S, deadline - time.monotonic()))
+        self._has_news.clear()
+        self.has_ended = self._has_left
+
+    def _start_round(self) -> None:
+        assert self._loaded is not None  # the peer has read or loaded weights
+        self._write_loaded()
+        self.weights.check_unshared()
+        if not self._has_started:
+            self._has_started = True
+            self.drift = DriftMeter(self.weights.layout)
+        self.drift.record_average(self._loaded)
+        self._resumed_at = time.perf_counter()
+
+    def end_round(self, steps: int, deadline: float = inf, *, gain: float = 1.0, missing_part: float = 0.0) -> None:
+        """Hand the trained weights to the peer, and return once the model holds the average.
+
+        Args:
+            gain: The factor for the round's change of the parameters.
+            missing_part: The part of the round for which the weights of the previous round stand in.
+        """
+        self._gain = gain
+        self._missing_part = missing_part
+        if not missing_part:
+            self._anchor = None  # frees its buffer for this round
+        self.weights.check_unshared()
         values, seconds = self.logged.pop_means(), time.perf_counter() - self._resumed_at
         loss, test_loss, accuracy = (values.pop(name, None) for name in ("loss", "test_loss", "test_accuracy"))
         self._evaluation = Evaluation(test_loss, accuracy, values)
         self._replies.put(Training(steps, steps, loss, seconds))
         self.wait_for_round(deadline)
 
-    def share_remaining_training(self, steps: int, deadline: float) -> None:
-        """Take part in the rounds that are needed to average everything that the loop has trained."""
-        if not self.has_ended and (steps or self._loaded is None or self._weights.differs_from(self._loaded)):
-            self.end_round(steps, deadline)
-        if not self.has_ended and self._overlaps:  # each round sends the training of the previous one
-            self.end_round(0, deadline)
+    def has_changed_weights(self) -> bool:
+        """Return whether the model differs from the one with which the round has started, or was never averaged."""
+        return self._anchor is None or self._loaded is None or self.weights.differs_from(self._loaded)
+
+    def can_stand_in(self) -> bool:
+        """Return whether the last weights may be sent again. In a secure sum, they would not hide the other models."""
+        return not self.recipe.secure and self._anchor is not None and bool(self._anchor.isfinite().all())
+
+    def release_models(self) -> None:
+        """Free the weights that only a running peer needs."""
+        self._anchor = None
+        self.roster.latest_average = None
 
     def close(self) -> None:
         """Report that the loop takes no more steps. May be called from any thread."""
         self._is_closed.set()
         self._replies.put(None)
 
-    def write(self, vector: Vector) -> None:
-        """Copy the run's result into the model."""
-        self._weights.write(vector)
+    def write(self, vector: Vector, kind: Replacement) -> None:
+        """Copy weights into the model for good, and adapt the optimizers to them."""
+        with self._optimizers.replacing_weights(kind):
+            self.weights.write(vector)
 
     def _write_loaded(self) -> None:
         if self._loaded is not None and not self._is_written:
-            self._weights.write(self._loaded)
+            self.write(self._loaded, "average" if self._has_started else "start")
             self._is_written = True

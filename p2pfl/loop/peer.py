@@ -7,27 +7,31 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
 from p2pfl.budget.ledger import name_of
-from p2pfl.errors import ModelError, NetworkError, UsageError
+from p2pfl.errors import NetworkError, UsageError
 from p2pfl.events import Sink
 from p2pfl.learning.learner import Evaluation
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
+from p2pfl.loop.blocks import completed_runs, describe_block
+from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import errors_for_loop, result_for_loop
 from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
+from p2pfl.loop.pace import Pace
+from p2pfl.loop.report import EQUAL_ROUNDS_ADVICE, report_common_model
 from p2pfl.loop.settings import check_options, default_settings
 from p2pfl.loop.weights import as_module
-from p2pfl.printable import pluralize
+from p2pfl.printable import without_period
 from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
 from p2pfl.runtime.run_sync import LoopThread
 
@@ -35,7 +39,6 @@ DEFAULT_EVERY = 50
 _QUORUM_WAIT_S = 60.0  # absent members have had the rest of the loop to return
 _SILENT_WAIT_S = 3.0  # a longer wait for the result is reported
 _UNUSED_WARNING = "the peer was never started. Put the loop into a block: `with p2pfl.gossip(…):`."
-_ADVICE = "This happens if a loop joins late, or has more rounds than the others. `every` sets their number."
 _LEAVE_S = 10.0  # time allowed for notifying the other peers
 
 
@@ -57,7 +60,8 @@ def gossip(
 
     The block waits for the other peers, and gives all of them the same weights. It averages the model in place with
     the neighbors' models, and ends with the agreed common model in `model`. Without an agreement, `model` keeps its
-    own weights, and a warning is logged. An exception leaves the network at once, and does not change the model.
+    own weights, and a warning is logged. The same applies after Ctrl-C during the final wait. An exception inside the
+    block leaves the network at once, and does not change the model.
 
     Args:
         model: The module that the loop trains, or a list of modules, such as a generator and a discriminator.
@@ -68,7 +72,8 @@ def gossip(
         page: The port, or "HOST:PORT", at which to serve the web page. With 0, any free port is used.
         result_wait_s: How long to wait at the end of the block for peers that are still training.
         options: Arguments of `Peer` for the network and for averaging, such as `min_peers`, `topology`, `compressor`,
-            `secure` or `dataset`. With `progress=False`, only warnings are shown.
+            `secure`, `dataset` or `run_name`. With `share_init=True`, the run starts from this peer's weights. With
+            `progress=False`, only warnings are shown.
 
     Raises:
         UsageError: If an argument does not apply to a loop, or the model cannot be averaged. On entering the block, if
@@ -88,6 +93,7 @@ class LoopPeer:
         result: The result of the run once the block has ended, or None if the peer failed. `common_model["agreed"]`
             tells whether the model is the common one. It has no scores, because p2pfl sees no data. `metrics` has
             the values that were logged after the last average.
+        averages: The number of averages so far.
     """
 
     @errors_for_loop()
@@ -111,25 +117,31 @@ class LoopPeer:
         options |= {"dataset": name_of(str(options["dataset"]))} if "dataset" in options else {}
         check_options(options)
         self._model = as_module(model)
-        self._optimizer = None if optimizer is None else _unwrap_optimizer(optimizer, self._model)
-        self._every, self._out, self._page, self._result_wait_s = every, out, page, result_wait_s
+        self._out = out
+        self._page = page
+        self._result_wait_s = result_wait_s
         self._is_encrypted = not options.get("insecure")
-        self._learner = LoopLearner(self._model, default_settings(self._model, every))
         name = name or socket.gethostname().partition(".")[0] or "peer"
         self._output = LoopOutput(name, is_quiet=options.get("progress") is False)
-        if self._optimizer is not None and (outside := _count_outside_tensors(self._optimizer, self._model)):
-            self._output.warn(
-                f"the optimizer trains {pluralize(outside, 'tensor')} outside the model, which will differ between "
-                "peers. To average everything, pass a list of all modules as the model."
-            )
+        self.warn = self._output.warn
+        self.tell = self._output.tell
+        this = weakref.proxy(self)  # a reference cycle would delay the warning about an unused peer
+        self.optimizers = OptimizerWatcher(self._model, optimizer, lambda: this.count_steps(1), self.warn)
+        self._learner = LoopLearner(self._model, default_settings(self._model, every), self.optimizers)
+        self._roster = self._learner.roster
+        self._roster.shares_init = bool(options.pop("share_init", False))
+        self.pace = Pace(every, self._roster)
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
         options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
         self._peer = Peer(name, self._learner, sinks=sinks, **options)
-        self._stack, self._lock = ExitStack(), threading.Lock()
-        self._hooks = ExitStack()  # not closed by `leave`, which may be called while the optimizer runs its hooks
+        self._completed_runs = completed_runs(self._peer.network, options.get("run_name", ""), name)
+        self._stack = ExitStack()
+        self._lock = threading.Lock()
         self._thread: LoopThread | None = None
         self._error: BaseException | None = None
-        self._is_open, self._steps, self._stopped_by = False, 0, ""
+        self._is_open = False
+        self._stopped_by = ""
+        self.averages = 0
         self.result: Result | None = None
         self._unused = weakref.finalize(self, self._output.warn, _UNUSED_WARNING)
 
@@ -138,6 +150,8 @@ class LoopPeer:
             raise UsageError("this peer has already run. Call p2pfl.gossip again for another block.")
         self._is_open = True
         self._unused.detach()
+        self._roster.own = describe_block(len(self._completed_runs))
+        self._roster.completed_runs = tuple(filter(None, self._completed_runs))
         with self._leaving_on_error():
             self._output.open(self._stack, self._peer.network, self._out, self._page)
             self._thread = LoopThread("p2pfl-loop", self._run_peer)
@@ -145,20 +159,29 @@ class LoopPeer:
             self._learner.wait_for_round()
             if self._learner.has_ended:
                 raise self._error or NetworkError(RUN_ENDED_ERROR)
-            if self._optimizer is not None:
-                untraced: Any = torch.compiler.disable  # a compiled optimizer must not trace the averaging
-                hook = untraced(lambda *_: self.count_steps(1))
-                self._hooks.callback(self._optimizer.register_step_post_hook(hook).remove)
+            self.pace.start_round(self._learner.round, is_distinct=False)
+            self.optimizers.start()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._hooks.close()
+        self.optimizers.stop()
         if kind is not None:
             self.leave(kind.__name__)
         elif self._is_open:
             with self._leaving_on_error():
-                self._wait_for_result()
+                try:
+                    self._wait_for_result()
+                except KeyboardInterrupt:  # the script goes on to save its model, unless there is a second one
+                    self.tell("the script continues after the block. Press Ctrl-C again to stop it.")
+                    self.leave("Ctrl-C ended the wait")
             self._adopt_result()
+        if kind is None and len(self._completed_runs) == self._roster.own.block:  # a trainer may end a block twice
+            self._completed_runs.append(self._run_id)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the peer is in the network."""
+        return self._is_open
 
     def average(self) -> None:
         """Average the model with the neighbors' models now, and wait until that is done.
@@ -167,21 +190,57 @@ class LoopPeer:
         """
         if self._thread is None:
             raise UsageError("the peer has not started. Call average() inside the block `with p2pfl.gossip(…):`.")
-        steps, self._steps = max(1, self._steps), 0
-        if self._is_open:
-            with self._leaving_on_error():
-                self._learner.end_round(steps)
-            if self._learner.has_ended:
-                self.leave()
-                if self.result is not None and self.result.common_model.get("agreed"):  # it lacks this loop's steps
-                    self.result, self._error = None, NetworkError("the other peers have ended the run")
-                self._output.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
+        if not self._is_open:
+            return
+        learner = self._learner
+        with self._leaving_on_error():
+            self._roster.publish(trained=learner.round + 1.0)
+            learner.end_round(max(1, self.pace.steps), gain=self.pace.gain)
+        self.averages += 1
+        self.pace.start_round(learner.round, is_distinct=learner.drift.is_distinct)
+        if learner.has_ended:
+            self.leave()
+            if self._is_agreed:  # that model lacks this loop's remaining steps
+                self.result = None
+                self._error = NetworkError("the other peers have ended the run")
+            self.warn(f"the loop continues alone, and will not end with the common model: {self._cause}")
 
     def count_steps(self, steps: int) -> None:
         """Count optimizer steps, and average once there are `every` of them. A given optimizer calls this itself."""
-        self._steps += steps
-        if self._steps >= self._every:
+        self.pace.steps += steps
+        if self.pace.steps >= self.pace.due:
             self.average()
+
+    def shared_weights(self) -> AbstractContextManager[None]:
+        """Return a context manager inside which the model holds the latest average, to validate or save it.
+
+        It sends nothing, and restores this peer's own weights afterwards. Do not train inside it. It has no effect
+        once the peer has left the network.
+        """
+        average = self._roster.latest_average
+        if average is None or not self._is_open:
+            return nullcontext()
+        return self._learner.weights.replaced_by(average)
+
+    def shared_state_dict(self) -> dict[str, Any]:
+        """Return a copy of the model's `state_dict` with the last weights that were shared with another peer.
+
+        They stay available if the block ends without a common model. Otherwise, they are those of the common model.
+        """
+        if self._roster.last_shared is None:
+            raise UsageError("there is no shared model, because the peer has not entered a run.")
+        return self._learner.weights.state_dict_with(self._roster.last_shared)
+
+    def check_result(self, cause: str) -> None:
+        """Warn and correct `result` if the model no longer holds the common model. `cause` says what may change it."""
+        result = self.result
+        if result is None or result.vector is None or not self._is_agreed:
+            return
+        if self._learner.weights.differs_from(result.vector):
+            text = f"the model no longer holds the common model: {cause}. peer.shared_state_dict() still returns it."
+            outcome = {**result.common_model, "agreed": False, "cause": cause, "text": text}
+            self.result = replace(result, extras={**result.extras, "common_model": outcome})
+            self.warn(text)
 
     def log(self, **values: Any) -> None:
         """Record numbers or one-element tensors for the page and the run folder. They stay on this machine.
@@ -204,11 +263,14 @@ class LoopPeer:
         with self._lock:
             if not self._is_open:
                 return
-            self._is_open, self._stopped_by = False, cause
+            self._is_open = False
+            self._stopped_by = cause
+            self.optimizers.stop()
             atexit.unregister(self.leave)
             with self._stack:
                 if self._thread is not None:
                     self._thread.close(_LEAVE_S)
+                self._learner.release_models()
                 if self.result is not None:  # a round's scores are not those of the final model
                     self.result = replace(self.result, tuned=Evaluation(metrics=self._learner.logged.pop_means()))
                     self._output.show_result(self._peer, self.result, cause, encrypted=self._is_encrypted)
@@ -223,7 +285,7 @@ class LoopPeer:
 
     def _wait_for_result(self) -> None:
         deadline = time.monotonic() + self._result_wait_s
-        self._learner.share_remaining_training(self._steps, deadline)
+        share_remaining_training(self._learner, self.pace, deadline, self._report_standing_in)
         if time.monotonic() < deadline:
             self._learner.close()
             self._learner.wait_for_round(min(deadline, time.monotonic() + _SILENT_WAIT_S))
@@ -232,27 +294,37 @@ class LoopPeer:
             self._learner.wait_for_round(deadline)
         self.leave("" if self._learner.has_ended else f"the wait exceeded result_wait_s = {self._result_wait_s:g}")
 
+    def _report_standing_in(self) -> None:
+        self.tell(
+            "the loop has ended before the others. Its last weights stay in the average until they finish, for up to "
+            f"{self._result_wait_s:g} s (result_wait_s)."
+        )
+        if not self.pace.is_in_last_round(self._learner.round) and self.optimizers.has_decayed_learning_rate():
+            self.warn(
+                "this loop's learning rate has decayed before the others' did, so the common model may be poor on this "
+                f"site's data. {EQUAL_ROUNDS_ADVICE}"
+            )
+
     def _adopt_result(self) -> None:
         """Put the agreed model into the user's module, and say what the module holds."""
-        result, output = self.result, self._output
-        outcome = {} if result is None else result.common_model
-        if result is None or result.vector is None or not outcome.get("agreed"):
-            if result is None or outcome.get("required"):
-                output.warn(f"the model keeps its own weights, and is not the common model: {self._cause}")
-            return
-        self._learner.write(result.vector)
-        output.tell(outcome["text"])
-        if result.round <= 1:
-            output.warn(
-                "the model was averaged in only one round. Lower `every`, and check that the loop steps the given "
-                "optimizer or calls average()."
+        result = self.result
+        if result is not None and result.vector is not None and self._is_agreed:
+            self._learner.write(result.vector, "result")
+            self._roster.last_shared = result.vector
+            report_common_model(result, self._output)
+        elif result is None or result.common_model.get("required"):
+            self.warn(
+                f"the model keeps its own weights, and is not the common model: {without_period(self._cause)}. "
+                "peer.shared_state_dict() returns the last weights that were shared."
             )
-        if (unused := result.round - outcome["round"]) > 0:
-            rounds = pluralize(unused, "round")
-            output.warn(f"the common model lacks this loop's last {rounds}. {_ADVICE}")
-        elif len(outcome["contributors"]) == 1 < outcome["members"]:
-            name = outcome["contributors"][0]
-            output.warn(f"{name} trained the last rounds alone, so the common model may favor its data. {_ADVICE}")
+
+    @property
+    def _run_id(self) -> str:
+        return "" if self.result is None else str(self.result.extras.get("run_id") or "")
+
+    @property
+    def _is_agreed(self) -> bool:
+        return self.result is not None and bool(self.result.common_model.get("agreed"))
 
     @property
     def _cause(self) -> str:
@@ -277,23 +349,3 @@ class LoopPeer:
             self._error = self._error or error
         finally:
             self._learner.end()
-
-
-def _count_outside_tensors(optimizer: Optimizer, model: nn.Module) -> int:
-    trained = {id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
-    return len(trained.difference(map(id, model.parameters())))
-
-
-def _unwrap_optimizer(optimizer: object, model: nn.Module) -> Optimizer:
-    """Return the optimizer that takes the steps, inside wrappers such as those of Accelerate, Lightning and Opacus."""
-    if not isinstance(optimizer, Optimizer):
-        raise UsageError(
-            f"expected one torch.optim.Optimizer, but got {type(optimizer).__name__}. If the loop has several "
-            "optimizers, pass none, and call average() on the peer after a number of iterations."
-        )
-    inner = getattr(optimizer, "optimizer", None) or getattr(optimizer, "original_optimizer", None)
-    if isinstance(inner, Optimizer):
-        return _unwrap_optimizer(inner, model)
-    if {id(p) for group in optimizer.param_groups for p in group["params"]}.isdisjoint(map(id, model.parameters())):
-        raise ModelError("the optimizer updates no parameter of this model. Pass the model that the loop trains.")
-    return optimizer

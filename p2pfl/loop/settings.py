@@ -23,7 +23,7 @@ _NO_EPSILON = (
 _LOOP_ARGUMENTS = (
     {name for name, entry in SETTINGS.items() if entry.about.group in (TRAINING, DATA)} - {"seed", "common_model"}
 ) | {*READ_SETTINGS, "train", "test", "schedule", "metrics", "validation", "device", "mixed_precision", "alone"}
-_FILE_ARGUMENTS = {"resume", "keep", "init", "share_init", "facts"}
+_FILE_ARGUMENTS = {"resume", "keep", "init", "facts"}
 
 
 def check_options(options: Mapping[str, Any]) -> None:

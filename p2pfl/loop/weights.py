@@ -1,7 +1,10 @@
 """Copies weights out of and into the model of a user's loop, and leaves its tensors and devices as they are."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import nn
@@ -82,9 +85,29 @@ class LoopWeights:
             for name, values in self.layout.frozen.items():
                 find_tensor(self._model, name).detach().copy_(values)
 
+    @contextmanager
+    def replaced_by(self, vector: Vector) -> Iterator[None]:
+        """Give the model other weights inside a `with` block."""
+        tensors = module_tensors(self._model, self.layout)
+        own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}
+        try:
+            load_vector_into_module(self._model, self.layout, vector)
+            yield
+        finally:
+            for name, tensor in module_tensors(self._model, self.layout).items():
+                tensor.detach().copy_(own[name])
+
+    def state_dict_with(self, vector: Vector) -> dict[str, Any]:
+        """Return a copy of the model's `state_dict` with other weights."""
+        with self.replaced_by(vector):
+            return deepcopy(self._model.state_dict())
+
     def differs_from(self, vector: Vector) -> bool:
         """Return whether the model has other weights than a vector."""
         views = self.layout.views(vector)
+        for name in views:
+            if name.endswith("running_var"):
+                views[name] = views[name].clamp(min=0)  # as `write` does
         tensors = module_tensors(self._model, self.layout).items()
         return not all(torch.equal(tensor.detach().cpu(), views[name].to(tensor.dtype)) for name, tensor in tensors)
 

@@ -275,7 +275,8 @@ def test_restarted_loop_joins_long_after_most_peers_have_finished():
     futures.append(start(loops.train, sites[3], 6, after_step=lambda *_: has_joined.set()))
     newcomer = results(*futures)[-1]
     assert have_same_weights(sites)
-    assert newcomer.result.mixed == 3
+    assert [round.steps for round in newcomer.result.history[:3]] == [2, 2, 2]
+    assert newcomer.result.mixed >= 3
 
 
 def test_logged_values_reach_the_run_folder_and_a_second_start_gets_its_own(tmp_path):

@@ -24,7 +24,7 @@ SHELL_COMMAND = re.compile(r"p2pfl (?:doctor|network|peers|privacy|simulate|topo
 USED_BY_LOOPS = (
     *("averaging/", "budget/", "extensions/agreement/", "graphs/", "live/", "loop/", "network/", "page/server.py"),
     *("protocol/", "reasons.py", "recipe/checks.py", "recipe/from_settings.py", "recipe/protocol_rules.py"),
-    *("privacy/aggregation/", "recipe/topology", "specs/", "storage/keys/", "trust/", "vectors/"),
+    *("extensions/loops/", "privacy/aggregation/", "recipe/topology", "specs/", "storage/keys/", "trust/", "vectors/"),
 )
 EXEMPT_FLAGS = {  # by module, the flags that need no wording for a loop
     # A loop has no checkpoint, no model file and no differential privacy.

@@ -308,5 +308,10 @@ class Ending:
         if self._confirmation is not None:
             status = self._confirmation.describe(status)
         if self._context.rules.is_open_ended and lifecycle.state == "finished":
-            status = replace(status, finished_in=lifecycle.round, rounds_alone=history.rounds_alone)
+            status = replace(
+                status,
+                finished_in=lifecycle.round,
+                rounds_alone=history.rounds_alone,
+                is_indispensable=history.is_indispensable,
+            )
         return status

@@ -96,6 +96,11 @@ class OptimizerWatcher:
             reset_diverged_state(optimizer, self._parameters, moved)
             self._warn_about_uncorrected_state(optimizer)
 
+    def has_decayed_learning_rate(self) -> bool:
+        """Return whether a scheduler has at least halved a learning rate."""
+        groups = [group for optimizer in self._finders for group in optimizer.param_groups]
+        return any(2 * group["lr"] <= group["initial_lr"] for group in groups if group.get("initial_lr"))
+
     def before_step(self, optimizer: Optimizer) -> None:
         """Discover an optimizer that is about to step, and its wrappers."""
         if self._is_new(optimizer):

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl.protocol.messages import Extension, Hello, MemberRecord, RunStanding
+from p2pfl.protocol.messages.starting import MAX_LISTED_RUNS
 from p2pfl.protocol.participant import Close, Effect, LinkId, Send
 from p2pfl.protocol.recipe_agreement import find_conflict
 from p2pfl.types import PeerId
@@ -22,6 +23,8 @@ TRAINING_PHASES = ("training", "alone")
 
 def belong_together(first: RunStanding, second: RunStanding) -> bool:
     """Return whether two peers may be members of one run. The order of the arguments does not matter."""
+    if first.id in second.avoided or second.id in first.avoided:
+        return False
     if first.phase == "serving":
         return _may_continue(first, second)
     if second.phase == "serving":
@@ -124,8 +127,16 @@ class RunSeparation:
         self.on_bridge_message: Callable[[LinkId, Extension], None] = lambda link, message: None
         self.refuses: Callable[[Hello], bool] = lambda hello: False
         self._has_changes = False
+        self._avoided: tuple[str, ...] = ()
+
+    def avoid_runs(self, runs: tuple[str, ...]) -> None:
+        """Keep this peer out of some runs, even while their members train."""
+        self._avoided = runs[-MAX_LISTED_RUNS:]
+        if self.own is not None:
+            self.publish(self.own)
 
     def publish(self, standing: RunStanding) -> None:
+        standing = msgspec.structs.replace(standing, avoided=self._avoided)
         if standing != self.own:
             self.own = standing
             self._has_changes = True

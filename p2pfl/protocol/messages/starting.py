@@ -104,6 +104,7 @@ class RunStanding(msgspec.Struct, frozen=True, omit_defaults=True):
             serves, whether its user has asked for no further rounds.
         invited: The first characters of the IDs of those that may join a resuming or stalled run without a checkpoint.
         invites_all: Whether any peer may do so.
+        avoided: The IDs of the runs in which the sender's script has already completed a loop.
     """
 
     phase: RunPhase
@@ -117,6 +118,7 @@ class RunStanding(msgspec.Struct, frozen=True, omit_defaults=True):
     is_bound: bool = False
     invited: Annotated[str, Meta(max_length=ID_PREFIX_CHARS * MAX_MEMBERS)] = ""
     invites_all: bool = False
+    avoided: RunIds = ()
 
 
 class Hello(msgspec.Struct, frozen=True, tag=1):

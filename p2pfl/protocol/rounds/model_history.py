@@ -29,11 +29,13 @@ class ModelHistory:
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         last_complete_sum: The average of the latest secure sum that had all of its senders.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
+        is_indispensable: Whether the peer has finished a secure run early, and later rounds would undo its training.
     """
 
     def __init__(self) -> None:
         self.round = self.rounds_alone = 0
         self.discarded_rounds = 0
+        self.is_indispensable = False
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []
         self._senders: dict[int, tuple[PeerId, ...]] = {}

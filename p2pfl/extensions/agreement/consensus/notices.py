@@ -114,6 +114,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         rounds_alone: In an open-ended run, the number of the finished member's last rounds without averaging.
         closes_by_seat: Whether the member's release keeps the order of `State.closers` instead of sorting them.
         cannot_save: Whether the member has failed to save the agreed model, and so will not sign.
+        is_indispensable: In an open-ended run, whether the result should be from the finished member's last round.
     """
 
     run: ShortText
@@ -128,6 +129,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     rounds_alone: Count = 0
     closes_by_seat: bool = False
     cannot_save: bool = False
+    is_indispensable: bool = False
 
 
 def tag_of(peer: PeerId) -> Tag:

@@ -63,16 +63,25 @@ def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
     return any(len((senders ^ set(split_tags(others))) - {tag}) == 1 for tag, others in sums)
 
 
-def latest_offers(offers: Mapping[Tag, Status]) -> dict[Tag, Status]:
+def latest_offers(offers: Mapping[Tag, Status], *, is_secure: bool) -> dict[Tag, Status]:
     """Return the offers from the latest round of an open-ended run, or from the latest that two members have reached.
 
     The rounds that one member trains alone at the end pull its model towards its own data. They are left out, unless
     they are most of the run, or unless that would discard more rounds with members that have since failed.
+
+    A finished member cannot stay in a secure sum. If it is indispensable, the result is its last sum, provided that all
+    present members have contributed to it, and that it has at least a third of the rounds.
     """
     rounds = {tag: status.model.round for tag, status in offers.items() if status.model}
     *_, shared, latest = sorted([0, 0, *rounds.values()])
     alone = max((offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest), default=0)
     chosen = shared if latest <= 2 * shared and latest - shared < 2 * alone else latest
+    for status in offers.values():
+        model = status.model if is_secure and status.is_indispensable else None
+        if model is None or latest > 3 * model.round:
+            continue
+        if offers.keys() <= set(split_tags(model.contributors)):
+            chosen = min(chosen, model.round)
     return {tag: offers[tag] for tag in rounds if rounds[tag] == chosen}
 
 

@@ -83,6 +83,10 @@ def _describe(own: RunStanding, contact: RunContact) -> str:
         return f"{name} reports that other members have finished this peer's run"
     if other.id in own.ended or other.phase in ("serving", "ended"):
         return f"{name} belongs to a run that has ended, and takes no part in this one"
+    if other.id in own.avoided:
+        return f"{name} is still in the run of this script's previous block"
+    if own.id in other.avoided:
+        return f"{name} has gone on to the next block of its script"
     if differences := _differences(own, other):
         return (
             f"{name} has other settings ({differences}), so it does not train with this peer. To change that, start "

@@ -76,7 +76,7 @@ class Election:
             return None
         offers = self._offers(statuses)
         if rules.is_open_ended:
-            offers = latest_offers(offers)
+            offers = latest_offers(offers, is_secure=rules.secure)
         return propose_result(state, offers, may_average=not rules.secure)
 
     def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:

@@ -1,0 +1,45 @@
+"""Attaches the exchange of notices to the peer of a user's loop, and adds the missing members to its result."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from p2pfl.extensions.loops.protocol import LoopExchange
+from p2pfl.live.extension import LiveExtension
+from p2pfl.live.result import Result
+from p2pfl.protocol.loop_roster import LoopRoster
+from p2pfl.protocol.participant import Tick
+from p2pfl.protocol.peer.core import PeerCore
+
+
+class LiveLoops(LiveExtension):
+    """The live part of a user's loop."""
+
+    _protocol: LoopExchange | None = None
+
+    def attach(self, core: PeerCore) -> None:
+        roster = getattr(self.run.config.training.model, "roster", None)
+        if isinstance(roster, LoopRoster):
+            roster.wake_peer = partial(self._wake, asyncio.get_running_loop())
+            self._protocol = core.attach(partial(LoopExchange, roster, has_run_name=bool(self.run.config.run_name)))
+
+    def _wake(self, event_loop: asyncio.AbstractEventLoop) -> None:
+        with suppress(RuntimeError):  # the event loop has ended with the run
+            event_loop.call_soon_threadsafe(self.run.driver.handle, Tick())
+
+    def on_result(self, result: Result) -> Result:
+        outcome = dict(result.common_model)
+        if self._protocol is None or not outcome.get("agreed"):
+            return result
+        missing = dict(self._protocol.find_missing(outcome["round"], outcome["contributors"]))
+        outcome["missing"] = sorted(missing)
+        outcome["finished_early"] = sorted(
+            name
+            for name, notice in missing.items()
+            if notice.is_finished and not notice.is_distinct and 0 < notice.shared < outcome["round"]
+        )
+        return replace(result, extras={**result.extras, "common_model": outcome})
+
+
+EXTENSION = LiveLoops

@@ -1,0 +1,135 @@
+"""Exchanges the notices of users' loops, and keeps a loop's roster up to date."""
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfl.extensions.loops.arrivals import Arrivals
+from p2pfl.printable import format_names
+from p2pfl.protocol.extension.hooks import ProtocolExtension
+from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.protocol.membership.table import display_names
+from p2pfl.protocol.messages import MemberRecord, ModelReady
+from p2pfl.protocol.participant import Effect, Emit
+from p2pfl.protocol.peer.components import PeerComponents
+from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.rounds.context import RoundContext
+from p2pfl.types import PeerId
+
+_TOPIC = "loop"
+_MAX_NAMES = 12
+
+
+class LoopExchange(ProtocolExtension):
+    """The protocol part of a user's loop."""
+
+    def __init__(self, roster: LoopRoster, components: PeerComponents, *, has_run_name: bool) -> None:
+        self._roster = roster
+        self._components = components
+        self._me = components.table.me.peer
+        self._arrivals = Arrivals(components, roster, has_run_name=has_run_name)
+        self._context: RoundContext | None = None
+        self._run = ""
+        self._notices: dict[PeerId, LoopNotice] = {}  # they stay when their authors depart
+        self._participants: dict[PeerId, MemberRecord] = {}
+        self._effects: list[Effect] = []
+        self._posted: LoopNotice | None = None
+        self._round = -1
+        self._has_news = False
+        components.notices.subscribe(_TOPIC, self._on_notice)
+        components.table.observers.append(self._on_member_changed)
+        components.separation.avoid_runs(roster.completed_runs)
+
+    def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
+        if not self._roster.shares_init:
+            return ready
+        return replace(ready, init=prepared.init, frozen=prepared.frozen.digest)
+
+    def on_run_entered(self, context: RoundContext) -> None:
+        running = self._components.lobby.running
+        assert running is not None  # the peer enters it
+        if self._context is None:
+            self._run = running.id
+            self._effects += map(Emit, self._arrivals.describe_start(context.prepared, running))
+        self._context = context
+
+    def _on_notice(self, author: PeerId, body: bytes, now: float) -> list[Effect]:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            self._notices[author] = msgspec.msgpack.decode(body, type=LoopNotice)
+            self._has_news = True
+        return []
+
+    def _on_member_changed(self, old: MemberRecord | None, new: MemberRecord | None) -> None:
+        self._has_news = True
+        if new is not None and new.since is not None:
+            self._participants[new.peer] = new
+
+    def poll(self, effects: list[Effect], now: float) -> list[Effect]:
+        components = self._components
+        if components.lifecycle.state == "left":
+            return effects
+        own = self._own_notice()
+        has_news = self._has_news or own != self._posted
+        self._has_news = False
+        if has_news:
+            self._posted = own
+            components.notices.post(_TOPIC, msgspec.msgpack.encode(own))
+        if self._context is not None and components.lifecycle.state == "running":
+            self._record_average(self._context)
+            if has_news or self._round != components.lifecycle.round:
+                self._update_roster(self._context, own)
+        else:
+            self.waiting_reason = ""
+        if has_news and self._context is not None:
+            self._effects += map(Emit, self._arrivals.describe_changes(own, self._current_notices()))
+        if has_news and not components.table.is_large:  # a finished loop waits for a notice in every round
+            self._effects += components.gossip.flush()
+        effects = effects + self._effects
+        self._effects = []
+        return effects
+
+    def _own_notice(self) -> LoopNotice:
+        own = replace(self._roster.own, run=self._run)
+        is_awaited = own.is_finished or any(notice.is_distinct for notice in self._notices.values())
+        return own if is_awaited else replace(own, trained=0.0)
+
+    def _current_notices(self) -> dict[PeerId, LoopNotice]:
+        """Return the notices whose authors have neither departed nor restarted since."""
+        authors = self._components.notices.bodies(_TOPIC)
+        return {peer: notice for peer, notice in self._notices.items() if peer in authors}
+
+    def _record_average(self, context: RoundContext) -> None:
+        latest = self._components.lifecycle.final_model
+        if latest is not None:
+            self._roster.latest_average = latest.vector
+            if not context.history.rounds_alone:
+                self._roster.last_shared = latest.vector
+
+    def _update_roster(self, context: RoundContext, own: LoopNotice) -> None:
+        components = self._components
+        self._round = components.lifecycle.round
+        view = components.table.view(self._round)
+        others = {peer: notice for peer, notice in self._current_notices().items() if peer in view.positions}
+        self._roster.others = tuple(others.values())
+        if not own.is_distinct:
+            return
+        self._roster.wake_loop()
+        training = [components.table.display_name(peer) for peer, notice in others.items() if not notice.is_finished]
+        self.waiting_reason = f"waiting for {format_names(training, _MAX_NAMES)} to finish training" if training else ""
+        # Only on the complete graph do all members have the same sum, so that an earlier one reveals nothing new.
+        is_complete = len(context.history.senders(context.history.round)) + 1 >= len(view)
+        context.history.is_indispensable = context.rules.secure and is_complete
+
+    def find_missing(self, round: int, contributors: Collection[str]) -> Iterator[tuple[str, LoopNotice]]:
+        """Yield the name and the last notice of each member whose training is not in the average of a round."""
+        notices = {**self._notices, self._me: self._roster.own}
+        # A secure sum lists only one neighborhood, and the list of a large network may be cut off.
+        is_secure = self._context is not None and self._context.rules.secure
+        is_list_partial = is_secure or self._components.table.is_large
+        for peer, name in display_names(self._participants.values()).items():
+            notice = notices.get(peer, LoopNotice())
+            has_shared = (self._participants[peer].since or 0) < round <= notice.shared
+            if name not in contributors and not (is_list_partial and has_shared):
+                yield name, notice

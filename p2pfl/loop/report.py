@@ -1,0 +1,31 @@
+"""Tells the user of a loop what the common model lacks."""
+
+from p2pfl.live.result import Result
+from p2pfl.loop.output import LoopOutput
+from p2pfl.printable import format_names, pluralize
+
+EQUAL_ROUNDS_ADVICE = "To give all loops equally many rounds, choose `every` in proportion to each loop's steps."
+_MAX_NAMES = 12
+
+
+def report_common_model(result: Result, output: LoopOutput) -> None:
+    """Print the agreed model's hash, and name the members and rounds that are not in it."""
+    outcome = result.common_model
+    output.tell(outcome["text"])
+    if result.round <= 1:
+        output.warn(
+            "the model was averaged in only one round. Lower `every`, and check that the loop steps the given "
+            "optimizer or calls average()."
+        )
+    if (unused := result.round - outcome["round"]) > 0:
+        output.warn(f"the common model lacks this loop's last {pluralize(unused, 'round')}. {EQUAL_ROUNDS_ADVICE}")
+    if similar := outcome["finished_early"]:
+        output.tell(
+            f"the last rounds lack the data of {format_names(similar, _MAX_NAMES)}, which finished early after updates "
+            f"that resembled the others'. {EQUAL_ROUNDS_ADVICE}"
+        )
+    if absent := [name for name in outcome["missing"] if name not in similar]:
+        output.warn(
+            f"the last rounds of the common model lack the data of {format_names(absent, _MAX_NAMES)}, so the model "
+            "may be poor on that data. Test it there, and check that site's output for the cause."
+        )

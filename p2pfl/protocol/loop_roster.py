@@ -1,0 +1,74 @@
+"""Defines what a user's loop and its peer's protocol know about the loops of a run."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated, TypeAlias
+
+import msgspec
+
+from p2pfl.protocol.messages import MAX_ROUND
+from p2pfl.protocol.messages.fields import Count, ShortText
+from p2pfl.vectors.layout import Vector
+
+Rounds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)]
+
+
+class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What one loop publishes about itself. Positions count the run's rounds, and a part of a round as a fraction.
+
+    Attributes:
+        script: A digest of the script's file name.
+        block: The number of blocks that the loop's process has completed before this one.
+        run: The ID that the run had when the loop entered it.
+        trained: The position up to which the loop has trained. It is published only once any loop has finished.
+        planned: The position at which the loop would end without pacing, or 0 if it is unknown.
+        is_finished: Whether the loop takes no more steps.
+        is_distinct: Whether the finished loop has found that the others' training would undo its own.
+        shared: The number of the run's rounds up to the last one to which the finished loop has contributed.
+    """
+
+    script: ShortText = ""
+    block: Count = 0
+    run: ShortText = ""
+    trained: Rounds = 0.0
+    planned: Rounds = 0.0
+    is_finished: bool = False
+    is_distinct: bool = False
+    shared: Count = 0
+
+
+@dataclass
+class LoopRoster:
+    """The state that the loop's thread and the protocol share. Each field has one writer, and is replaced as a whole.
+
+    Attributes:
+        own: The notice to publish. The loop writes it, and the protocol writes the fields from `others` on.
+        shares_init: Whether the run should start from this loop's weights.
+        completed_runs: The runs of this process's earlier blocks, which this block must not join.
+        wake_loop: Called when `others` has changed.
+        wake_peer: Makes the protocol read `own`. It may be called from any thread.
+        others: The notices of the other present members of the current round. Earlier releases publish none.
+        latest_average: The result of the latest round, or the run's initial weights.
+        last_shared: The latest of those that another member has contributed to.
+    """
+
+    own: LoopNotice
+    shares_init: bool = False
+    completed_runs: tuple[str, ...] = ()
+    wake_loop: Callable[[], None] = lambda: None
+    wake_peer: Callable[[], None] = lambda: None
+    others: tuple[LoopNotice, ...] = ()
+    latest_average: Vector | None = None
+    last_shared: Vector | None = None
+
+    def publish(self, **changes: object) -> None:
+        """Change fields of this loop's notice. It is sent with the peer's next event."""
+        self.own = msgspec.structs.replace(self.own, **changes)
+
+    def trained_by_others(self, round: int) -> float | None:
+        """Return the largest part of a round that another loop trains, or None while that is not known."""
+        others = self.others
+        part = max((notice.trained - round for notice in others), default=0.0)
+        if part >= 1:
+            return 1.0
+        return max(0.0, part) if all(notice.is_finished for notice in others) else None

@@ -1,0 +1,165 @@
+"""Tests that the common model contains the sites whose loops end early, and names those that it lacks.
+
+Each site minimizes the squared distance to its own target, so the best common model is the mean of the targets.
+"""
+
+import threading
+
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.loop.drift import DriftMeter
+from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.pace import Pace
+from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.vectors.layout import ModelLayout
+from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start, train_together
+from tests.support.messages import line_mentions
+
+pytestmark = pytest.mark.exhaustive
+LR = 0.1
+
+
+class TargetSite(Site):
+    def __init__(self, number, target):
+        super().__init__(number, nn.Linear(len(target), 1, bias=False), torch.float32)
+        self.model.weight.data.zero_()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=LR)
+        self.target = target
+
+    def loss(self):
+        return (self.model.weight - self.target).square().sum() / 2
+
+
+def distinct_sites(count):
+    return [TargetSite(number, target) for number, target in enumerate(torch.eye(count))]
+
+
+def assert_balanced(sites, tolerance=0.02):
+    assert have_same_weights(sites)
+    assert sites[0].weights.tolist() == pytest.approx([1 / len(sites)] * len(sites), abs=tolerance)
+
+
+@pytest.mark.system
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("steps", [(41, 80, 80), (40, 80, 80), (76, 80, 80), (40, 62, 81), (40, 80)], ids=str)
+def test_result_has_equal_parts_of_all_sites(steps):
+    sites = distinct_sites(len(steps))
+    peers = train_together(sites, steps, every=5)
+    assert_balanced(sites)
+    assert all(peer.result.common_model["missing"] == [] for peer in peers)
+    assert {peer.result.round for peer in peers} == {-(-max(steps) // 5)}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"overlap": True},
+        {"compressor": "quantize"},
+        {"algorithm": "outer-momentum"},
+        {"algorithm": "exact-diffusion"},
+    ],
+    ids=str,
+)
+def test_neighbors_on_a_ring_stay_in_the_result(options):
+    sites = distinct_sites(4)
+    train_together(sites, (80, 80, 80, 240), every=5, topology="ring", **options)
+    assert_balanced(sites, tolerance=0.05)
+
+
+def test_secure_run_ends_with_the_last_sum_of_all_and_sums_no_constant_weights(caplog):
+    sites = distinct_sites(5)
+    peers = train_together(sites, (40, 80, 80, 80, 80), every=5, secure=True, topology="complete")
+    assert_balanced(sites)
+    assert [round.steps for round in peers[0].result.history] == [5] * 8
+    assert line_mentions(caplog.text, "site-1", "lacks", "8 rounds")
+
+
+def test_site_with_the_same_data_does_not_hold_the_others_back(capsys):
+    sites = [TargetSite(number, torch.ones(1)) for number in range(3)]
+    peers = train_together(sites, (4, 20, 20), progress=None)
+    assert sites[0].weights.item() == pytest.approx(1 - (1 - LR) ** 20)
+    assert [peer.result.common_model["finished_early"] for peer in peers] == [["site-0"]] * 3
+    assert line_mentions(capsys.readouterr().err, "site-2", "lack the data of site-0")
+
+
+def test_failed_site_is_named_to_all_and_rolls_nothing_back(caplog):
+    loops = Loops(min_peers=3)
+    sites = distinct_sites(3)
+    failing = start(loops.train, sites[0], 40, after_step=lambda peer, step: 1 / (step - 20))
+    peers = results(start(loops.train, sites[1], 10), start(loops.train, sites[2], 40))
+    assert isinstance(failing.exception(TIMEOUT_S), ZeroDivisionError)
+    for peer in peers:
+        assert (peer.result.common_model["round"], peer.result.common_model["missing"]) == (20, ["site-0"])
+        assert line_mentions(caplog.text, peer.result.name, "lack the data of site-0")
+
+
+@pytest.mark.parametrize("is_paced", [True, False])
+def test_schedule_that_ends_early_is_paced_or_reported(is_paced, caplog):
+    loops = Loops()
+    sites = distinct_sites(2)
+
+    def loop(site, steps):
+        schedule = torch.optim.lr_scheduler.LinearLR(site.optimizer, 1.0, 0.0, steps)
+        peer = p2pfl.gossip(site.model, site.optimizer, every=10, **loops.options(site.name))
+        peer.pace.remaining = steps if is_paced else 0
+        with peer:
+            for _ in range(steps):
+                site.step()
+                schedule.step()
+
+    results(start(loop, sites[0], 140), start(loop, sites[1], 200))
+    assert bool(line_mentions(caplog.text, "site-0", "learning rate", "every")) != is_paced
+    if is_paced:
+        assert_balanced(sites, tolerance=0.08)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(("is_distinct", "expected"), [(True, [6, 6, 6, 6, 6]), (False, [10, 10, 10])])
+def test_pace_spreads_the_steps_over_the_rounds_of_the_longest_loop(is_distinct, expected):
+    pace = Pace(10, LoopRoster(LoopNotice(), others=(LoopNotice(planned=5.0),)))
+    pace.remaining = 30
+    rounds = []
+    while sum(rounds) < 30:
+        pace.start_round(len(rounds), is_distinct=is_distinct)
+        pace.steps = pace.due
+        rounds.append(pace.due)
+    assert rounds == expected
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("pull", [0.0, 0.3])
+def test_noise_alone_does_not_make_a_site_distinct(pull):
+    draws = torch.Generator().manual_seed(0)
+    meter = DriftMeter(ModelLayout((("weight", (2000,)),)))
+    model = torch.zeros(2000)
+    for _ in range(50):
+        trained = model + torch.randn(3, 2000, generator=draws) + torch.tensor([[pull], [-pull], [0]])
+        meter.record_training(model, trained[0])
+        model = trained.mean(0)
+        meter.record_average(model)
+    assert meter.is_distinct == (pull > 0)
+
+
+def test_ctrl_c_during_the_final_wait_ends_the_block_normally(monkeypatch, caplog):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    loops = Loops(quorum_wait=0)
+    sites = distinct_sites(2)
+    may_continue = threading.Event()
+    slow = start(loops.train, sites[1], 8, after_step=lambda peer, step: step < 4 or may_continue.wait(TIMEOUT_S))
+    with monkeypatch.context() as patch:
+        patch.setattr(LoopLearner, "wait_for_news", interrupt)
+        [interrupted] = results(start(loops.train, sites[0], 5))
+    may_continue.set()
+    [survivor] = results(slow)
+    assert line_mentions(caplog.text, "site-0", "own weights", "Ctrl-C")
+    shared = (1 - (1 - LR) ** 4) / 2
+    for peer in (interrupted, survivor):
+        assert peer.shared_state_dict()["weight"][0].tolist() == pytest.approx([shared, shared])
+    assert sites[0].weights[1].item() == pytest.approx(shared * (1 - LR))
+    assert sites[1].weights[0].item() == pytest.approx(shared * (1 - LR) ** 4)
