@@ -12,8 +12,8 @@ from types import FrameType
 from typing import Any
 
 from p2pfl.errors import UsageError
-from p2pfl.loop.callback import TrainerPeer, overrides
 from p2pfl.loop.peer import LoopPeer
+from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.wrapping import wrap_method
 
 __all__ = ["GossipCallback"]

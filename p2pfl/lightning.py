@@ -8,8 +8,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from p2pfl.loop.callback import TrainerPeer, overrides
 from p2pfl.loop.peer import LoopPeer
+from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.checkpoints import LastCheckpoints
 from p2pfl.loop.trainers.weight_averaging import AveragedCopy, averages_weights
 from p2pfl.loop.trainers.wrapping import wrap_method

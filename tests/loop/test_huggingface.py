@@ -67,6 +67,7 @@ def test_trainer_scores_and_saves_averages_and_then_the_common_model(train, stra
     assert model.scored == [8, 16, 30]
     assert saved_weights(tmp_path) == {5: 8, 10: 16, 15: 30}
     assert [round.steps for round in peer.result.history] == [4, 4, 4, 3]
+    assert peer.pace.remaining == 3  # of the planned steps, before the last round
     assert peer.result.metrics["test_loss"] == -30
 
 

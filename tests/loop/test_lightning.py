@@ -83,6 +83,7 @@ def test_defaults_score_averages_and_save_the_common_model(fit, model, is_automa
     assert model.scored == [8, 16, 30, 30]
     assert saved_weights(tmp_path) == {"epoch=2-step=15": 30}
     assert [round.steps for round in peer.result.history] == [4, 4, 4, 3]
+    assert peer.pace.remaining == (3 if is_automatic else 0)  # of the planned steps, before the last round
     assert peer.result.metrics["val_weight"] == 30
     assert peer.result.common_model["agreed"]
     assert count_warnings(caplog, "checkpoint") == count_warnings(caplog, "every") == 0
