@@ -32,6 +32,7 @@ def test_hidden_peer_pins_two_forwarders_and_those_of_a_missing_neighbor(monkeyp
             hidden, hubs, events = await start(is_hidden=True), [await start() for _ in range(3)], []
             links = {hub.id: await hidden.link_to(hub) for hub in hubs}
             first, second, third = sorted(links)
+            await until(lambda: set(hidden.paths.entry_forwarders()) == set(links))  # the first choice is kept
             membership = SimpleNamespace(
                 members=[SimpleNamespace(peer="far")],
                 is_connected=links.__contains__,
