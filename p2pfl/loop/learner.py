@@ -221,7 +221,7 @@ class LoopLearner:
         return not self.recipe.secure and self._anchor is not None and bool(self._anchor.isfinite().all())
 
     def release_models(self) -> None:
-        """Free the weights that only a running peer needs."""
+        """Free the weights that only a training peer needs."""
         self._anchor = None
         self.roster.latest_average = None
 

@@ -287,6 +287,7 @@ class LoopPeer:
         deadline = time.monotonic() + self._result_wait_s
         share_remaining_training(self._learner, self.pace, deadline, self._report_standing_in)
         if time.monotonic() < deadline:
+            self._learner.release_models()  # the closing rounds need the memory
             self._learner.close()
             self._learner.wait_for_round(min(deadline, time.monotonic() + _SILENT_WAIT_S))
         if not self._learner.has_ended and time.monotonic() < deadline:
