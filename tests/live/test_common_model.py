@@ -128,7 +128,10 @@ def finish_without_carol(live, how, *flags):
     live.wait_until("all are ready", lambda: alice.output_contains("3 ready"))
     (live.folder / "alice/start").touch()
     live.wait_until("carol has a checkpoint", (live.folder / "carol/checkpoints/carol.safetensors").exists)
-    carol.signal(how)
+    if how == signal.SIGSTOP:
+        live.suspend(carol)
+    else:
+        carol.signal(how)
     (live.folder / "alice/end").touch()
     assert (alice.wait_for_exit(), bob.wait_for_exit()) == (0, 0), alice.output_tail()
     return carol

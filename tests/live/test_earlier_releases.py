@@ -120,7 +120,7 @@ def test_earlier_release_trains_in_auto_run_without_vote(live: Live, earlier: Pa
     old = live.start("old", *flags, "--part", "1/3", package=earlier)
     if is_late:  # suspended only now, so that its imports do not outlast the run
         live.wait_until("the earlier release is waiting", lambda: old.output_contains("waiting"))
-        old.signal(signal.SIGSTOP)
+        live.suspend(old)
     peers = [live.start(name, *flags, "--part", f"{part}/3") for part, name in enumerate("ab", 2)]
     live.wait_until("the run has started", lambda: peers[0].output_contains("round 3/"))
     old.signal(signal.SIGCONT)

@@ -69,7 +69,7 @@ def process_state(peer: LiveProcess) -> str:
 @pytest.mark.fault(16)
 def test_suspended_peer_is_dropped_rejoins_and_declares_no_peer_dead(live: Live) -> None:
     *others, suspended = processes = start_peers(live, 4)
-    start_time = suspended.signal(signal.SIGSTOP)
+    start_time = live.suspend(suspended)
     for peer in others:
         live.wait_until(
             "the suspended peer is dropped",

@@ -23,7 +23,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TextIO, TypeAlias
 
+import psutil
+
 from p2pfl.live.processes.pool import enter_namespace
+from p2pfl.storage.files.home import create_and_lock_folder
 from p2pfl.trust.network_key import KEY_BYTES, NetworkKey
 from tests.support import programs
 from tests.support.messages import mentions
@@ -238,6 +241,17 @@ class Live:
         with (self.home / _PAUSE_LOCK_FILE).open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
+
+    def suspend(self, process: LiveProcess) -> float:
+        """Suspend a peer as if its own machine slept, and return the monotonic time of the signal.
+
+        The test's peers share one home folder, so the peer must not hold the release log's lock when it stops.
+        """
+        with create_and_lock_folder(self.home / "log"):
+            sent_at = process.signal(signal.SIGSTOP)
+            status = psutil.Process(process.pid).status
+            self.wait_until(f"{process.name} is suspended", lambda: status() == psutil.STATUS_STOPPED)
+        return sent_at
 
     def wait_until(self, description: str, condition: Callable[[], bool], within_s: float = TIMEOUT_S) -> float:
         """Wait until a condition is true, and return the monotonic time at which this was observed.
