@@ -1,9 +1,10 @@
 """Copies weights out of and into the model of a user's loop, and leaves its tensors and devices as they are."""
 
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 import torch
@@ -80,7 +81,8 @@ class LoopWeights:
 
     def write(self, vector: Vector) -> None:
         """Copy a vector into the model's own tensors, which the optimizer and compiled code refer to."""
-        load_vector_into_module(self._model, self.layout, vector)
+        with self._writing():
+            load_vector_into_module(self._model, self.layout, vector)
         if self._snapshot is None:  # the network's frozen parameters arrive with its first model
             for name, values in self.layout.frozen.items():
                 find_tensor(self._model, name).detach().copy_(values)
@@ -88,14 +90,36 @@ class LoopWeights:
     @contextmanager
     def replaced_by(self, vector: Vector) -> Iterator[None]:
         """Give the model other weights inside a `with` block."""
+        self._check_structure()
         tensors = module_tensors(self._model, self.layout)
         own = {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}
         try:
-            load_vector_into_module(self._model, self.layout, vector)
+            with self._writing():
+                load_vector_into_module(self._model, self.layout, vector)
             yield
         finally:
-            for name, tensor in module_tensors(self._model, self.layout).items():
-                tensor.detach().copy_(own[name])
+            with self._writing():
+                for name, tensor in module_tensors(self._model, self.layout).items():
+                    tensor.detach().copy_(own[name])
+
+    def _writing(self) -> AbstractContextManager[object]:
+        """Return the mode that allows writing. A conversion in inference mode leaves tensors that need that mode."""
+        self._check_structure()
+        tensors = chain(self._model.parameters(), self._model.buffers())
+        return torch.inference_mode() if any(tensor.is_inference() for tensor in tensors) else nullcontext()
+
+    def _find_restructured(self) -> str:
+        """Return the name of an averaged tensor that is gone or has another shape, or an empty string."""
+        tensors = chain(self._model.named_buffers(), self._model.named_parameters())
+        shapes = {name: tuple(tensor.shape) for name, tensor in tensors}
+        return next((name for name, shape in self.layout.tensors if shapes.get(name) != shape), "")
+
+    def _check_structure(self) -> None:
+        if name := self._find_restructured():
+            raise ModelError(
+                f"the tensor {name!r} was removed or has changed its shape since the run started. Replace, fuse or "
+                "prune layers before or after the block, or in a copy of the model."
+            )
 
     def state_dict_with(self, vector: Vector) -> dict[str, Any]:
         """Return a copy of the model's `state_dict` with other weights."""
@@ -104,6 +128,8 @@ class LoopWeights:
 
     def differs_from(self, vector: Vector) -> bool:
         """Return whether the model has other weights than a vector."""
+        if self._find_restructured():
+            return True
         views = self.layout.views(vector)
         for name in views:
             if name.endswith("running_var"):
@@ -112,7 +138,8 @@ class LoopWeights:
         return not all(torch.equal(tensor.detach().cpu(), views[name].to(tensor.dtype)) for name, tensor in tensors)
 
     def check_unshared(self) -> None:
-        """Raise `ModelError` if a tensor that is not averaged has changed since the first call."""
+        """Raise `ModelError` if the model's structure, or a tensor that is not averaged, has changed."""
+        self._check_structure()
         self._snapshot = self._snapshot or UnsharedTensorSnapshot(self._model, self.layout)
         self._snapshot.check()
 

@@ -417,3 +417,23 @@ def test_analysis_plots_the_logged_loss_of_a_run_without_test_scores(tmp_path):
     plots = {plot.name: plot.figure for plot in figures.plot_run(run, measures.curves(run))}
     assert plots["loss"].axes[0].get_ylabel() == "training loss"
     assert list(plots["loss"].axes[0].lines[0].get_ydata()) == [8, 6.5, 4.5]
+
+
+def test_model_that_was_converted_in_inference_mode_receives_the_common_model():
+    loops = Loops()
+    sites = [Site(number, nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))) for number in range(2)]
+
+    def convert(peer, step):
+        if step == 2:
+            with torch.inference_mode():
+                sites[0].model.half().double()
+
+    results(start(loops.train, sites[0], 3, after_step=convert), start(loops.train, sites[1], 3))
+    torch.testing.assert_close(*(site.model.state_dict() for site in sites), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("build", [nn.Identity, nn.Linear], ids=["removed", "resized"])
+def test_layer_that_is_replaced_inside_the_block_is_named(build):
+    site = Site(0)
+    with pytest.raises(ModelError, match=naming("2.weight", "block")):
+        Loops(min_peers=1).train(site, 1, after_step=lambda *_: site.model.add_module("2", build(5, 3)))
