@@ -171,7 +171,7 @@ class LoopPeer:
             with self._leaving_on_error():
                 try:
                     self._wait_for_result()
-                except KeyboardInterrupt:  # the script goes on to save its model, unless there is a second one
+                except KeyboardInterrupt:  # lets the script save its model; a second Ctrl-C still raises
                     self.tell("the script continues after the block. Press Ctrl-C again to stop it.")
                     self.leave("Ctrl-C ended the wait")
             self._adopt_result()
