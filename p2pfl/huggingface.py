@@ -14,7 +14,7 @@ from typing import Any
 from p2pfl.errors import UsageError
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
-from p2pfl.loop.trainers.wrapping import wrap_method
+from p2pfl.loop.wrapping import wrap_method
 
 __all__ = ["GossipCallback"]
 

@@ -12,7 +12,7 @@ from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
 from p2pfl.loop.trainers.checkpoints import LastCheckpoints
 from p2pfl.loop.trainers.weight_averaging import AveragedCopy, averages_weights
-from p2pfl.loop.trainers.wrapping import wrap_method
+from p2pfl.loop.wrapping import wrap_method
 
 __all__ = ["GossipCallback"]
 

@@ -55,6 +55,7 @@ class LoopOutput:
 
             with errors_for_loop():
                 self._page = stack.enter_context(serve_loop_page(self._name, network, str(page), self.warn))
+            stack.callback(setattr, self, "_page", None)
 
     def __call__(self, event: RunEvent) -> None:
         if self._files is not None:

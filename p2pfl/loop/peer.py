@@ -6,8 +6,8 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -28,7 +28,8 @@ from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
-from p2pfl.loop.report import EQUAL_ROUNDS_ADVICE, report_common_model
+from p2pfl.loop.report import EQUAL_ROUNDS_ADVICE, SAVE_ADVICE, report_common_model, report_saved_files
+from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.loop.settings import check_options, default_settings
 from p2pfl.loop.weights import as_module
 from p2pfl.printable import without_period
@@ -126,8 +127,9 @@ class LoopPeer:
         self.warn = self._output.warn
         self.tell = self._output.tell
         this = weakref.proxy(self)  # a reference cycle would delay the warning about an unused peer
-        self.optimizers = OptimizerWatcher(self._model, optimizer, lambda: this.count_steps(1), self.warn)
+        self.optimizers = OptimizerWatcher(self._model, optimizer, lambda steps: this._after_step(steps), self.warn)
         self._learner = LoopLearner(self._model, default_settings(self._model, every), self.optimizers)
+        self._saved_files = SavedFiles(self._model)
         self._roster = self._learner.roster
         self._roster.shares_init = bool(options.pop("share_init", False))
         self.pace = Pace(every, self._roster)
@@ -161,9 +163,16 @@ class LoopPeer:
                 raise self._error or NetworkError(RUN_ENDED_ERROR)
             self.pace.start_round(self._learner.round, is_distinct=False)
             self.optimizers.start()
+            self._stack.enter_context(self._saved_files.observing())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.finish(kind)
+        if self._is_agreed and not self._saved_files.paths:
+            self.tell(SAVE_ADVICE)
+
+    def finish(self, kind: type[BaseException] | None = None) -> None:
+        """End the block: wait for the common model, or leave at once if an exception of some `kind` has ended it."""
         self.optimizers.stop()
         if kind is not None:
             self.leave(kind.__name__)
@@ -198,6 +207,8 @@ class LoopPeer:
             learner.end_round(max(1, self.pace.steps), gain=self.pace.gain)
         self.averages += 1
         self.pace.start_round(learner.round, is_distinct=learner.drift.is_distinct)
+        if learner.drift.is_distinct:
+            self.optimizers.warn_about_distinct_data()
         if learner.has_ended:
             self.leave()
             if self._is_agreed:  # that model lacks this loop's remaining steps
@@ -211,7 +222,14 @@ class LoopPeer:
         if self.pace.steps >= self.pace.due:
             self.average()
 
-    def shared_weights(self) -> AbstractContextManager[None]:
+    def _after_step(self, steps: int) -> None:
+        if self.optimizers.is_within_iteration:
+            self.pace.steps += steps
+        else:
+            self.count_steps(steps)
+
+    @contextmanager
+    def shared_weights(self) -> Iterator[None]:
         """Return a context manager inside which the model holds the latest average, to validate or save it.
 
         It sends nothing, and restores this peer's own weights afterwards. Do not train inside it. It has no effect
@@ -219,8 +237,10 @@ class LoopPeer:
         """
         average = self._roster.latest_average
         if average is None or not self._is_open:
-            return nullcontext()
-        return self._learner.weights.replaced_by(average)
+            yield
+            return
+        with self._learner.weights.replaced_by(average), self.optimizers.keeping_modes(), self._saved_files.paused():
+            yield
 
     def shared_state_dict(self) -> dict[str, Any]:
         """Return a copy of the model's `state_dict` with the last weights that were shared with another peer.
@@ -253,6 +273,12 @@ class LoopPeer:
             UsageError: If a value is not one number, or if its name is that of a built-in column.
         """
         self._learner.logged.add(values)
+
+    def add_final_scores(self, scores: Mapping[str, float]) -> None:
+        """Add scores of the common model to `result` and to the run's summary, after the run has ended."""
+        if self.result is not None and self._is_agreed:
+            self.result = replace(self.result, tuned=Evaluation(metrics={**self.result.metrics, **scores}))
+            self._output.show_result(self._peer, self.result, "", encrypted=self._is_encrypted)
 
     def leave(self, cause: str = "") -> None:
         """Leave the network at once, from any thread. The loop can continue alone, and the model is not changed.
@@ -313,6 +339,7 @@ class LoopPeer:
             self._learner.write(result.vector, "result")
             self._roster.last_shared = result.vector
             report_common_model(result, self._output)
+            report_saved_files(self._saved_files.paths, self._output)
         elif result is None or result.common_model.get("required"):
             self.warn(
                 f"the model keeps its own weights, and is not the common model: {without_period(self._cause)}. "

@@ -1,11 +1,18 @@
 """Tells the user of a loop what the common model lacks."""
 
+from collections.abc import Sequence
+
 from p2pfl.live.result import Result
 from p2pfl.loop.output import LoopOutput
 from p2pfl.printable import format_names, pluralize
 
 EQUAL_ROUNDS_ADVICE = "To give all loops equally many rounds, choose `every` in proportion to each loop's steps."
+SAVE_ADVICE = (
+    "save the model after the block. Files and copies from inside the block, such as a best checkpoint or an EMA, are "
+    "not the common model."
+)
 _MAX_NAMES = 12
+_MAX_PATHS = 4
 
 
 def report_common_model(result: Result, output: LoopOutput) -> None:
@@ -28,4 +35,14 @@ def report_common_model(result: Result, output: LoopOutput) -> None:
         output.warn(
             f"the last rounds of the common model lack the data of {format_names(absent, _MAX_NAMES)}, so the model "
             "may be poor on that data. Test it there, and check that site's output for the cause."
+        )
+
+
+def report_saved_files(paths: Sequence[str], output: LoopOutput) -> None:
+    """Name the files that the script has saved with this peer's own weights."""
+    if paths:
+        output.warn(
+            f"the common model is not in {format_names(paths, _MAX_PATHS)}, which the script saved during training. "
+            "Files and copies from that time, such as an EMA, have this peer's own weights. Save the model after the "
+            "block, or after the trainer has returned."
         )

@@ -62,7 +62,7 @@ def fit(model, tmp_path):
         settings = {"max_epochs": 3, "logger": False, "enable_progress_bar": False, "accelerator": "cpu", **settings}
         with neighbor(steps, other) as options:
             model.gossip = lambda: gossip  # a function, because weight averaging copies the module
-            gossip = GossipCallback(**options)
+            gossip = GossipCallback(**options, out=tmp_path / "run")
             trainer = lightning.Trainer(callbacks=[*before, gossip, *after], default_root_dir=tmp_path, **settings)
             trainer.fit(module, FIVE_BATCHES, ONE_BATCH, ckpt_path=ckpt_path)
         return trainer, gossip.peer
@@ -85,6 +85,7 @@ def test_defaults_score_averages_and_save_the_common_model(fit, model, is_automa
     assert [round.steps for round in peer.result.history] == [4, 4, 4, 3]
     assert peer.pace.remaining == (3 if is_automatic else 0)  # of the planned steps, before the last round
     assert peer.result.metrics["val_weight"] == 30
+    assert '"val_weight": 30' in (tmp_path / "run" / "summary.json").read_text(encoding="utf-8")
     assert peer.result.common_model["agreed"]
     assert count_warnings(caplog, "checkpoint") == count_warnings(caplog, "every") == 0
 

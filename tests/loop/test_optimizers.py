@@ -10,8 +10,9 @@ import torch
 from torch.optim import SGD, Adam, Optimizer
 from torch.testing import assert_close
 
+import p2pfl
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
-from tests.support.loops import Site, have_same_weights, train_together
+from tests.support.loops import Loops, Site, have_same_weights, results, start, train_together
 from tests.support.messages import mentions
 
 
@@ -106,8 +107,8 @@ class WatchedSite(Site):
         given = self.optimizer if is_given else None
         self.watcher = OptimizerWatcher(self.model, given, self._count, self.warnings.append)
 
-    def _count(self):
-        self.counted += 1
+    def _count(self, steps):
+        self.counted += steps
 
     def train(self, steps):
         for _ in range(steps):
@@ -309,3 +310,71 @@ def test_state_that_cannot_be_corrected_warns_once(watch, setting, word):
         site.replace("average", site.weights)
     (warning,) = site.warnings
     assert mentions(warning, "Subclass", word)
+
+
+def train_gan(site, generator_period, after_iteration):
+    """Train in the order of DCGAN, where the generator's graph is pending during the critic's step."""
+    generator, critic = site.model
+    generator_optimizer = SGD(generator.parameters(), lr=0.05)
+    for step in range(1, 3 * generator_period + 1):
+        fake = generator(site.inputs)
+        site.optimizer.zero_grad()
+        (critic(fake.detach()) - critic(site.targets)).mean().backward()
+        site.optimizer.step()
+        if step % generator_period == 0:
+            generator_optimizer.zero_grad()
+            (-critic(fake)).mean().backward()
+            generator_optimizer.step()
+            after_iteration()
+
+
+@pytest.mark.parametrize(("every", "generator_period"), [(1, 1), pytest.param(2, 5, marks=pytest.mark.exhaustive)])
+def test_average_waits_for_the_generators_step(every, generator_period):
+    def train(loops, number, is_given):
+        site = Site(number, torch.nn.ModuleList([Site(0).model, torch.nn.Linear(2, 1)]))
+        site.optimizer = SGD(site.model[1].parameters(), lr=0.05)
+        counting = {"optimizer": site.optimizer, "every": every} if is_given else {}
+        with p2pfl.gossip(site.model, **counting, **loops.options(site.name)) as peer:
+            train_gan(site, generator_period, (lambda: None) if is_given else peer.average)
+        return site.weights
+
+    def common_weights(is_given):
+        loops = Loops()
+        return results(*(start(train, loops, number, is_given) for number in range(2)))
+
+    assert_close(common_weights(is_given=True), common_weights(is_given=False), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_average_waits_at_most_ten_steps_for_another_optimizer(watch, has_stepped):
+    site = watch(lambda parameters: SGD(parameters[:2]))
+    if has_stepped:
+        site.optimizer.step()
+        SGD(site.model[2].parameters()).step()
+    waits = []
+    for _ in range(12):
+        site.optimizer.step()
+        waits.append(site.watcher.is_within_iteration)
+    assert waits == [True] * 10 + [False] * 2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_opposed", [False, True])
+def test_lbfgs_warns_only_if_the_sites_oppose_each_other(is_opposed, caplog):
+    def train(name, sign):
+        site = Site(0, torch.nn.Linear(4, 2))
+        site.targets = sign * 10 * site.inputs[:, :2]
+        optimizer = torch.optim.LBFGS(site.model.parameters(), max_iter=5)
+
+        def closure():
+            optimizer.zero_grad()
+            site.loss().backward()
+            return site.loss().item()
+
+        with p2pfl.gossip(site.model, optimizer, every=1, **loops.options(name)):
+            for _ in range(6):
+                optimizer.step(closure)
+
+    loops = Loops()
+    results(start(train, "a", 1), start(train, "b", -1 if is_opposed else 1))
+    assert ("LBFGS" in caplog.text) == is_opposed

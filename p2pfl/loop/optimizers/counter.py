@@ -6,7 +6,7 @@ from torch.optim import Optimizer
 
 from p2pfl.loop.optimizers.structure import inner_optimizers, parameters_of
 
-_MAX_TURN_STEPS = 10  # more consecutive steps are a phase of the training, and not a part of one iteration
+MAX_TURN_STEPS = 10  # more consecutive steps are a phase of the training, and not a part of one iteration
 _MAX_UNCOUNTED_STEPS = 500  # well above the 100 consecutive steps with which a Wasserstein GAN trains its critic
 
 
@@ -29,7 +29,7 @@ class StepCounter:
     def count(self, stepped: Sequence[Optimizer]) -> int:
         """Return how many steps to count for one step, given all optimizers that took part, innermost first."""
         if any(optimizer in self._given for optimizer in stepped):
-            if self._steps_since_given <= _MAX_TURN_STEPS:
+            if self._steps_since_given <= MAX_TURN_STEPS:
                 self._turn_steps = max(self._turn_steps, self._steps_since_given)
             self._steps_since_given = 0
             self._follow(self._given[0])

@@ -59,5 +59,10 @@ def overestimates_step_size(optimizer: Optimizer) -> bool:
     return any("s" in state and "x0" not in state for state in optimizer.state.values())
 
 
+def adapts_to_local_data(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer estimates its step size from the local loss, as L-BFGS and Prodigy do."""
+    return isinstance(optimizer, LBFGS) or any("d_numerator" in group for group in optimizer.param_groups)
+
+
 def _is_finite(tensor: Tensor) -> bool:
     return all(map(math.isfinite, torch.aminmax(tensor.detach())))  # `isfinite` would allocate a mask

@@ -34,6 +34,11 @@ def inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     return [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
 
 
+def train_mode(optimizer: Optimizer) -> bool | None:
+    """Return whether a schedule-free optimizer is in its training mode, or None for an optimizer without modes."""
+    return next((group.get("train_mode") for group in optimizer.param_groups), None)
+
+
 def is_built_in(optimizer: Optimizer) -> bool:
     """Return whether an optimizer is one of `torch.optim`, and not a subclass from elsewhere."""
     return type(optimizer).__module__.split(".")[:2] == ["torch", "optim"]

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
@@ -13,14 +14,16 @@ from p2pfl.loop.optimizers import hooks
 from p2pfl.loop.optimizers.copies import Replacement
 from p2pfl.loop.optimizers.counter import StepCounter
 from p2pfl.loop.optimizers.finder import CopyFinder
+from p2pfl.loop.optimizers.iteration import IterationTracker
 from p2pfl.loop.optimizers.resets import (
+    adapts_to_local_data,
     has_diverged_settings,
     overestimates_step_size,
     reset_diverged_state,
     reset_history,
 )
 from p2pfl.loop.optimizers.samples import Samples, sample_weights
-from p2pfl.loop.optimizers.structure import inner_optimizers, parameters_of, unwrap_optimizer
+from p2pfl.loop.optimizers.structure import inner_optimizers, parameters_of, train_mode, unwrap_optimizer
 from p2pfl.printable import pluralize
 
 
@@ -30,7 +33,7 @@ class OptimizerWatcher:
     Args:
         model: The module that is averaged.
         optimizer: The optimizer whose steps are counted, or None to count no steps.
-        on_step: Called once for each step of that optimizer, or of a later one that replaces it.
+        on_step: Called after each step of any optimizer of the model, with the number of steps to count for it.
         warn: Called once with each warning.
 
     Raises:
@@ -39,7 +42,7 @@ class OptimizerWatcher:
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: object | None, on_step: Callable[[], None], warn: Callable[[str], None]
+        self, model: nn.Module, optimizer: object | None, on_step: Callable[[int], None], warn: Callable[[str], None]
     ) -> None:
         self._parameters: set[Tensor] = set(model.parameters())
         self._on_step = on_step
@@ -48,6 +51,7 @@ class OptimizerWatcher:
         self._discarded: Samples = {}  # the weights before the run
         self._stepped: dict[int, list[Optimizer]] = {}  # by thread, until the outermost step ends
         self._counter: StepCounter | None = None
+        self._iteration = IterationTracker(self._parameters)
         if optimizer is not None:
             given = unwrap_optimizer(optimizer, model)
             self._counter = StepCounter(given, self._warn)
@@ -96,6 +100,31 @@ class OptimizerWatcher:
             reset_diverged_state(optimizer, self._parameters, moved)
             self._warn_about_uncorrected_state(optimizer)
 
+    @contextmanager
+    def keeping_modes(self) -> Iterator[None]:
+        """Restore the modes of schedule-free optimizers after a block. A change of mode moves the weights."""
+        modes: dict[Any, bool | None] = {optimizer: train_mode(optimizer) for optimizer in self._finders}
+        try:
+            yield
+        finally:
+            for optimizer, mode in modes.items():
+                if mode is not None and train_mode(optimizer) != mode:
+                    restore = optimizer.train if mode else optimizer.eval
+                    restore()
+
+    @property
+    def is_within_iteration(self) -> bool:
+        """Whether an average must wait for the step of another optimizer."""
+        return self._counter is not None and self._iteration.expects_step
+
+    def warn_about_distinct_data(self) -> None:
+        """Warn of the optimizers that lose accuracy if the sites have different data."""
+        for optimizer in filter(adapts_to_local_data, self._finders):
+            self._warn(
+                f"this site's updates oppose the others', and {type(optimizer).__name__} fits its steps to this site's "
+                "data. The common model may be far worse than with SGD or Adam, so compare it with one of them."
+            )
+
     def has_decayed_learning_rate(self) -> bool:
         """Return whether a scheduler has at least halved a learning rate."""
         groups = [group for optimizer in self._finders for group in optimizer.param_groups]
@@ -120,8 +149,9 @@ class OptimizerWatcher:
         for known in stepped:
             self._finders[known].after_step(known)
         if self._counter is not None:
-            for _ in range(self._counter.count(stepped)):
-                self._on_step()
+            steps = self._counter.count(stepped)
+            self._iteration.record_step(parameters_of(stepped[-1]), steps)
+            self._on_step(steps)
 
     def _is_new(self, optimizer: Optimizer) -> bool:
         return optimizer not in self._finders and not self._parameters.isdisjoint(parameters_of(optimizer))

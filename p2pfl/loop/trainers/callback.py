@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from math import inf
 from numbers import Real
 from typing import Any
@@ -10,7 +9,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from p2pfl.errors import UsageError
-from p2pfl.learning.learner import Evaluation
 from p2pfl.loop.logged_values import RESERVED_NAMES
 from p2pfl.loop.peer import DEFAULT_EVERY, LoopPeer
 from p2pfl.loop.trainers.patience import PatienceGuard
@@ -34,7 +32,6 @@ class TrainerPeer:
         self._every = every
         self._options = options
         self._step = 0
-        self._optimizers: Sequence[Any] = ()
         self._wrappers = ExitStack()  # closing it restores the trainer's methods
         self._is_training = False
         self._is_scoring_or_saving = False
@@ -48,7 +45,6 @@ class TrainerPeer:
             raise UsageError(f"the trainer is distributed over {processes} processes. {DISTRIBUTED_REASON}")
         self._leave("a new start")
         self._step = step
-        self._optimizers = optimizers
         self.peer = LoopPeer(model, None, self._every, **self._options)
         self._patience = PatienceGuard(self.peer, self._wrappers)
         for optimizer in optimizers:
@@ -92,10 +88,6 @@ class TrainerPeer:
 
     def _swap_weights(self, peer: LoopPeer, stack: ExitStack) -> None:
         stack.enter_context(peer.shared_weights())
-        for optimizer in self._optimizers:
-            # A schedule-free optimizer moves the weights when its mode changes, so the mode must be restored first.
-            if any(group.get("train_mode") for group in optimizer.param_groups):
-                stack.callback(optimizer.train)
 
     def _validate(self, validate: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         with self._shared_weights():
@@ -106,16 +98,14 @@ class TrainerPeer:
         if self.peer is None or not self._is_training:
             return
         numbers = _select_numbers(values)
-        result = self.peer.result
         if self.peer.is_open:
             self.peer.log(**numbers)
-        elif result is not None and result.common_model.get("agreed"):  # the final validation follows the run's end
-            metrics = {**result.metrics, **{name: float(value) for name, value in numbers.items()}}
-            self.peer.result = replace(result, tuned=Evaluation(metrics=metrics))
+        else:  # the final validation follows the run's end
+            self.peer.add_final_scores({name: float(value) for name, value in numbers.items()})
 
     def _finish(self) -> None:
         if self.peer is not None:
-            self.peer.__exit__(None)
+            self.peer.finish()
 
     def _check_result(self, cause: str) -> None:
         if self.peer is not None:
@@ -132,7 +122,6 @@ class TrainerPeer:
 
     def _detach(self) -> None:
         self._is_training = False
-        self._optimizers = ()
         self._wrappers.close()
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfl.loop.peer import LoopPeer
-from p2pfl.loop.trainers.wrapping import wrap_method
+from p2pfl.loop.wrapping import wrap_method
 
 _PLATEAU_SCHEDULERS = {"ReduceLROnPlateau", "GreedyLR"}
 

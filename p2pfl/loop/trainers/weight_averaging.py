@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
 from p2pfl.loop.peer import LoopPeer
-from p2pfl.loop.trainers.wrapping import wrap_method
+from p2pfl.loop.wrapping import wrap_method
 
 _CALLBACK_CLASSES = {"StochasticWeightAveraging", "WeightAveraging"}  # older versions lack the second
 

@@ -1,4 +1,4 @@
-"""Wraps a method of one object temporarily, where a trainer has no hook before and after that method."""
+"""Wraps a method of one object temporarily, where a library has no hook before and after that method."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
