@@ -17,6 +17,7 @@ import p2pfl
 from p2pfl.protocol.peer.lifecycle import LINGER_S
 from tests.support.frozen_models import FROZEN, TRAINED, digits
 from tests.support.live import Live, LiveProcess
+from tests.support.loop_scripts import Sites
 
 ROOT = Path(__file__).resolve().parents[2]
 # Never remove a published release.
@@ -199,3 +200,32 @@ def test_earlier_release_votes_and_continues_with_newer_peers(live: Live, earlie
             summary = json.loads((live.folder / peer.name / "summary.json").read_text(encoding="utf-8"))
             outcome = summary["common_model"]
             assert (outcome["same_at"], outcome["round"], len(outcome["contributors"])) == (3, rounds, 3)
+
+
+LOOP_SCRIPT = """
+import sys
+package, name = sys.argv[1:]
+sys.path.insert(0, package)
+import torch, p2pfl
+assert p2pfl.__file__.startswith(package)
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1 if name == "a" else 3)
+with p2pfl.gossip(model, optimizer, every=2, name=name):
+    for _ in range(7):
+        model.weight.grad = -torch.ones(1, 1)
+        optimizer.step()
+print("score", model.weight.item())
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(10)
+@pytest.mark.parametrize("names", ["ab", "ba"])
+@pytest.mark.parametrize("earlier", ["format 4"], indirect=True)
+def test_own_loops_of_earlier_and_current_release_end_with_their_mean(earlier, names, tmp_path):
+    with Sites("", tmp_path) as sites:
+        packages = zip(names, (earlier, ROOT), strict=True)
+        loops = {name: sites.run("-c", LOOP_SCRIPT, package, name, log=name) for name, package in packages}
+        assert [sites.score(process, name) for name, process in loops.items()] == [7 * (1 + 3) / 2] * 2
