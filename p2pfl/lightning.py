@@ -16,11 +16,10 @@ from p2pfl.loop.wrapping import wrap_method
 
 __all__ = ["GossipCallback"]
 
-# Lightning has two package names, and a trainer accepts only the callbacks of its own package.
+# Lightning has two package names, each with its own classes.
 _uses_old_name = "lightning" not in sys.modules and ("pytorch_lightning" in sys.modules or not find_spec("lightning"))
 _lightning: Any = import_module("pytorch_lightning" if _uses_old_name else "lightning.pytorch")
 _Callback: Any = _lightning.Callback
-_BEST_ADVICE = "To keep the common model, use ModelCheckpoint(save_last=True), or call save_checkpoint() after fit()."
 
 
 class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning is optional
@@ -79,11 +78,12 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
             copy.load_model()
         self._copies = ()
         self._checkpoints.rewrite(trainer.global_step)
+        checkpoint_class = _package_of(trainer).callbacks.ModelCheckpoint
         for callback in trainer.checkpoint_callbacks:
-            if isinstance(callback, _lightning.callbacks.ModelCheckpoint) and not trainer.fast_dev_run:
+            if isinstance(callback, checkpoint_class) and not trainer.fast_dev_run:
                 self._checkpoints.complete(trainer, callback)
                 if self._checkpoints.is_earlier(callback.best_model_path):
-                    self._warn_of_best_checkpoint(callback.best_model_path, _BEST_ADVICE)
+                    self._warn_of_best_checkpoint(callback.best_model_path, _advice_on_best(callback))
         self._detach()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -113,6 +113,18 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         self._checkpoints.record(str(filepath), self._trainer.global_step, save, is_final=not self._is_open)
 
 
+def _package_of(trainer: Any) -> Any:
+    """Return the Lightning package of a trainer. A script or its libraries may have imported both."""
+    has_old_name = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(trainer).__mro__)
+    return import_module("pytorch_lightning" if has_old_name else "lightning.pytorch")
+
+
+def _advice_on_best(checkpoint_callback: Any) -> str:
+    if checkpoint_callback.save_last is True:  # with "link", the last checkpoint may point to the best one
+        return f"The common model is in {checkpoint_callback.last_model_path}."
+    return "To keep the common model, use ModelCheckpoint(save_last=True), or call save_checkpoint() after fit()."
+
+
 def _with_weight_averaging_before(gossip: GossipCallback, callbacks: list[Any]) -> list[Any]:
     """Return the callbacks in an order in which the last round shares the result of weight averaging."""
     position = callbacks.index(gossip)
@@ -130,9 +142,10 @@ def _is_last_batch_of_fit(trainer: Any, batch_index: int) -> bool:
 
 def _may_change_final_weights(trainer: Any) -> bool:
     """Return whether a hook runs after the last step that is not known to leave the weights unchanged."""
-    built_in = _lightning.callbacks
+    package = _package_of(trainer)
+    built_in = package.callbacks
     harmless = (GossipCallback, built_in.Checkpoint, built_in.EarlyStopping, built_in.ProgressBar, built_in.Timer)
     others = [callback for callback in trainer.callbacks if not isinstance(callback, harmless)]
-    if any(overrides(callback, _Callback, "on_train_epoch_end", "on_train_end") for callback in others):
+    if any(overrides(callback, package.Callback, "on_train_epoch_end", "on_train_end") for callback in others):
         return True
-    return overrides(trainer.lightning_module, _lightning.LightningModule, "on_train_epoch_end")
+    return overrides(trainer.lightning_module, package.LightningModule, "on_train_epoch_end")

@@ -3,13 +3,18 @@
 import hashlib
 import os
 import sys
+import threading
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+from p2pfl.errors import UsageError
 from p2pfl.protocol.loop_roster import LoopNotice
 from p2pfl.storage.files.home import home
 
 _completed_runs: defaultdict[tuple[Path, str, str, str], list[str]] = defaultdict(list)
+_open_blocks: set[tuple[threading.Thread, str, str]] = set()
 
 
 def completed_runs(network: str, run_name: str, peer_name: str) -> list[str]:
@@ -21,3 +26,19 @@ def describe_block(number: int) -> LoopNotice:
     """Return the first notice of a block that follows `number` others."""
     script = Path(sys.argv[0]).name if sys.argv else ""
     return LoopNotice(hashlib.blake2b(os.fsencode(script), digest_size=4).hexdigest(), number)
+
+
+@contextmanager
+def exclusive_block(network: str, run_name: str) -> Iterator[None]:
+    """Refuse a block inside another one of the same run, because the thread would wait for itself."""
+    block = (threading.current_thread(), network, run_name)
+    if block in _open_blocks:
+        raise UsageError(
+            "this thread is already inside a block with the same network and run_name. Pass all modules to one block, "
+            "as in p2pfl.gossip([generator, discriminator]), or give each block its own run_name."
+        )
+    _open_blocks.add(block)
+    try:
+        yield
+    finally:
+        _open_blocks.remove(block)

@@ -21,17 +21,17 @@ from p2pfl.events import Sink
 from p2pfl.learning.learner import Evaluation
 from p2pfl.live.peer import Peer
 from p2pfl.live.result import Result
-from p2pfl.loop.blocks import completed_runs, describe_block
+from p2pfl.loop.blocks import completed_runs, describe_block, exclusive_block
 from p2pfl.loop.finishing import share_remaining_training
 from p2pfl.loop.keywords import errors_for_loop, result_for_loop
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.pace import Pace
-from p2pfl.loop.report import EQUAL_ROUNDS_ADVICE, SAVE_ADVICE, report_common_model, report_saved_files
+from p2pfl.loop.report import EQUAL_ROUNDS_ADVICE, report_common_model, report_saved_files
 from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.loop.settings import check_options, default_settings
-from p2pfl.loop.weights import as_module
+from p2pfl.loop.weights import as_module, find_uncounted_statistics
 from p2pfl.printable import without_period
 from p2pfl.protocol.peer.newcomer import RUN_ENDED_ERROR
 from p2pfl.runtime.run_sync import LoopThread
@@ -136,7 +136,8 @@ class LoopPeer:
         sinks: tuple[Sink, ...] = (self._output, *options.pop("sinks", ()))
         options = {"quorum_wait": _QUORUM_WAIT_S, "common_model": True, **options}
         self._peer = Peer(name, self._learner, sinks=sinks, **options)
-        self._completed_runs = completed_runs(self._peer.network, options.get("run_name", ""), name)
+        self._run_name = options.get("run_name", "")
+        self._completed_runs = completed_runs(self._peer.network, self._run_name, name)
         self._stack = ExitStack()
         self._lock = threading.Lock()
         self._thread: LoopThread | None = None
@@ -150,6 +151,13 @@ class LoopPeer:
     def __enter__(self) -> Self:
         if self._thread is not None:
             raise UsageError("this peer has already run. Call p2pfl.gossip again for another block.")
+        self._unused.detach()
+        self._stack.enter_context(exclusive_block(self._peer.network, self._run_name))
+        self._join()
+        return self
+
+    def _join(self) -> None:
+        """Join a run, and wait for its weights."""
         self._is_open = True
         self._unused.detach()
         self._roster.own = describe_block(len(self._completed_runs))
@@ -164,15 +172,13 @@ class LoopPeer:
             self.pace.start_round(self._learner.round, is_distinct=False)
             self.optimizers.start()
             self._stack.enter_context(self._saved_files.observing())
-        return self
+        if layer := find_uncounted_statistics(self._model):
+            self.warn(
+                f"the layer {layer!r} has momentum=None and has counted no batch here, so its next batch discards the "
+                "run's statistics. Load the same checkpoint at every site, or set a momentum."
+            )
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.finish(kind)
-        if self._is_agreed and not self._saved_files.paths:
-            self.tell(SAVE_ADVICE)
-
-    def finish(self, kind: type[BaseException] | None = None) -> None:
-        """End the block: wait for the common model, or leave at once if an exception of some `kind` has ended it."""
         self.optimizers.stop()
         if kind is not None:
             self.leave(kind.__name__)
@@ -339,7 +345,7 @@ class LoopPeer:
             self._learner.write(result.vector, "result")
             self._roster.last_shared = result.vector
             report_common_model(result, self._output)
-            report_saved_files(self._saved_files.paths, self._output)
+            report_saved_files(self._saved_files, self._output)
         elif result is None or result.common_model.get("required"):
             self.warn(
                 f"the model keeps its own weights, and is not the common model: {without_period(self._cause)}. "

@@ -1,15 +1,14 @@
 """Tells the user of a loop what the common model lacks."""
 
-from collections.abc import Sequence
-
 from p2pfl.live.result import Result
 from p2pfl.loop.output import LoopOutput
+from p2pfl.loop.saved_files import SavedFiles
 from p2pfl.printable import format_names, pluralize
 
 EQUAL_ROUNDS_ADVICE = "To give all loops equally many rounds, choose `every` in proportion to each loop's steps."
-SAVE_ADVICE = (
-    "save the model after the block. Files and copies from inside the block, such as a best checkpoint or an EMA, are "
-    "not the common model."
+_SAVE_ADVICE = (
+    "save the model itself, directly after training. An earlier file or copy, such as the best weights or an EMA, is "
+    "not the common model, even if it is loaded or saved later."
 )
 _MAX_NAMES = 12
 _MAX_PATHS = 4
@@ -38,11 +37,10 @@ def report_common_model(result: Result, output: LoopOutput) -> None:
         )
 
 
-def report_saved_files(paths: Sequence[str], output: LoopOutput) -> None:
-    """Name the files that the script has saved with this peer's own weights."""
-    if paths:
-        output.warn(
-            f"the common model is not in {format_names(paths, _MAX_PATHS)}, which the script saved during training. "
-            "Files and copies from that time, such as an EMA, have this peer's own weights. Save the model after the "
-            "block, or after the trainer has returned."
-        )
+def report_saved_files(files: SavedFiles, output: LoopOutput) -> None:
+    """Name the files that the script has saved with this peer's own weights, or give advice if none is known."""
+    if not files.writes:
+        output.tell(_SAVE_ADVICE)
+        return
+    names = f" ({format_names(files.paths, _MAX_PATHS)})" if files.paths else ""  # the script may have renamed them
+    output.warn(f"the common model is not in the files saved during training{names}. To keep it, {_SAVE_ADVICE}")

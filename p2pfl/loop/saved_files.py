@@ -6,8 +6,10 @@ therefore wrapped while a block is open. The wrapper changes neither the argumen
 
 import os
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -23,16 +25,18 @@ _lock = threading.Lock()
 
 
 class SavedFiles:
-    """The files with a model's weights that one thread has written with `torch.save`.
-
-    Attributes:
-        paths: The paths as the script gave them, newest first.
-    """
+    """The files with a model's weights that one thread has written with `torch.save`."""
 
     def __init__(self, model: nn.Module) -> None:
         self._signatures = {_signature(name, parameter) for name, parameter in model.named_parameters()}
         self._thread: int | None = None
-        self.paths: list[str] = []
+        self.writes: Counter[str] = Counter()  # by path, as the script gave it
+
+    @property
+    def paths(self) -> list[str]:
+        """The files that still exist, newest first. Files that were overwritten, such as "best.pt", come before all."""
+        existing = [path for path in reversed(self.writes) if Path(path).exists()]
+        return sorted(existing, key=lambda path: self.writes[path] == 1)
 
     @contextmanager
     def observing(self) -> Iterator[None]:
@@ -41,6 +45,7 @@ class SavedFiles:
         with _lock:
             if not _observers:
                 wrap_method(_wrapper, torch, "save", _save_and_report)
+                torch.save.__module__ = "torch"  # pickle looks it up there, for scripts that save in another process
             _observers.append(self)
         try:
             yield
@@ -63,7 +68,7 @@ class SavedFiles:
     def record(self, content: object, path: str) -> None:
         """Record a file if it has tensors with the names and shapes of the model's parameters."""
         if threading.get_ident() == self._thread and self._has_weights(content, _MAX_DEPTH):
-            self.paths = [path, *(other for other in self.paths if other != path)]
+            self.writes[path] += 1
 
     def _has_weights(self, content: object, depth: int, name: str = "") -> bool:
         if isinstance(content, Tensor):
@@ -72,7 +77,7 @@ class SavedFiles:
             return False
         if isinstance(content, nn.Module):
             content = dict(content.named_parameters())
-        if isinstance(content, Mapping):
+        if isinstance(content, dict):  # other mappings, such as Hydra's configurations, compute their values
             return any(self._has_weights(value, depth - 1, str(key)) for key, value in content.items())
         return isinstance(content, list | tuple) and any(self._has_weights(item, depth - 1) for item in content)
 

@@ -53,6 +53,15 @@ def as_module(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
     return model if inner is None else as_module(inner)
 
 
+def find_uncounted_statistics(model: nn.Module) -> str:
+    """Return the name of a BatchNorm layer that has a cumulative average without its count, or an empty string."""
+    for name, layer in model.named_modules():
+        is_cumulative = isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.momentum is None
+        if is_cumulative and layer.num_batches_tracked == 0 and layer.get_buffer("running_mean").any():
+            return name
+    return ""
+
+
 class LoopWeights:
     """The weights of a loop's model, as a flat vector. Only the loop's thread may call the methods.
 

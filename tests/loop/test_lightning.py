@@ -114,7 +114,7 @@ def test_early_stopping_saves_the_common_model(fit, callbacks, interval, tmp_pat
 def test_earlier_best_checkpoint_is_reported(fit, callbacks, tmp_path, caplog):
     trainer, peer = fit(15, callbacks.ModelCheckpoint(monitor="val_weight", save_last=True))
     assert saved_weights(tmp_path) == {"epoch=0-step=5": 8, "last": 30}
-    assert count_warnings(caplog, "best", "epoch=0-step=5") == 1
+    assert count_warnings(caplog, "best", "epoch=0-step=5", "last.ckpt") == 1
     trainer.test(dataloaders=ONE_BATCH)
     assert count_warnings(caplog, "loaded", "epoch=0-step=5") == 1
     assert not peer.result.common_model["agreed"]
@@ -209,3 +209,22 @@ def test_second_fit_of_one_trainer_is_another_run(fit, model, tmp_path):
         trainer.fit(model, FIVE_BATCHES, ONE_BATCH)
     assert model.scored == [10, 18, 30]
     assert saved_weights(tmp_path) == {"epoch=2-step=15": 30}
+
+
+def test_trainer_of_the_other_lightning_package_saves_the_last_step(model, tmp_path):
+    import pytorch_lightning
+
+    from p2pfl.lightning import GossipCallback
+
+    class Module(pytorch_lightning.LightningModule):
+        configure_optimizers = type(model).configure_optimizers
+
+        def training_step(self, batch, index):
+            return -self.weight.sum()
+
+    checkpoints = pytorch_lightning.callbacks.ModelCheckpoint(tmp_path, every_n_train_steps=6)
+    with neighbor(9, None) as options:
+        callbacks = [GossipCallback(**options), checkpoints]
+        trainer = pytorch_lightning.Trainer(callbacks=callbacks, max_steps=9, logger=False, accelerator="cpu")
+        trainer.fit(add_weight(Module(), -100.0), FIVE_BATCHES)
+    assert saved_weights(tmp_path) == {"epoch=1-step=9": 18}

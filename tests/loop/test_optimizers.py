@@ -358,6 +358,16 @@ def test_average_waits_at_most_ten_steps_for_another_optimizer(watch, has_steppe
     assert waits == [True] * 10 + [False] * 2
 
 
+def test_average_waits_neither_for_an_untrained_layer_nor_for_an_optimizer_after_a_warm_up(watch):
+    site = watch(lambda parameters: SGD(parameters[:2]))
+    critic_optimizer = SGD(site.model[2].parameters())
+    for step in range(15):
+        if step > 12:
+            critic_optimizer.step()
+        site.step()
+        assert not site.watcher.is_within_iteration
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("is_opposed", [False, True])
 def test_lbfgs_warns_only_if_the_sites_oppose_each_other(is_opposed, caplog):

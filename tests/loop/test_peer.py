@@ -437,3 +437,24 @@ def test_layer_that_is_replaced_inside_the_block_is_named(build):
     site = Site(0)
     with pytest.raises(ModelError, match=naming("2.weight", "block")):
         Loops(min_peers=1).train(site, 1, after_step=lambda *_: site.model.add_module("2", build(5, 3)))
+
+
+def test_block_inside_a_block_of_the_same_run_is_refused():
+    def open_second_block(peer, step):
+        with pytest.raises(UsageError, match="run_name"):
+            loops.train(Site(2), 1)
+
+    loops = Loops()
+    sites = [Site(0), Site(1)]
+    results(start(loops.train, sites[0], 4, after_step=open_second_block), start(loops.train, sites[1], 4))
+    assert have_same_weights(sites)
+
+
+@pytest.mark.parametrize(("momentum", "is_pretrained"), [(None, True), (None, False), (0.1, True)])
+def test_cumulative_statistics_without_their_count_are_reported(momentum, is_pretrained, caplog):
+    sites = [Site(number, nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2, momentum=momentum))) for number in range(2)]
+    if is_pretrained:
+        sites[0].step()
+    train_together(sites, 4)
+    warned = [message.partition(":")[0] for message in caplog.messages if "momentum=None" in message]
+    assert warned == (["p2pfl site-1"] if is_pretrained and momentum is None else [])

@@ -1,6 +1,7 @@
 """Tests that a loop's user learns which saved files are not the common model."""
 
 import io
+import pickle
 
 import pytest
 import torch
@@ -29,13 +30,17 @@ def test_only_model_files_are_recorded_and_no_file_changes(content, is_model, tm
     saved = content(site)
     files = SavedFiles(site.model)
     path = tmp_path / "file.pt"
+    original = torch.save
     with files.observing(), path.open("wb") as file:
         torch.save(saved, f=file)
+        assert pickle.loads(pickle.dumps(torch.save)) is torch.save
     assert files.paths == ([str(path)] if is_model else [])
-    assert torch.save is torch.serialization.save
+    assert torch.save is original
     expected = io.BytesIO()
     torch.save(saved, expected)
     assert path.read_bytes() == expected.getvalue()
+    path.unlink()
+    assert files.paths == []
 
 
 def test_warning_names_the_own_weights_and_other_loops_get_a_reminder(tmp_path, caplog, capsys):
@@ -47,8 +52,7 @@ def test_warning_names_the_own_weights_and_other_loops_get_a_reminder(tmp_path, 
     loops = Loops(progress=True)
     site = Site(0)
     results(start(loops.train, site, 5, after_step=save), start(loops.train, Site(1), 5))
-    (warning,) = caplog.messages
-    assert mentions(warning, "site-0", "own.pt", "after the block")
+    (warning,) = [message for message in caplog.messages if "saved" in message]
+    assert mentions(warning, "site-0", "own.pt", "best weights")
     assert "average.pt" not in warning
-    assert "site-1: save the model after the block" in capsys.readouterr().err
-    assert torch.save is torch.serialization.save
+    assert "site-1: save the model itself" in capsys.readouterr().err

@@ -12,7 +12,10 @@ from p2pfl.loop.optimizers.counter import MAX_TURN_STEPS
 
 
 class IterationTracker:
-    """Observes the order in which a model's parameters take their first steps. The last ones end each iteration."""
+    """Observes the order in which a model's parameters take their first steps. The last ones end each iteration.
+
+    Only the start of the loop shows the order. After a warm-up, a new optimizer may step first or last.
+    """
 
     def __init__(self, parameters: Iterable[Tensor]) -> None:
         self._unstepped = {parameter for parameter in parameters if parameter.requires_grad}
@@ -24,7 +27,9 @@ class IterationTracker:
         """Record that an optimizer has updated `parameters`."""
         self._steps += counted_steps
         self._steps_since_last += counted_steps
-        if self._unstepped and not self._unstepped.isdisjoint(parameters):
+        if self._steps > MAX_TURN_STEPS:
+            self._unstepped.clear()
+        elif not self._unstepped.isdisjoint(parameters):
             self._last = self._unstepped.intersection(parameters)
             self._unstepped -= self._last
         if not self._last or not self._last.isdisjoint(parameters):
@@ -33,6 +38,6 @@ class IterationTracker:
     @property
     def expects_step(self) -> bool:
         """Whether another optimizer is expected to step in this iteration. One that has paused is not awaited."""
-        if self._unstepped and self._steps <= MAX_TURN_STEPS:
+        if any(parameter.grad is None for parameter in self._unstepped):  # their backward pass may still follow
             return True
         return 0 < self._steps_since_last <= MAX_TURN_STEPS

@@ -36,6 +36,8 @@ def inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
 
 def train_mode(optimizer: Optimizer) -> bool | None:
     """Return whether a schedule-free optimizer is in its training mode, or None for an optimizer without modes."""
+    if not hasattr(optimizer, "train"):  # a wrapper may only share the groups
+        return None
     return next((group.get("train_mode") for group in optimizer.param_groups), None)
 
 

@@ -51,7 +51,7 @@ class TrainerPeer:
             self.peer.optimizers.add(optimizer)
         if step < total_steps < inf:
             self.peer.pace.remaining = int(total_steps) - step
-        self.peer.__enter__()
+        self.peer._join()  # not as a block, because the peer of a failed training may still be leaving
         self._is_training = True
         return self.peer
 
@@ -105,7 +105,7 @@ class TrainerPeer:
 
     def _finish(self) -> None:
         if self.peer is not None:
-            self.peer.finish()
+            self.peer.__exit__(None)
 
     def _check_result(self, cause: str) -> None:
         if self.peer is not None:
