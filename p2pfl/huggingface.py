@@ -44,16 +44,21 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
             )
         optimizer = objects.get("optimizer")
         optimizers = [] if optimizer is None else [getattr(optimizer, "optimizer", optimizer)]  # Accelerate wraps it
-        peer = self._start(objects["model"], optimizers, state.global_step, state.max_steps, args.world_size)
+        self._thread = threading.get_ident()
+        call = next((frame for frame in _stack(self._thread) if frame.f_code.co_name == "train"), None)
+        is_retry = call is not None and call is self._call  # of auto_find_batch_size
+        peer = self.peer
+        if is_retry and peer is not None and peer.is_open:  # if all sites left, no member could admit them again
+            self._follow_training(peer, optimizers, state.global_step, state.max_steps)
+        else:
+            peer = self._start(objects["model"], optimizers, state.global_step, state.max_steps, args.world_size)
+            if call is not None:
+                arguments = (call, self._thread, peer)
+                threading.Thread(target=_leave_after, args=arguments, name="p2pfl-trainer", daemon=True).start()
         self._has_final_checkpoint = False
         self._is_ending = False
-        self._thread = threading.get_ident()
-        self._call = next((frame for frame in _stack(self._thread) if frame.f_code.co_name == "train"), None)
-        trainer = None
-        if self._call is not None:
-            trainer = self._call.f_locals.get("self")  # no hook receives the trainer
-            arguments = (self._call, self._thread, peer)
-            threading.Thread(target=_leave_after, args=arguments, name="p2pfl-trainer", daemon=True).start()
+        self._call = call
+        trainer = None if call is None else call.f_locals.get("self")  # no hook receives the trainer
         if isinstance(trainer, _transformers.Trainer):
             self._attach(trainer)
         else:

@@ -20,6 +20,7 @@ class Pace:
     def __init__(self, every: int, roster: LoopRoster) -> None:
         self._every = every
         self._roster = roster
+        self._is_announced = False
         self.steps = 0
         self.due = every
         self.remaining = 0
@@ -29,6 +30,11 @@ class Pace:
         """The factor for the update of a shortened round. An update grows more slowly than its number of steps."""
         return sqrt(self._every / self.due)
 
+    def plan(self, steps: int) -> None:
+        """Expect this many more steps. The next round announces the plan to the other loops."""
+        self.remaining = self.steps + steps
+        self._is_announced = False
+
     def start_round(self, round: int, *, is_distinct: bool) -> None:
         """Spread the remaining steps over the rounds of the longest loop, if this loop's data needs that."""
         self.remaining = max(0, self.remaining - self.steps)
@@ -36,7 +42,8 @@ class Pace:
         self.due = self._every
         if not self.remaining:
             return
-        if not self._roster.own.planned:
+        if not self._is_announced:
+            self._is_announced = True
             self._roster.publish(planned=float(min(round + self.remaining / self._every, MAX_ROUND)))
             self._roster.wake_peer()
         longest = max((notice.planned for notice in self._roster.others), default=0.0)

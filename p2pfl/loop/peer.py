@@ -330,7 +330,8 @@ class LoopPeer:
     def _report_standing_in(self) -> None:
         self.tell(
             "the loop has ended before the others. Its last weights stay in the average until they finish, for up to "
-            f"{self._result_wait_s:g} s (result_wait_s)."
+            f"{self._result_wait_s:g} s (result_wait_s). Keep this process running, or the common model may be poor "
+            f"on this site's data. A much shorter loop also limits the progress of the others. {EQUAL_ROUNDS_ADVICE}"
         )
         if not self.pace.is_in_last_round(self._learner.round) and self.optimizers.has_decayed_learning_rate():
             self.warn(

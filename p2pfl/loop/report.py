@@ -7,8 +7,8 @@ from p2pfl.printable import format_names, pluralize
 
 EQUAL_ROUNDS_ADVICE = "To give all loops equally many rounds, choose `every` in proportion to each loop's steps."
 _SAVE_ADVICE = (
-    "save the model itself, directly after training. An earlier file or copy, such as the best weights or an EMA, is "
-    "not the common model, even if it is loaded or saved later."
+    "save the model itself, once the block or the trainer has ended. An earlier file or copy, such as the best weights "
+    "or an EMA, is not the common model, even if it is loaded or saved later."
 )
 _MAX_NAMES = 12
 _MAX_PATHS = 4

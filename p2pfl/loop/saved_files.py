@@ -84,7 +84,7 @@ class SavedFiles:
 
 def _signature(name: str, tensor: Tensor) -> tuple[str, tuple[int, ...]]:
     """Return a tensor's shape, and its name without the prefixes that wrappers add."""
-    has_shape = not (tensor.is_nested or isinstance(tensor, nn.parameter.UninitializedTensorMixin))
+    has_shape = not (tensor.is_nested or nn.parameter.is_lazy(tensor))
     return name.rpartition(".")[2], tuple(tensor.shape) if has_shape else ()
 
 

@@ -58,7 +58,7 @@ def find_uncounted_statistics(model: nn.Module) -> str:
     for name, layer in model.named_modules():
         is_cumulative = isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.momentum is None
         if is_cumulative and layer.num_batches_tracked == 0 and layer.get_buffer("running_mean").any():
-            return name
+            return str(name)
     return ""
 
 

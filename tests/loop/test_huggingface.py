@@ -141,3 +141,15 @@ def test_load_best_model_at_end_is_refused_with_advice(transformers, tmp_path):
     arguments = transformers.TrainingArguments(str(tmp_path), eval_strategy="steps", load_best_model_at_end=True)
     with pytest.raises(UsageError, match=naming("EarlyStoppingCallback", "metric_for_best_model")):
         GossipCallback().on_train_begin(arguments, None, None)
+
+
+def test_search_for_a_batch_size_stays_in_the_run(train, tmp_path):
+    class Limited(Module):
+        def forward(self, labels):
+            if len(labels) > 1:
+                raise RuntimeError("CUDA out of memory.")
+            return super().forward(labels)
+
+    _, peer = train(15, model=Limited(), auto_find_batch_size=True, per_device_train_batch_size=2)
+    assert saved_weights(tmp_path) == {15: 30}
+    assert [round.steps for round in peer.result.history] == [4, 4, 4, 3]

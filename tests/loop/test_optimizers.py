@@ -388,3 +388,15 @@ def test_lbfgs_warns_only_if_the_sites_oppose_each_other(is_opposed, caplog):
     loops = Loops()
     results(start(train, "a", 1), start(train, "b", -1 if is_opposed else 1))
     assert ("LBFGS" in caplog.text) == is_opposed
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_step_with_an_overflow_is_not_counted(watch, is_fused):
+    site = watch(lambda parameters: SGD(parameters, fused=is_fused))
+    scaler = torch.amp.GradScaler("cpu")
+    for factor in (1, torch.inf, 1):
+        site.optimizer.zero_grad()
+        scaler.scale(factor * site.loss()).backward()
+        scaler.step(site.optimizer)
+        scaler.update()
+    assert site.counted == 2

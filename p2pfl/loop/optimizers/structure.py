@@ -41,6 +41,11 @@ def train_mode(optimizer: Optimizer) -> bool | None:
     return next((group.get("train_mode") for group in optimizer.param_groups), None)
 
 
+def has_skipped_step(optimizer: Optimizer) -> bool:
+    """Return whether a fused optimizer has ignored an overflow. `GradScaler` does not even call other optimizers."""
+    return bool(getattr(optimizer, "found_inf", False))
+
+
 def is_built_in(optimizer: Optimizer) -> bool:
     """Return whether an optimizer is one of `torch.optim`, and not a subclass from elsewhere."""
     return type(optimizer).__module__.split(".")[:2] == ["torch", "optim"]

@@ -23,7 +23,13 @@ from p2pfl.loop.optimizers.resets import (
     reset_history,
 )
 from p2pfl.loop.optimizers.samples import Samples, sample_weights
-from p2pfl.loop.optimizers.structure import inner_optimizers, parameters_of, train_mode, unwrap_optimizer
+from p2pfl.loop.optimizers.structure import (
+    has_skipped_step,
+    inner_optimizers,
+    parameters_of,
+    train_mode,
+    unwrap_optimizer,
+)
 from p2pfl.printable import pluralize
 
 
@@ -149,7 +155,7 @@ class OptimizerWatcher:
         for known in stepped:
             self._finders[known].after_step(known)
         if self._counter is not None:
-            steps = self._counter.count(stepped)
+            steps = 0 if has_skipped_step(optimizer) else self._counter.count(stepped)
             self._iteration.record_step(parameters_of(stepped[-1]), steps)
             self._on_step(steps)
 

@@ -44,16 +44,21 @@ class TrainerPeer:
         if processes > 1:
             raise UsageError(f"the trainer is distributed over {processes} processes. {DISTRIBUTED_REASON}")
         self._leave("a new start")
-        self._step = step
         self.peer = LoopPeer(model, None, self._every, **self._options)
-        self._patience = PatienceGuard(self.peer, self._wrappers)
-        for optimizer in optimizers:
-            self.peer.optimizers.add(optimizer)
-        if step < total_steps < inf:
-            self.peer.pace.remaining = int(total_steps) - step
+        self._follow_training(self.peer, optimizers, step, total_steps)
         self.peer._join()  # not as a block, because the peer of a failed training may still be leaving
-        self._is_training = True
         return self.peer
+
+    def _follow_training(self, peer: LoopPeer, optimizers: Sequence[Any], step: int, total_steps: float) -> None:
+        """Count from the trainer's current step, and forget an earlier attempt of the trainer."""
+        self._detach()
+        self._step = step
+        self._patience = PatienceGuard(peer, self._wrappers)
+        for optimizer in optimizers:
+            peer.optimizers.add(optimizer)
+        if step < total_steps < inf:
+            peer.pace.plan(int(total_steps) - step)
+        self._is_training = True
 
     def _advance(self, step: int) -> None:
         steps = step - self._step
