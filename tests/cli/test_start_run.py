@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from p2pfl.cli.output.printing import format_percent
-from p2pfl.cli.peer.start_run import exit_status, print_summary
+from p2pfl.cli.peer.start_run import _copy_previous_results, exit_status, print_summary
 from p2pfl.events import RoundFinished
 from p2pfl.live.result import Result
 from p2pfl.recipe.saved_rounds import BestRound
@@ -97,3 +97,17 @@ def test_interrupted_run_names_the_round_of_its_model_and_one_test_accuracy() ->
 
 def test_percentage_below_100_is_not_rounded_up_to_100() -> None:
     assert [format_percent(value, 0) for value in (0.994, 0.996, 0.9998, 1)] == ["99 %", "99.6 %", "99.98 %", "100 %"]
+
+
+def agreed_summary(rounds, model_hash, loss):
+    common_model = {"agreed": True, "hash": model_hash}
+    return {"rounds": rounds, "common_model": common_model, "loss": loss, "wall_s": 1.0, "stopped_by": None}
+
+
+@pytest.mark.parametrize("own_rounds", [2, 3, 4])
+@pytest.mark.parametrize("model_hash", ["same", "other"])
+def test_scores_are_kept_exactly_if_the_model_is_the_same(own_rounds, model_hash):
+    previous = agreed_summary(own_rounds, "same", loss=0.5)
+    summary = agreed_summary(3, model_hash, loss=None)
+    _copy_previous_results(summary, previous)
+    assert summary == (previous if model_hash == "same" else agreed_summary(3, "other", loss=None))

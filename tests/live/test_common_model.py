@@ -173,7 +173,8 @@ def test_private_run_is_handed_over_and_its_successor_includes_its_epsilon(live)
     assert summary(live, "carol")["members"] == ["alice", "bob", "carol"]
     assert (first["without_model"], summary(live, "alice")["without_model"]) == (["carol"], [])
 
-    resume("--rounds", str(first["rounds"] + 2), "--min-peers", "2")
+    rounds = max(summary(live, name)["rounds"] for name in ("alice", "bob", "carol"))
+    resume("--rounds", str(rounds + 2), "--min-peers", "2")
     second = summary(live, "alice")
     assert second["run_id"] != second["previous_run_id"] == first["run_id"]
     assert read_model_metadata(model_file(live, "alice")).privacy.epsilon > first_epsilon

@@ -147,13 +147,14 @@ def _copy_previous_results(summary: PeerSummary, previous: Mapping[str, Any]) ->
     with suppress(AttributeError, KeyError, TypeError):  # the previous summary is missing or has a foreign format
         outcome, previous_outcome = summary.get("common_model") or {}, previous.get("common_model") or {}
         has_new_model = outcome.get("agreed") and outcome["hash"] != previous_outcome.get("hash")
+        if outcome.get("agreed") and not has_new_model:  # the peer has only served the result
+            summary["stopped_by"] = previous["stopped_by"]
+            summary["rounds"] = previous["rounds"]  # the members of a stopped run may have completed different rounds
         if previous["rounds"] == summary["rounds"] and not has_new_model:
             summary["wall_s"] = max(previous["wall_s"], summary["wall_s"])
             for key in (*_RESULT_KEYS, *_VERDICT_KEYS, *_ROUND_KEYS):
                 if key in previous:
                     summary[key] = previous[key]
-        if outcome.get("agreed") and not has_new_model:  # the peer has only served the result
-            summary["stopped_by"] = previous["stopped_by"]
 
 
 def exit_status(result: "Result") -> int:
