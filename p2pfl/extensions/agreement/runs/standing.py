@@ -201,9 +201,12 @@ class StandingTracker:
         return self.size == 1 or any(member.state in ("lobby", "member") for member in linked)
 
     def _has_living_member(self) -> bool:
-        phases = {c.member.peer: c.standing.phase for c in self._contacts.values() if not c.is_bridge}
+        # A peer may briefly have two connections, of which one still has its standing from the lobby.
+        contacts = [contact for contact in self._contacts.values() if not contact.is_bridge]
+        living = {c.member.peer for c in contacts if c.standing.phase in (*TRAINING_PHASES, "ending", "unknown")}
+        inactive = {contact.member.peer for contact in contacts} - living
         linked = (member for member in self._components.messenger.connected_members() if member.state != "observer")
-        return any(phases.get(member.peer, "unknown") in (*TRAINING_PHASES, "ending", "unknown") for member in linked)
+        return any(member.peer not in inactive for member in linked)
 
 
 def _keep_latest(runs: dict[str, None], count: int) -> dict[str, None]:
