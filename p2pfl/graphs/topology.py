@@ -49,6 +49,7 @@ class Topology:
             need not, and the two directions of an edge may have different weights. A directed topology without explicit
             weights then uses 1 / (1 + in-degree) even if the degrees differ.
         labels: The name of each node in the graph or file that the topology came from, or empty. Equality ignores them.
+        has_index_labels: Whether the labels come from a networkx graph whose nodes are the integers 0, 1, 2 and so on.
     """
 
     name: str
@@ -59,6 +60,7 @@ class Topology:
     _places: Ints | None  # sorted (receiver, sender) indices of the explicit weights, [weights, 2]
     _values: Floats | None  # explicit weights, [weights]
     labels: tuple[str, ...] = ()
+    has_index_labels: bool = False
 
     def __init__(
         self,
@@ -319,12 +321,14 @@ class Topology:
         name = name or graph.name or "unnamed"
         labels, links = read_networkx_graph(graph, name, weight)
         is_named = all(isinstance(label, str | Integral) for label in labels)
-        return cls(name, len(labels), *links).with_labels(map(str, labels) if is_named else ())
+        topology = cls(name, len(labels), *links).with_labels(map(str, labels) if is_named else ())
+        vars(topology).update(has_index_labels=list(labels) == list(range(len(labels))))
+        return topology
 
     def with_labels(self, labels: Iterable[str], name: str = "") -> Self:
         """Return a copy whose nodes have the given names, and which has another `name` if one is given."""
         named = copy.copy(self)
-        vars(named).update(labels=tuple(labels), name=name or self.name)
+        vars(named).update(labels=tuple(labels), has_index_labels=False, name=name or self.name)
         vars(named).pop("_hash", None)
         return named
 

@@ -16,11 +16,11 @@ from p2pfl.learning.learner import DatasetLike
 from p2pfl.live.driver.learner_setup import Build
 from p2pfl.live.local_progress import LocalProgress, log_data_warning
 from p2pfl.live.peer import Peer
+from p2pfl.live.peer_arguments import topology_setting
 from p2pfl.live.result import Result, Results
 from p2pfl.network.discovery.candidates import MemoryDiscovery, MemoryLan
 from p2pfl.network.memory import MemoryNetwork
 from p2pfl.recipe.topology_files import TopologyLike
-from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
 from p2pfl.types import Setting
@@ -57,7 +57,7 @@ class LocalNetwork:
             progress: Whether to show training progress. With None, a live chart is shown in notebooks only.
             asked: Training settings for the recipe, for example `rounds=10, seed=1`.
         """
-        self._settings = asked if topology is None else {"topology": portable_topology(topology), **asked}
+        self._settings = asked if topology is None else {"topology": topology_setting(topology), **asked}
         self._progress = progress
         self._display: LocalProgress | None = None  # set while the peers are running
         self._sinks = sinks

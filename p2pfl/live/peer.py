@@ -56,7 +56,6 @@ from p2pfl.recipe.from_settings import RequestedSettings
 from p2pfl.recipe.read_options import READ_SETTINGS, read_options
 from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.topology_files import TopologyLike
-from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.runtime.tasks import run_with_graceful_stop
@@ -256,6 +255,7 @@ class Peer:
         has_objects = any(item is not None for item in (loss, optimizer, schedule))
         reads_file = isinstance(train, str) or bool(options)
         arguments.check_model(model, mixed_precision, reads_file=reads_file, has_training_objects=has_objects)
+        arguments.warn_if_unused(model, train=train, test=test, loss=loss, optimizer=optimizer, schedule=schedule)
         arguments.check_names(name, run_name)
         chosen_device = arguments.training_device(model, str(device))
         if isinstance(model, str):
@@ -283,7 +283,7 @@ class Peer:
         self.name, self.network = name, connection.network
         self.attacks = attack_the_network or ""
         if topology is not None:
-            asked["topology"] = portable_topology(topology)
+            asked["topology"] = arguments.topology_setting(topology)
         self._requested_settings = RequestedSettings.from_arguments(**asked).settings
         self._run: LivePeerRun | None = None  # the current or most recent run
         self._is_running = self._stop_requested = False

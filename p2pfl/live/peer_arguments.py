@@ -1,5 +1,6 @@
 """Checks the arguments of `Peer` against each other, this machine and the run to resume."""
 
+import logging
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from p2pfl.data.examples import Data
 from p2pfl.data.sources.load import to_data
 from p2pfl.errors import UsageError
 from p2pfl.learning.devices import DeviceChoice, find_device, try_device
@@ -21,6 +23,8 @@ from p2pfl.network.addresses.interfaces import listening_hosts
 from p2pfl.recipe.from_settings import build_network_recipe
 from p2pfl.recipe.read_options import ReadOptions
 from p2pfl.recipe.recipe import learning_rate_increase_warning
+from p2pfl.recipe.topology_files import TopologyLike, load_schedule
+from p2pfl.recipe.topology_writing import portable_topology
 from p2pfl.types import Seat, Setting
 
 
@@ -71,6 +75,27 @@ def check_model(
     check_mixed_precision(mixed_precision, torch.float32)  # the model's dtype is checked when it is built
 
 
+def warn_if_unused(model: nn.Module | Build | str, **arguments: object) -> None:
+    """Log a warning if `arguments` are set although the model is a function, which builds the whole learner."""
+    unused = [name for name, value in arguments.items() if value is not None]
+    if unused and not isinstance(model, nn.Module | str):
+        logging.getLogger("p2pfl").warning(
+            "model is a function, so the peer ignores %s. Pass that to TorchLearner in the function.", ", ".join(unused)
+        )
+
+
+def topology_setting(topology: TopologyLike | Callable[..., TopologyLike]) -> str:
+    """Return the recipe's setting for a topology, and log a warning if it is a disconnected graph or matrix."""
+    setting = portable_topology(topology)
+    if not callable(topology) and not isinstance(topology, str | Path):
+        from p2pfl.graphs.connectivity import disconnection_warning
+
+        schedule = load_schedule(topology)
+        if schedule.period and (warning := disconnection_warning(schedule, schedule.period)):
+            logging.getLogger("p2pfl").warning(warning)
+    return setting
+
+
 def training_device(model: nn.Module | Build | str, device: str) -> DeviceChoice:
     """Try the device that the model will train on. Raise `UsageError` if a requested device is unusable."""
     if isinstance(model, nn.Module):
@@ -93,8 +118,19 @@ def named_model_builder(
             f"{unused[0]} only applies to a dataset given by name, but train is already loaded. Pass {unused[0]} to "
             "load_data instead."
         )
-    data = train if isinstance(train, str) else to_data(train, test)
+    data = train if isinstance(train, str) else _select_data(train, test, options)
     return LearnerBuilder(data=data, device=device, seat=seat, own_model=model, options=options)
+
+
+def _select_data(train: DatasetLike, test: DatasetLike | None, options: ReadOptions) -> Data:
+    if not options:
+        return to_data(train, test)
+    from p2pfl.data.sources.fields import check_read_options, select_fields
+
+    check_read_options(train, options)
+    hidden = options.get("ignore", ())
+    target = options.get("target") or ""
+    return to_data(select_fields(train, hidden, target), select_fields(test, hidden, target))
 
 
 def proposed_settings(

@@ -13,6 +13,7 @@ from torch import nn
 
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.lazy_examples import stop_loader_workers
+from p2pfl.data.sources.fields import check_read_options
 from p2pfl.data.sources.load import check_default_model, mixed_writers
 from p2pfl.data.tables.summary import summarize_table
 from p2pfl.errors import UsageError
@@ -26,6 +27,7 @@ from p2pfl.learning.training.custom_metrics import MetricFunctions, load_custom_
 from p2pfl.printable import format_names
 from p2pfl.recipe.auto import AUTOMATIC_SETTINGS, describe_choices, explicit_settings, is_auto
 from p2pfl.recipe.from_settings import build_run_recipe, check_attackers, recipe_to_settings
+from p2pfl.recipe.read_options import read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.toml import read_recipe
 from p2pfl.recipe.topology_files import TopologyLike, as_topology, with_peer_count
@@ -36,11 +38,19 @@ from p2pfl.simulation.baselines import BASELINE_NAMES, attach_baselines, build_b
 from p2pfl.simulation.identity.run import identify
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, write_each
+from p2pfl.simulation.setup.arguments import (
+    check_flags,
+    check_functions,
+    check_functions_or_names,
+    warn_unused,
+    with_named_data,
+)
 from p2pfl.simulation.setup.engine_interface import Engine
 from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
 from p2pfl.simulation.state.checkpoints import is_legacy_run
+from p2pfl.specs import split_names
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
@@ -58,7 +68,7 @@ def simulate(
     *,
     out: str | Path | None = None,
     model: nn.Module | Builder | str | None = None,
-    train: DatasetLike | None = None,
+    train: DatasetLike | str | Path | None = None,
     test: DatasetLike | None = None,
     clients: Any = None,
     loss: Loss | str | None = None,
@@ -85,7 +95,8 @@ def simulate(
         recipe: The settings, or the path of a .toml file that contains them. If None, the defaults are used.
         out: The folder for the run's files. If None, nothing is written.
         model: A module whose weights all peers start from, a function that builds a module, or a model name.
-        train: Custom training data to use instead of the recipe's dataset, in any form that `Peer` accepts.
+        train: Custom training data to use instead of the recipe's dataset, in any form that `Peer` accepts. A name or
+            a path is the same as the setting `data`.
         test: Custom test data, in any form that `Peer` accepts.
         clients: Your own clients, each of which becomes a named peer. This is a list or dict of `Client` objects,
             Datasets, (inputs, targets) pairs, files or lists of indices, a key of the data such as "writer_id", a
@@ -117,10 +128,17 @@ def simulate(
         RecipeError, DataError, ModelError, TopologyError, UsageError: An argument or setting is invalid.
         TrainingError: The training loss is not finite.
     """
+    check_functions(say=say, stopped=stopped, schedule=schedule)
+    check_functions_or_names(loss=loss, track=track)
+    check_flags(resume=resume, save_models=save_models, progress=None if callable(progress) else progress)
+    if not isinstance(engine, str | None) and not hasattr(engine, "objection"):
+        raise UsageError(f"engine has the type {type(engine).__name__}. Pass a name such as 'matrix', or an Engine.")
+    references = list(dict.fromkeys(references))
     unknown = [name for name in references if name not in BASELINE_NAMES]
     if unknown:
         raise UsageError(f"unknown baseline {unknown[0]!r} in references. Choose from: {', '.join(BASELINE_NAMES)}.")
     folder = Path(out) if out is not None else None
+    settings, samples = with_named_data(settings, train, test)
     settings, clients = with_clients(recipe, settings, clients)
     if callable(topology):
         settings, topology = {**settings, "topology": topology}, None
@@ -131,12 +149,15 @@ def simulate(
     if isinstance(topology, Topology | Schedule) and recipe is None and not resume:
         settings.setdefault("peers", topology.nodes)
     full_recipe = merge_recipe(_read_saved_recipe(folder) if resume and recipe is None else recipe, settings)
-    if model is None and train is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
+    if model is None and samples is None and not resume and not isinstance(recipe, Recipe):  # a Recipe names its model
         file = Path(recipe) if isinstance(recipe, str | Path) else None
         check_default_model({**(recipe if isinstance(recipe, Mapping) else {}), **settings}, file)
     if resume and is_auto(full_recipe.model):
         full_recipe = _with_saved_choices(full_recipe, _read_saved_recipe(folder))
-    given = {"train": train, "test": test, "clients": clients, "schedule": schedule, **arguments}
+    _check_unused(full_recipe, settings, samples, address)
+    if save_models and folder is None:
+        warn_unused("save_models", "there is no output folder. Pass one as out")
+    given = {"train": samples, "test": test, "clients": clients, "schedule": schedule, **arguments}
     objects = {key: value for key, value in given.items() if value is not None and not isinstance(value, str)}
     problem = resolve_with_objects(full_recipe, objects, folder if resume else None)
     metric_functions = (
@@ -145,13 +166,14 @@ def simulate(
     )
     problem = replace(problem, metrics=metric_functions, scheduler=schedule, identity=identify(full_recipe, objects))
     _check_scheduler(problem)
+    if full_recipe.classes and set(split_names(full_recipe.classes)) != set(problem.data.labels):
+        warn_unused("classes", "a simulation takes the classes from the data")
     if say is not None:
         _report_setup(full_recipe, problem, say)
     options = SimulationOptions(
         folder, resume, None, say, save_models, stopped, None if isinstance(engine, str) else engine, address
     )
     records: list[SimulationRecorder] = []
-    references = list(dict.fromkeys(references))
     # A caller that passes `stopped` handles Ctrl-C itself. Without a folder, Ctrl-C must raise, or a script would
     # mistake a partial run for a complete one.
     interrupt_handler = (
@@ -238,6 +260,17 @@ def resolve_with_objects(recipe: Recipe, objects: Mapping[str, Any], resumed: Pa
     names = ("model", "train", "test", "clients", "loss", "topology")
     legacy, legacy_column = (resumed is not None and is_legacy_run(resumed, name) for name in ("split", "clients"))
     return resolve(recipe, **{name: objects.get(name) for name in names}, legacy=legacy, legacy_column=legacy_column)
+
+
+def _check_unused(recipe: Recipe, settings: Mapping[str, Any], train: object, address: str | None) -> None:
+    """Warn about arguments that other arguments leave without effect, or raise `DataError` if that is harmful."""
+    if address is not None and recipe.engine != "ray":
+        warn_unused("address", "the engine setting is not ray")
+    if train is None:
+        return
+    if settings.get("data", OWN) not in (OWN, getattr(train, "name", OWN)):
+        warn_unused("data", "train replaces it")
+    check_read_options(train, read_options(msgspec.structs.asdict(recipe)))
 
 
 def _check_scheduler(problem: Problem) -> None:

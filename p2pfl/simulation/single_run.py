@@ -17,6 +17,8 @@ from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
 from p2pfl.errors import TrainingError, UsageError
+from p2pfl.graphs.connectivity import disconnection_warning
+from p2pfl.graphs.named import NAMES
 from p2pfl.learning.devices import DeviceChoice, explain_device_errors
 from p2pfl.learning.models.pretrained import hub_revision
 from p2pfl.printable import pluralize
@@ -32,11 +34,12 @@ from p2pfl.simulation.results.model_snapshots import ModelSnapshotWriter
 from p2pfl.simulation.results.record import SimulationProgress, SimulationRecorder
 from p2pfl.simulation.results.simulated_run import SimulatedRun, each_is_written, write_models
 from p2pfl.simulation.results.summary import build_summary, fine_tuned_metrics
-from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState, MachineWarning
+from p2pfl.simulation.setup.engine_interface import Engine, FinalState, InitialState, MachineWarning, VisibleWarning
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.round_topologies import is_adaptive
 from p2pfl.simulation.state import checkpoints
 from p2pfl.simulation.state.resuming import churn_resume_error, emitted_event_count, read_replay_position
+from p2pfl.specs import parse_name
 from p2pfl.storage.models.model_files import constant_buffers, read_checkpoint_metadata
 from p2pfl.storage.models.training_records import TrainingRecord
 from p2pfl.storage.run_layout import EVENTS_FILE
@@ -131,10 +134,14 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         attackers = select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed)
         if attack_warning := excess_attackers_warning(recipe.method.rule, attackers, problem.schedule):
             record.warn(attack_warning)
+    if problem.schedule.period:
+        _warn_if_disconnected(problem, record, problem.schedule.period)
     reason = ""
     try:
         with explain_device_errors():  # so that the summary records the error
             ending = run_supervised(engine, problem, record, begin, layout)
+        if not problem.schedule.period and parse_name(recipe.topology) not in NAMES:
+            _warn_if_disconnected(problem, record, ending.round)  # drawing graphs earlier could change a user's state
         reason = "rounds" if ending.round >= problem.recipe.rounds or record.has_converged else "stopped"
     except TrainingError as error:
         failed_state = _failed_run_state(layout, begin.round + len(record.rounds))
@@ -223,6 +230,13 @@ def _choose_engine(
     if options.log is not None and not options.baseline:
         options.log(f"using the {name} engine: {describe_engine_reason(reason)}")
     return engine, name, reason
+
+
+def _warn_if_disconnected(problem: Problem, record: SimulationRecorder, rounds: int) -> None:
+    """Warn if the first `rounds` graphs do not connect all peers. The engine checks an adaptive topology."""
+    uses_schedule = problem.recipe.averages_models and not is_adaptive(problem.recipe)
+    if uses_schedule and (warning := disconnection_warning(problem.schedule, rounds)):
+        record.warn(VisibleWarning(warning))
 
 
 def _report_device(problem: Problem, options: SimulationOptions, record: SimulationRecorder) -> None:
@@ -352,7 +366,7 @@ def _failed_run_state(layout: ModelLayout, round: int) -> FinalState:
 
 
 def _show_warning(options: SimulationOptions, text: str) -> None:
-    if isinstance(text, MachineWarning):
+    if isinstance(text, VisibleWarning):
         if not options.baseline:  # the main run has shown it
             show = options.log or logging.getLogger("p2pfl").warning
             show(str(text))

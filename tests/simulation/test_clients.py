@@ -137,13 +137,16 @@ def test_own_test_scores_are_those_of_the_returned_models(tmp_path, as_indices):
     assert "on own data" in run._repr_html_()
 
 
+NEGATED = (-X, Y)
 HELD_OUT = {name: (PARTS[name], TESTS[name]) for name in PARTS}
 
 
 @pytest.mark.parametrize(
     ("clients", "source"),
     [
-        (HELD_OUT, X),
+        ({name: (PARTS[name], Subset(WHOLE, TESTS[name])) for name in PARTS}, X),
+        ({name: (PARTS[name], Subset(NEGATED, TESTS[name])) for name in PARTS}, -X),
+        (HELD_OUT | {"west": [57, 58, 59]}, X),  # a partition of the whole training set
         (lambda labels: HELD_OUT, X),
         ({name: [Subset(WHOLE, rows) for rows in pair] for name, pair in HELD_OUT.items()}, X),
         (lambda labels, test_labels: HELD_OUT, -X),
@@ -151,9 +154,56 @@ HELD_OUT = {name: (PARTS[name], TESTS[name]) for name in PARTS}
     ],
 )
 def test_own_test_indices_select_from_the_intended_set(clients, source):
-    run = alone(train=WHOLE, test=(-X, Y), clients=clients)
+    run = alone(train=WHOLE, test=NEGATED, clients=clients)
     assert all(torch.equal(run.problem.own_tests[name].inputs, source[rows]) for name, rows in TESTS.items())
     assert torch.equal(run.problem.test.inputs, -X)
+
+
+def test_indices_beyond_the_test_set_select_from_the_training_set():
+    run = alone(train=WHOLE, test=(-X[:9], Y[:9]), clients=HELD_OUT)
+    assert torch.equal(run.problem.own_tests["east"].inputs, X[TESTS["east"]])
+
+
+NUMBERED = {2: range(30), 0: range(30, 40), 3: range(40, 50), 1: range(50, 60)}
+
+
+@pytest.mark.parametrize(
+    "topology",
+    [
+        lambda sizes: nx.star_graph(np.argsort(-sizes).tolist()),
+        lambda sizes: p2pfl.Topology.from_networkx(nx.star_graph(np.argsort(-sizes).tolist())),
+        lambda vectors: nx.star_graph(3),
+        lambda names: nx.star_graph(names),
+        lambda sizes: nx.star_graph(["2", "0", "1", "3"]),
+        nx.star_graph([2, 0, 1, 3]),
+    ],
+)
+def test_numbered_clients_are_on_the_intended_nodes(topology):
+    run = p2pfl.simulate(train=WHOLE, clients=NUMBERED, model=linear, topology=topology, rounds=1)
+    assert str(run.edges["to"].mode()[0]) == "2"
+
+
+def test_nodes_that_could_be_names_or_positions_are_rejected_if_that_matters():
+    alone(train=WHOLE, clients=NUMBERED, topology=lambda names: nx.complete_graph(4))
+    with pytest.raises(TopologyError, match=naming("names", "positions", "relabel_nodes")):
+        alone(train=WHOLE, clients=NUMBERED, topology=lambda names: nx.star_graph(3))
+
+
+@pytest.mark.parametrize("name", ["test.csv", "ashby_Test.csv", "val.csv"])
+def test_test_file_is_a_client_only_if_it_is_listed(tmp_path, name):
+    folder = write_site_files(tmp_path / "sites")
+    (folder / "dent.csv").rename(folder / name)
+    with pytest.raises(DataError, match=naming(name, "--clients")):
+        p2pfl.simulate(clients=folder, **TABLE)
+    assert len(p2pfl.simulate(clients=[folder / "ashby.csv", folder / name], **TABLE).peers) == 2
+
+
+def test_client_that_is_too_small_for_batch_norm_is_named():
+    settings = {"train": WHOLE, "clients": PARTS | {"tiny": [59]}, "buffers": "mix", "rounds": 1}
+    with pytest.raises(DataError, match=naming("tiny", "BatchNorm")):
+        p2pfl.simulate(model=nn.Sequential(linear(), nn.BatchNorm1d(3)), **settings)
+    per_channel = nn.Sequential(nn.Unflatten(1, (2, 30)), nn.BatchNorm1d(2), nn.Flatten(), linear())
+    assert "tiny" in p2pfl.simulate(model=per_channel, engine="event", **settings).peers
 
 
 def test_pairs_of_one_dimensional_inputs_are_not_indices():
@@ -271,6 +321,13 @@ def test_resume_rejects_other_indices(tmp_path):
         ({"train": WHOLE, "clients": {"a": [0, -1]}}, DataError, ("client a", "-1")),
         ({"train": WHOLE, "clients": {"a": [0], "b": []}}, DataError, ("client b", "no training samples")),
         ({"train": WHOLE, "clients": {"a": ([0, 1], [1])}}, DataError, ("sample 1", "test sample")),
+        ({"train": WHOLE, "test": NEGATED, "clients": HELD_OUT}, DataError, ("Subset(train", "Subset(test")),
+        ({"data": "digits", "clients": HELD_OUT}, DataError, ("lambda labels:", "test_labels")),
+        (
+            {"train": WHOLE, "test": NEGATED, "clients": [([0], Subset(each, [1])) for each in (WHOLE, NEGATED)]},
+            DataError,
+            ("both train and test",),
+        ),
         ({"train": WHOLE, "clients": {"mean": [0]}}, DataError, ("'mean'",)),
         ({"train": WHOLE, "clients": PARTS, "peers": 5}, RecipeError, ("3 clients", "5 peers")),
         ({"train": WHOLE, "clients": PARTS, "alpha": 0.1}, RecipeError, ("clients", "alpha")),

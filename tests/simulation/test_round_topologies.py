@@ -96,6 +96,32 @@ def test_parameter_with_a_default_stays_an_option():
     assert run.metrics["neighbors"].unique().tolist() == [4]
 
 
+HALVES = p2pfl.Topology("halves", 6, [(0, 1), (2, 3), (3, 4), (4, 5)])
+BRIDGE = p2pfl.Topology("bridge", 6, [(1, 2)])
+
+
+@pytest.mark.parametrize(
+    ("topology", "count"),
+    [
+        (HALVES, 1),
+        (HALVES.to_networkx(), 1),
+        (np.eye(6), 1),
+        (lambda sizes: HALVES, 1),
+        (lambda round: HALVES, 1),
+        (lambda round: np.eye(6), 1),
+        (p2pfl.Schedule("turns", 6, 2, lambda round: HALVES), 1),
+        (p2pfl.Schedule("turns", 6, None, lambda round: HALVES), 1),
+        (p2pfl.Schedule("turns", 6, 2, lambda round: BRIDGE if round else HALVES), 0),
+        (lambda round: BRIDGE if round else HALVES, 0),
+        ("ring", 0),
+    ],
+)
+def test_graphs_that_never_connect_all_peers_get_one_warning(topology, count, caplog):
+    run = p2pfl.simulate(**SETTINGS, topology=topology, references=["alone"])
+    assert sum("disconnected" in text for text in caplog.messages) == count
+    assert sum("disconnected" in text for text in run.summary["warnings"]) == count
+
+
 def pair_extremes(losses):
     """Return the matrix that averages only the peers with the lowest and the highest loss."""
     matrix, pair = np.eye(6), [np.argmin(losses), np.argmax(losses)]

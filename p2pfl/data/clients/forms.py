@@ -1,5 +1,6 @@
 """Defines `Client`, and recognizes the forms in which users pass a collection of clients."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,9 +16,13 @@ from p2pfl.data.examples import Data
 from p2pfl.data.partition import Indices
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
-from p2pfl.printable import printable
+from p2pfl.printable import format_names, printable
 from p2pfl.storage.run_layout import MEAN_MODEL
 from p2pfl.types import seat_order
+
+_HELD_OUT_NAME = re.compile(
+    r"(?<![a-z])(test(ing|set|data)?|validation|h[eo]ld[-_ ]?out)(?![a-z])|(^|_)(val|valid|eval)(\.|$)", re.IGNORECASE
+)
 
 
 @dataclass(frozen=True)
@@ -28,8 +33,8 @@ class Client:
         name: The name of the peer in results, plots, link files and topology files.
         train: The training data: a Dataset, a DataLoader, an (inputs, targets) pair, the path of a file or folder, or
             indices into the training set of the run.
-        test: The client's own test data in the same form, or None. Indices select from the training set if no client
-            trains on them, and otherwise from the test set.
+        test: The client's own test data in the same form, or None. Indices that could select from both the
+            training set and the test set must be passed as a Subset of one of them.
     """
 
     name: str
@@ -92,12 +97,23 @@ def check_names(names: Iterable[object]) -> tuple[str, ...]:
 
 
 def list_client_files(entries: Sequence[str]) -> list[Path]:
-    """Return one path per client. A single folder stands for the files and folders in it."""
+    """Return one path per client. A single folder stands for the files and folders in it.
+
+    Raises:
+        DataError: Some of the folder's entries are named like test data.
+    """
     paths = [Path(entry).expanduser() for entry in entries]
     if len(paths) > 1 or not paths[0].is_dir():
         return paths
     is_data = (path for path in paths[0].iterdir() if not path.name.lower().startswith((".", "~$", "__", "readme")))
-    return sorted(is_data, key=lambda path: seat_order(path.stem))
+    files = sorted(is_data, key=lambda path: seat_order(path.stem))
+    held_out = [path.name for path in files if _HELD_OUT_NAME.search(path.name)]
+    if 0 < len(held_out) < len(files):
+        raise DataError(
+            f"every entry of {paths[0]} becomes a client, so the run would train on {format_names(held_out)}. Move "
+            "test data out of the folder, or list the clients that should train, as in --clients a.csv b.csv."
+        )
+    return files
 
 
 def is_path(value: object) -> bool:

@@ -29,10 +29,10 @@ def divide_by_indices(
         train: The user's object that `data.train` comes from, of which the clients may have Subsets.
         test: The same for `data.test`.
         in_test_set: Whether the clients' test indices refer to the test set, rather than being held out of the training
-            set. With None, they refer to the test set if they are Subsets of it, or cannot be held out.
+            set. Subsets override it. With None, only one of the two readings may be possible.
 
     Raises:
-        DataError: An index is invalid, or a sample is used for both training and testing.
+        DataError: An index is invalid or ambiguous, or a sample is used for both training and testing.
     """
     names, size = tuple(client.name for client in clients), len(data.train)
     parts = tuple(_to_indices(client.train, size, f"the training data of client {client.name}") for client in clients)
@@ -43,13 +43,12 @@ def divide_by_indices(
         raise DataError(f"{other[0]} must be indices or a Subset, as its training data is.")
     if subsets := [each for each in selections.values() if isinstance(each, Subset)]:
         in_test_set = subsets[0].dataset is test
+        if any(each.dataset is not subsets[0].dataset for each in subsets):
+            raise DataError(
+                "the clients' test data are Subsets of both train and test. Use one of them for all clients."
+            )
     elif in_test_set is None:
-        numbers = [np.asarray(list(on_cpu(each))) for each in selections.values()]
-        is_trained = (
-            len(each) != size if each.dtype == np.bool_ else np.isin(each, np.concatenate(parts)).any()
-            for each in numbers
-        )
-        in_test_set = len(data.test) > 0 and any(is_trained)
+        in_test_set = _are_in_test_set(data, parts, list(selections.values()), train, test)
     tests = [_to_indices(each, len(data.test) if in_test_set else size, owner) for owner, each in selections.items()]
     if not len(held_out := np.unique(np.concatenate(tests))):
         return ClientData(data, names, parts)
@@ -65,6 +64,38 @@ def divide_by_indices(
         own, common = own.followed_by(data.test), len(held_out) + np.arange(len(data.test))
         own.given = given
     return ClientData(replace(data, test=own), names, parts, tuple(np.searchsorted(held_out, t) for t in tests), common)
+
+
+def _are_in_test_set(
+    data: Data, parts: Sequence[Indices], selections: Sequence[Any], train: object, test: object
+) -> bool:
+    """Return whether test indices select from the test set. Raise `DataError` if they could select from either set."""
+    if not len(data.test):
+        return False
+    trained = np.concatenate(parts)
+    held_out = _joined_indices(selections, len(data.train))
+    if held_out is None or np.isin(held_out, trained).any():
+        return True
+    is_same_set = test is not None and test is train
+    is_partition = len(np.union1d(trained, held_out)) == len(data.train)
+    if not len(held_out) or is_same_set or is_partition or _joined_indices(selections, len(data.test)) is None:
+        return False
+    if test is None:  # the user has no object of which to take a Subset
+        forms = "clients=lambda labels: CLIENTS for the former, or clients=lambda labels, test_labels: CLIENTS"
+    else:
+        forms = "each as torch.utils.data.Subset(train, indices) for the former, or as Subset(test, indices)"
+    raise DataError(
+        f"the clients' test indices could select from the training set or from the test set. Pass {forms} for the "
+        "latter."
+    )
+
+
+def _joined_indices(selections: Sequence[Any], size: int) -> Indices | None:
+    """Return the indices of all selections, or None if one is not a selection from `size` samples."""
+    try:
+        return np.concatenate([_to_indices(each, size, "") for each in selections])
+    except DataError:
+        return None
 
 
 def _to_indices(value: Any, size: int, owner: str) -> Indices:

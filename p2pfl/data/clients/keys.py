@@ -1,15 +1,14 @@
 """Finds the value of a key, such as `writer_id`, for every sample, and forms one client per value."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch.utils.data import Dataset
 
 from p2pfl.data.clients.forms import ClientData, check_names, is_flat
 from p2pfl.data.examples import Data, Examples
-from p2pfl.data.model_call import TARGET_NAMES
+from p2pfl.data.sources.fields import sample_fields
 from p2pfl.data.sources.load import npz_split
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
@@ -17,33 +16,6 @@ from p2pfl.specs.matching import find_name, match_key
 from p2pfl.types import seat_order
 
 OWNER = "owner"  # the key of the natural data owners, such as the hospitals of `heart`
-
-
-class SelectedFields(Dataset[Any]):
-    """A dataset of dicts without some of their keys, and with the key `target` renamed so that it is the target."""
-
-    def __init__(self, samples: Any, hidden: Collection[str], target: str) -> None:
-        self._samples, self._hidden, self._target = samples, hidden, target
-
-    def __len__(self) -> int:
-        return len(self._samples)
-
-    def __getitem__(self, index: int) -> dict[str, Any]:
-        sample = {key: value for key, value in self._samples[index].items() if key not in self._hidden}
-        return {TARGET_NAMES[0] if key == self._target else key: value for key, value in sample.items()}
-
-
-def select_fields(source: Any, hidden: Collection[str], target: str) -> Any:
-    """Return data whose samples are dicts as `SelectedFields`, and other data unchanged.
-
-    Raises:
-        DataError: The samples lack the key `target`.
-    """
-    if not (hidden or target) or not (fields := sample_fields(source)):
-        return source
-    if target and target not in fields:
-        raise DataError(f"the samples have no key {target!r}. Choose the target from: {format_names(fields)}.")
-    return SelectedFields(source, hidden, target)
 
 
 def take_key(source: Any, key: str) -> tuple[Any, Sequence[Any] | None]:
@@ -134,10 +106,3 @@ def _to_names(keys: Any) -> list[str]:
         "" if key is None or key != key else str(int(key) if isinstance(key, float) and key % 1 == 0 else key).strip()
         for key in values
     ]
-
-
-def sample_fields(source: Any) -> list[str]:
-    """Return the keys of a dataset's first sample, or nothing if the samples are not dicts."""
-    has_samples = hasattr(source, "__len__") and not isinstance(source, tuple | Mapping) and not hasattr(source, "ndim")
-    first = source[0] if has_samples and hasattr(source, "__getitem__") and len(source) else None
-    return list(first) if isinstance(first, Mapping) else []

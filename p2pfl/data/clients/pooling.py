@@ -10,7 +10,6 @@ import torch
 from torch.utils.data import ConcatDataset
 
 from p2pfl.data.clients.forms import Client, ClientData
-from p2pfl.data.clients.keys import sample_fields
 from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
@@ -20,6 +19,7 @@ from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
 from p2pfl.data.schema.own_schema import build_peer_schema, local_scales, summable_values
 from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
+from p2pfl.data.sources.fields import sample_fields
 from p2pfl.errors import DataError
 from p2pfl.lazy_torch import on_cpu
 from p2pfl.printable import format_names

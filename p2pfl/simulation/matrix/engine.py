@@ -122,7 +122,7 @@ class MatrixEngine:
             return self._run(with_poisoned_labels(problem), recorder, begin, cleanup)
 
     def _run(self, problem: Problem, recorder: Recorder, begin: InitialState, cleanup: ExitStack) -> FinalState:
-        recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem)
+        recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem, recorder.warn)
         device = problem.choose_device()
         dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
         steps, cpu = steps_per_peer(problem), torch.device("cpu")

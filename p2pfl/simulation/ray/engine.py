@@ -107,7 +107,7 @@ def run_on_cluster(
         ray: The Ray module.
         actors: List to which the started actors are appended, so that the caller can stop them.
     """
-    recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem)
+    recipe, (problem, adapt) = problem.recipe, with_round_topologies(problem, recorder.warn)
     dtype = torch.float64 if recipe.dtype == "float64" else torch.float32
     with DEFAULT_RNG_LOCK, single_threaded():
         module = problem.build_as(dtype)

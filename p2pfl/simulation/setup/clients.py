@@ -10,12 +10,13 @@ import msgspec
 from p2pfl.data.clients.flower import read_partitions
 from p2pfl.data.clients.forms import Client, ClientData, is_flat, is_path, list_client_files, to_clients
 from p2pfl.data.clients.indices import divide_by_indices, is_selection
-from p2pfl.data.clients.keys import OWNER, group_by_key, keys_in_file, select_fields, take_key
+from p2pfl.data.clients.keys import OWNER, group_by_key, keys_in_file, take_key
 from p2pfl.data.examples import Data
 from p2pfl.data.model_call import TARGET_NAMES
+from p2pfl.data.sources.fields import check_read_options, select_fields
 from p2pfl.errors import DataError, RecipeError
 from p2pfl.recipe.auto import implies_encoding
-from p2pfl.recipe.read_options import option_entries
+from p2pfl.recipe.read_options import option_entries, read_options
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.user_code.loading import register_function
@@ -136,6 +137,8 @@ def _divide(source: _Source, given: Any) -> ClientData:
         source.check_has_fixed_order()
         return divide_by_indices(source.data, clients, source.train, source.test)
     source.check_is_unused()
+    if not is_path(clients[0].train):
+        check_read_options(clients[0].train, read_options(msgspec.structs.asdict(source.recipe)))
     return _pool(source, clients)
 
 

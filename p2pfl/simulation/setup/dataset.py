@@ -4,9 +4,9 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.data.clients.keys import select_fields
 from p2pfl.data.examples import Data
 from p2pfl.data.folds import with_fold
+from p2pfl.data.sources.fields import select_fields
 from p2pfl.data.sources.load import load_data, to_data
 from p2pfl.data.tables.declarations.schema_file import NO_GROUP
 from p2pfl.data.tables.parsing.decoding import is_table
@@ -34,8 +34,7 @@ def resolve_data(
     """Load the recipe's dataset or convert `train` and `test`, and return the data with the recipe that names it."""
     if train is not None:
         needs_classes = not has_module or bool(recipe.alpha or recipe.attack) or recipe.split not in ("auto", "iid")
-        if recipe.clients:
-            train, test = (select_fields(part, option_entries(recipe.ignore), recipe.target) for part in (train, test))
+        train, test = (select_fields(part, option_entries(recipe.ignore), recipe.target) for part in (train, test))
         data, fold = to_data(train, test, needs_classes=needs_classes or bool(recipe.clients)), fold_of(recipe)
         recipe = msgspec.structs.replace(recipe, data=train.name if isinstance(train, Data) else OWN)
         return recipe, data if fold is None else with_fold(data, fold)

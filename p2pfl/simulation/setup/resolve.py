@@ -2,7 +2,7 @@
 
 import copy
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -52,7 +52,7 @@ from p2pfl.learning.step.model_data import initialize_lazy_layers, select_exampl
 from p2pfl.learning.training.converged import validation_fraction
 from p2pfl.old_names import lazy_getattr
 from p2pfl.optimization.losses import NamedLoss, named_loss
-from p2pfl.printable import pluralize
+from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import DP_SGD_DEFAULTS, build_run_recipe, recipe_to_settings, resolve_auto
 from p2pfl.recipe.recipe import Recipe
@@ -159,6 +159,7 @@ def resolve(
             warnings.warn(note, UnusedInput, stacklevel=4)
         step = BatchLoss(module.to(device), loss, recipe.mixed_precision)
         data, dry_run = _adapt_data_to_model(recipe, data, step)
+        _check_single_samples(recipe, data, step, dict(zip(names, parts, strict=False)))
         if isinstance(model, nn.Module) and not dry_run.loss_parameters.isdisjoint(map(id, model.parameters())):
             raise ModelError(
                 "the loss function uses the parameters of the module that was passed, but simulated peers train copies "
@@ -335,6 +336,22 @@ def _adapt_data_to_model(recipe: Recipe, data: Data, step: BatchLoss) -> tuple[D
             return attempt(zero_based)
         except DataError:
             raise error from None
+
+
+def _check_single_samples(recipe: Recipe, data: Data, step: BatchLoss, parts: Mapping[str, partition.Indices]) -> None:
+    """Raise `DataError` if a peer has only one sample, and the model's BatchNorm layers cannot train on it."""
+    names = [name for name, part in parts.items() if len(part) == 1]
+    has_batch_norm = any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in step.model.modules())
+    if not names or not has_batch_norm:
+        return
+    sample = data.train.subset(torch.from_numpy(parts[names[0]]))
+    try:  # one image is enough if it has several pixels
+        try_first_batch(step, sample, None, recipe.batch_size, buffers=recipe.buffers)
+    except ModelError as error:
+        raise DataError(
+            f"the model's BatchNorm layers cannot train on one sample, which is all that these peers have: "
+            f"{format_names(names)}. Give every peer at least 2 training samples, or use GroupNorm or LayerNorm."
+        ) from error
 
 
 def _build_initialized(build: Callable[[], nn.Module], examples: Examples, seed: int) -> nn.Module:

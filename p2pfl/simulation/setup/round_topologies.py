@@ -14,6 +14,7 @@ from p2pfl.averaging.compatibility import topology_incompatibility
 from p2pfl.averaging.mixing.divergence import parameter_element_count
 from p2pfl.errors import RecipeError
 from p2pfl.graphs import named
+from p2pfl.graphs.connectivity import GraphUnion
 from p2pfl.graphs.mixing import mixing_values
 from p2pfl.graphs.schedule import Schedule
 from p2pfl.graphs.topology import Topology
@@ -21,7 +22,7 @@ from p2pfl.graphs.weighting import apply_mixing_method
 from p2pfl.recipe.checks import setting_error
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.seeds import derive_seed
-from p2pfl.simulation.setup.engine_interface import PeerFloats
+from p2pfl.simulation.setup.engine_interface import PeerFloats, VisibleWarning
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.setup.topology import client_inputs, with_nodes_named
 from p2pfl.vectors.layout import load_vector_into_module
@@ -60,15 +61,17 @@ def check_rounds_can_differ(recipe: Recipe) -> None:
         raise setting_error("participation", message, recipe.participation)
 
 
-def with_round_topologies(problem: Problem) -> tuple[Problem, Adapt | None]:
+def with_round_topologies(problem: Problem, warn: Callable[[str], None] | None = None) -> tuple[Problem, Adapt | None]:
     """Return the problem with the graphs that its rounds use, which is how an engine must start.
 
     For an adaptive topology, a round's graph exists once the engine has called the returned function for that round.
+    In the last round, `warn` is called if those graphs together have not connected all peers.
     """
     recipe, schedule, adapt = problem.recipe, problem.schedule, None
     if is_adaptive(recipe):
         chosen: dict[int, Topology] = {}
-        schedule, adapt = Schedule(schedule.name, problem.peers, None, chosen.pop), partial(_adapt, problem, chosen)
+        schedule = Schedule(schedule.name, problem.peers, None, chosen.pop)
+        adapt = _create_adapt(problem, chosen, warn)
     if recipe.participation < 1:
         schedule = Schedule(schedule.name, problem.peers, None, partial(_among_participants, recipe, schedule))
     return replace(problem, schedule=schedule), adapt
@@ -96,9 +99,23 @@ def _among_participants(recipe: Recipe, schedule: Schedule, round: int) -> Topol
     )
 
 
-def _adapt(
-    problem: Problem, chosen: dict[int, Topology], round: int, trained: torch.Tensor, losses: PeerFloats
-) -> None:
+def _create_adapt(problem: Problem, chosen: dict[int, Topology], warn: Callable[[str], None] | None) -> Adapt:
+    union = GraphUnion()
+    rounds_seen = 0
+
+    def adapt(round: int, trained: torch.Tensor, losses: PeerFloats) -> None:
+        nonlocal rounds_seen
+        chosen[round] = _choose_graph(problem, round, trained, losses)
+        union.add(chosen[round])
+        rounds_seen += 1
+        has_seen_all = rounds_seen == problem.recipe.rounds  # a resumed run does not know its earlier graphs
+        if warn is not None and has_seen_all and not union.is_connected:
+            warn(VisibleWarning(union.warning()))
+
+    return adapt
+
+
+def _choose_graph(problem: Problem, round: int, trained: torch.Tensor, losses: PeerFloats) -> Topology:
     recipe, spec = problem.recipe, problem.recipe.topology
     layout = recipe.model_layout(problem.build())
 
@@ -116,7 +133,8 @@ def _adapt(
     inputs = {name: providers[name]() for name in named.requested_inputs(spec) if name in providers}
     inputs |= client_inputs(spec, problem.data, problem.parts, problem.names)
     schedule = named.schedule_for_clients(spec, problem.peers, recipe.seed_for("topology"), inputs)
-    graph = apply_mixing_method(with_nodes_named(schedule, problem.names), recipe.mixing).at(round)
+    schedule = with_nodes_named(schedule, problem.names, named.requested_inputs(spec))
+    graph = apply_mixing_method(schedule, recipe.mixing).at(round)
     if error := topology_incompatibility(recipe.method, Schedule(spec, problem.peers, None, lambda _: graph)):
         raise RecipeError(f"in round {round + 1}, {error}")
-    chosen[round] = graph
+    return graph

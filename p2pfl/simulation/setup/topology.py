@@ -56,7 +56,7 @@ def unweighted_schedule(
     else:
         schedule = load_schedule(spec, peers if named.is_buildable(spec) or not recipe.clients else None, seed)
     if recipe.clients and schedule.at(0).labels:
-        schedule = with_nodes_named(schedule, names)
+        schedule = with_nodes_named(schedule, names, named.requested_inputs(spec) if topology is None else ())
     if schedule.nodes != peers:
         raise TopologyError(
             f"topology {schedule.name!r} has {schedule.nodes} nodes, but the run has {peers} peers. Set "
@@ -72,21 +72,35 @@ def schedule_of(recipe: Recipe, data: Data, parts: Sequence[Indices], names: Seq
     return apply_mixing_method(unweighted_schedule(recipe, data, parts, names), recipe.mixing)
 
 
-def with_nodes_named(schedule: Schedule, names: Sequence[str]) -> Schedule:
+def with_nodes_named(schedule: Schedule, names: Sequence[str], inputs: Sequence[str]) -> Schedule:
     """Reorder a graph's nodes so that each client is on the node of its name.
 
     A bundled graph keeps its order if its names differ. So does any graph if it or the clients are only numbered.
 
+    Args:
+        inputs: The `requested_inputs` of the function that built the graph. If they have one row per client, the
+            integer node i belongs to row i, even if another client has that number as its name.
+
     Raises:
-        TopologyError: The nodes and the clients have different names.
+        TopologyError: The nodes and the clients have different names, or the nodes could be either rows or names.
     """
     position = {name: index for index, name in enumerate(names)}
+    has_rows = any(name != "round" for name in inputs)
 
     def reorder(topology: Topology) -> Topology:
         labels = respell(topology.labels, names)
         unknown, absent = [label for label in labels if label not in position], sorted(position.keys() - {*labels})
         if not unknown and not absent:
-            return relabel_nodes(topology, tuple(position[label] for label in labels))
+            by_name = relabel_nodes(topology, tuple(position[label] for label in labels))
+            if not (has_rows and topology.has_index_labels) or by_name == topology:
+                return by_name
+            if "names" in inputs:
+                raise TopologyError(
+                    f"the nodes of topology {topology.name!r} could be the names of the clients {format_names(names)}, "
+                    "or their positions. Return nx.relabel_nodes(graph, str) for names, or "
+                    "nx.relabel_nodes(graph, dict(enumerate(names))) for positions."
+                )
+            return topology
         if not (_are_numbers(labels) or _are_numbers(names) or topology.name in list_files()):
             raise TopologyError(
                 f"the nodes of topology {topology.name!r} do not match the clients. Nodes without a client: "

@@ -18,6 +18,7 @@ from p2pfl.recipe.toml import Sweep
 from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.ray.ship_code import ValueWithCode
+from p2pfl.simulation.setup.arguments import check_functions, check_functions_or_names, warn_unused
 from p2pfl.simulation.sweeps.earlier_runs import find_earlier_runs, mark_outdated_runs
 from p2pfl.simulation.sweeps.jobs import (
     Row,
@@ -118,6 +119,14 @@ def sweep(
             run, is reported in its row instead.
         UsageError: The folder is not writable or is in use by another run, or Ray is not installed.
     """
+    check_functions(progress=progress, say=say)
+    check_functions_or_names(track=track)
+    if on not in ("cores", "ray"):
+        raise UsageError(f"on is {on!r}. Choose from: cores, ray.")
+    if folds and "fold" in (grid or {}):
+        raise UsageError("folds and the grid's fold both define the folds. Remove one of them.")
+    if address is not None and on != "ray":
+        warn_unused("address", "the sweep does not run on ray")
     if track is not None:
         resolve_tracker(track)  # fail early if the tracker is invalid
     folder = Path(out).resolve() if on == "ray" else Path(out)  # Ray workers have other working directories
