@@ -113,7 +113,7 @@ def test_built_in_models_match_cpu() -> None:
     text_models = ("log-bilinear:width=4", "gru:hidden=4", "transformer:hidden=4,layers=1")
     cases = [
         {"model": "cnn:channels=2,hidden=4"},
-        {"model": "scattering", "train": images, "test": images},
+        {"model": "scattering", "data": "own", "train": images, "test": images},
         *({"model": name, "data": "chats:writers=2"} for name in text_models),
     ]
     assert_matches_cpu(*({**case, "peers": 2, "rounds": 1} for case in cases))
