@@ -89,7 +89,9 @@ def _build_schedule(spec: str, nodes: int, seed: int, revision: int = 0) -> Sche
     check_needs_no_clients(spec)
     if is_custom(spec):
         result = _build_custom_schedule(spec, nodes, nodes=nodes, seed=seed)
-        return result if result.origin is not None else replace(result, origin=(schedule, (spec, nodes, seed)))
+        if result.origin is not None:
+            return result
+        return replace(result, origin=(schedule, (spec, nodes, seed)), revision=revision)
     parsed = parse(spec)
     options = _builder_options(parsed.name)
     values = convert_options("topology", parsed, options, TopologyError)

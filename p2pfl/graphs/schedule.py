@@ -54,6 +54,7 @@ class Schedule:
             multiprocessing or Ray sends a schedule to another process, the origin is sent and called there. A schedule
             whose origin is None cannot be pickled.
         reseat: Function that returns the schedule for the members' seats, or None if only their number matters.
+        revision: A counter that tells apart the schedules that a custom function returns in different runs.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Schedule:
     settled_after: int | None = None
     origin: tuple[Callable[..., "Schedule"], tuple[object, ...]] | None = field(default=None, repr=False)
     reseat: Callable[[tuple[Seat, ...]], "Schedule"] | None = field(default=None, repr=False)
+    revision: int = field(default=0, repr=False)
     _kept: Callable[[int], Topology] = field(init=False, repr=False)  # cached version of `draw`
 
     def __post_init__(self) -> None:
@@ -112,7 +114,7 @@ class Schedule:
 
     @property
     def _comparison_key(self) -> tuple[object, ...]:
-        return self.origin or (self.name, self.nodes, self.period, self.draw, self.settled_after)
+        return self.revision, self.origin or (self.name, self.nodes, self.period, self.draw, self.settled_after)
 
     def _rounds_to_exact_consensus(self) -> int | None:
         if self.nodes == 1:

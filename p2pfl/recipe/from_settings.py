@@ -74,6 +74,8 @@ class RequestedSettings:
         """Return a validated copy with additional settings, which override existing settings of the same name."""
         requested = _convert_numpy_scalars({key: value for key, value in settings.items() if value is not None})
         requested = register_custom_functions(requested)
+        if any(plugins.split_function_spec(str(requested.get(key))) for key in PLUGIN_SETTINGS):
+            plugins.forget_components()
         if "topology" in requested:
             requested["topology"] = portable_topology(requested["topology"])
         for key in ("model", *PLUGIN_SETTINGS):  # the folder of custom code differs between machines

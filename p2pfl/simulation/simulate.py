@@ -51,6 +51,7 @@ from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
 from p2pfl.simulation.state.checkpoints import is_legacy_run
 from p2pfl.specs import split_names
+from p2pfl.specs import plugins
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress
@@ -232,6 +233,7 @@ def merge_recipe(
     if not merged.get("attack"):
         check_attackers(settings)
     unload_modified_files()
+    plugins.forget_components()
     return build_run_recipe(register_custom_functions(with_peer_count(merged)))
 
 

@@ -72,18 +72,25 @@ def register(name: str, function: Callable[..., Any], *, passed_as_object: bool 
     (_passed_as_objects.add if passed_as_object else _passed_as_objects.discard)(name)
 
 
+def forget_components() -> None:
+    """Invalidate the cached components at the start of a run, because a custom function may read a global or a file."""
+    global _revision
+    if _functions:
+        _revision += 1
+
+
 def was_passed_as_object(name: str) -> bool:
     """Return whether the custom function with this name was passed as a Python object instead of being imported."""
     return name in _passed_as_objects
 
 
 def revision() -> int:
-    """Return a counter that increases whenever the registered custom functions change, for cache invalidation."""
+    """Return a counter that increases whenever the custom functions may return something else, for caches."""
     return _revision
 
 
 def cache_per_revision(max_size: int) -> Callable[[Callable[_Params, _Result]], Callable[_Params, _Result]]:
-    """Return an LRU cache decorator whose entries are invalidated when the registered custom functions change.
+    """Return an LRU cache decorator whose entries are invalidated when `revision` increases.
 
     Args:
         max_size: Maximum number of cached results.

@@ -20,6 +20,7 @@ from p2pfl.protocol.messages import MAX_MEMBERS, MAX_MESH_MEMBERS
 from p2pfl.protocol.prepared import ProtocolRules, Seats
 from p2pfl.protocol.rounds.placement import order_from_placement, relabel_nodes, seats_by_position, without_edges
 from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD
+from p2pfl.specs.plugins import cache_per_revision
 from p2pfl.types import PeerId
 from p2pfl.wording import worded
 
@@ -195,7 +196,7 @@ def _mean_degree(rules: ProtocolRules, nodes: int) -> int:
     return _RING_DEGREE
 
 
-@lru_cache(2 * MAX_MEMBERS)  # every membership change would otherwise try the same unsupported counts again
+@cache_per_revision(2 * MAX_MEMBERS)  # every membership change would otherwise try the same unsupported counts again
 def _count_links(schedule: Callable[[int], Schedule], nodes: int) -> int | None:
     """Return the number of links in the first round, or None if the topology does not support `nodes` members."""
     with suppress(UsageError):

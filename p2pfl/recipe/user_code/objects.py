@@ -28,6 +28,7 @@ def register_object(value: object) -> str:
     function: Callable[..., Any] = value if callable(value) else _Ready(value)
     name = _import_path(function) or _unique_name(f"{IN_MEMORY_MODULE}:{readable_name(value)}", function)
     plugins.register(name, function, passed_as_object=True)
+    plugins.forget_components()
     return name
 
 
