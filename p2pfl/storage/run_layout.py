@@ -24,5 +24,6 @@ MODEL_SUFFIX = ".safetensors"
 MEAN_MODEL = "mean"  # name of a simulation's averaged model
 
 SWEEP_RESULTS_FILE = "results.csv"
+SWEEP_INPUTS_FILE = "observed.json"  # in the folder of each run of a sweep that uses custom code
 SWEEP_RECORD_FILE = "sweep.json"  # in the folder of each run of a sweep
 SWEEP_PLAN_FILE = "plan.json"

@@ -45,7 +45,7 @@ def size():
 register({called})
 def net():  # version {comment}
     from nets import head
-    numpy.loadtxt("start.txt"), numpy.loadtxt(f"scale{{1}}.dat"), numpy.loadtxt(f"sites/site{{1}}/{{2}}")
+    numpy.loadtxt("start.txt")
     return torch.nn.Linear(width(), head.OUTPUTS + {model})
 def unused():
     return {unused}
@@ -55,8 +55,6 @@ FILES = {
     "layers.py": ("def width():\n    return 2 + {}\n", True),
     "nets/head.py": ("OUTPUTS = 2 + {}\n", True),
     "start.txt": ("{}\n", True),
-    "scale1.dat": ("{}\n", True),
-    "sites/site1/2": ("{}\n", True),
     "rows.csv": ("a,b\n1,{}\n", True),
     "columns.toml": ("# {}\n", True),
     "latency.csv": ("from,to,latency_s\n*,*,{}\n", True),

@@ -20,6 +20,7 @@ from typing import Any
 
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.recipe.user_code import objects
+from p2pfl.runtime.opened_files import OpenedFiles
 from p2pfl.specs import is_file_function_reference, load_function, parse_name, plugins
 
 # Settings that may name a custom function. `model` is handled separately.
@@ -31,6 +32,7 @@ _loaded_files: dict[str, Path] = {}  # imported files, by module name
 _modified_ns: dict[str, int] = {}  # latest modification time of the code in each file's folder, in nanoseconds
 _added_search_paths: list[str] = []  # folder of the most recently imported file
 _imported_modules: set[str] = set()  # modules that were first imported by the user's files
+_import_reads: dict[Path | str, OpenedFiles] = {}  # the files that an import has read, by code file or module name
 
 
 class _UncachedLoader(SourceFileLoader):
@@ -141,7 +143,10 @@ def import_user_function(text: str) -> Callable[..., Any]:
     """
     if not is_file_function_reference(text):
         try:
-            return load_function(text)
+            if (module_name := text.rpartition(":")[0]) in sys.modules:
+                return load_function(text)
+            with _import_reads.setdefault(module_name, OpenedFiles()).record():
+                return load_function(text)
         except P2pflError:
             raise
         except SystemExit as error:
@@ -165,10 +170,20 @@ def import_user_function(text: str) -> Callable[..., Any]:
     return wrapper
 
 
+def files_read_on_import(reference: str) -> list[Path]:
+    """Return the files that the user's code has read while `import_user_function` imported a function."""
+    location = reference.rpartition(":")[0]
+    key = Path(location).expanduser().resolve() if location.endswith(".py") else location
+    return list(_import_reads.get(key, OpenedFiles()).states)
+
+
 def unload_modified_files() -> None:
-    """Unload user files whose folder has modified code, so that edits between runs in a notebook take effect."""
+    """Unload user files if their code or a file read on import has changed, as it may between runs in a notebook."""
     for name, path in list(_loaded_files.items()):
-        if _latest_mtime_ns(path.parent) != _modified_ns.get(name):
+        reads = _import_reads.get(path, OpenedFiles()).states
+        has_same_data = all(state.matches(file) for file, state in reads.items())
+        if not has_same_data or _latest_mtime_ns(path.parent) != _modified_ns.get(name):
+            _import_reads.pop(path, None)
             sys.modules.pop(name, None)
             _modified_ns.pop(name, None)
             del _loaded_files[name]
@@ -216,7 +231,8 @@ def _import_file(file: Path) -> ModuleType:
     _loaded_files[name] = path
     sys.modules[name] = module  # dataclasses and pickle look up the module here
     try:
-        spec.loader.exec_module(module)
+        with _import_reads.setdefault(path, OpenedFiles()).record():
+            spec.loader.exec_module(module)
     except BaseException:
         del sys.modules[name]
         raise

@@ -74,6 +74,11 @@ class ObjectHasher:
             self._known[id(value)] = hash_parts([type(value).__name__, *self._parts(value)]), value
         return self._known[id(value)][0]
 
+    @property
+    def visited(self) -> list[object]:
+        """The mutable objects that the hashed values refer to."""
+        return [value for _, value in self._known.values()]
+
     def _parts(self, value: Any) -> Iterable[object]:
         if isinstance(value, bytes | bytearray):
             return [hashlib.sha256(value).hexdigest()]

@@ -1,6 +1,5 @@
 """Hashes files and folders by their content, including those that a piece of code names."""
 
-import glob
 import hashlib
 import os
 import re
@@ -12,9 +11,6 @@ from p2pfl.storage.run_layout import EVENTS_FILE, SWEEP_PLAN_FILE
 
 MAX_READ_BYTES = 1 << 30  # beyond this total, files are identified by their size and modification time
 _MAX_NAME_CHARS = 1024
-_MAX_DEPTH = 3  # levels of folders in which an ending such as ".npy" is looked for
-_PLACEHOLDER = re.compile(r"\{[^}]*\}|%[\d.]*[sd]")  # as in "site{}.csv" or "site%d.csv"
-_FILE_NAME_END = re.compile(r"[\w*/. -]*\.[A-Za-z]\w{1,11}")
 
 
 def hash_parts(parts: Iterable[object]) -> str:
@@ -47,7 +43,7 @@ class FileHasher:
         """Return the hash of the existing files and folders that a string names, or "" if it names none.
 
         Args:
-            is_code: Whether the string is a constant in code, and may be a pattern or the end of a computed name.
+            is_code: Whether the string is a constant in code.
         """
         if len(text) > _MAX_NAME_CHARS or "\n" in text or not re.search(r"\w", text):
             return ""
@@ -57,12 +53,13 @@ class FileHasher:
                 path = folder / Path(text).expanduser()
                 paths = [path] if path.is_file() or (path.is_dir() and not folder.is_relative_to(path)) else []
                 if not paths and is_code:
-                    matches = (match for pattern in _patterns(text) for match in _glob(folder, pattern))
-                    paths = sorted(
-                        match for match in matches if not any(map(_is_output, (match, *match.parents[:_MAX_DEPTH])))
-                    )
+                    paths = self._computed_paths(folder, text)
                 digests += map(self.path, paths)
         return "".join(dict.fromkeys(digests))
+
+    def _computed_paths(self, folder: Path, text: str) -> list[Path]:
+        """Return no files, because a run records those whose names it computes. See `released_keys`."""
+        return []
 
     def _file(self, path: Path) -> str:
         status = path.stat()
@@ -73,27 +70,14 @@ class FileHasher:
             return hashlib.file_digest(file, "sha256").hexdigest()[:32]
 
 
-def _patterns(text: str) -> list[str]:
-    """Return patterns for the files whose names code may compute from a string, as its start or as its end."""
-    pattern = _PLACEHOLDER.sub("*", text)
-    if not _FILE_NAME_END.fullmatch(pattern):
-        return [f"{pattern}*"] if re.search(r"\w/\w", pattern) else []
-    is_end = text.startswith((".", "_", "-", "*", "/")) and not text.startswith(("./", "../"))
-    ends = [f"{'*/' * depth}*{pattern.lstrip('*')}" for depth in range(_MAX_DEPTH)]
-    return [pattern, *ends] if is_end else [pattern]
-
-
-def _glob(folder: Path, pattern: str) -> Iterator[Path]:
-    return (folder / match for match in glob.iglob(pattern, root_dir=folder))  # noqa: PTH207  # it may be absolute
-
-
-def _is_output(folder: Path) -> bool:
+def is_output_folder(folder: Path) -> bool:
+    """Return whether a folder contains a run or a sweep."""
     return (folder / EVENTS_FILE).exists() or (folder / SWEEP_PLAN_FILE).exists()
 
 
 def _walk(folder: Path) -> Iterator[Path]:
     """Yield the files in a folder in sorted order, without hidden files and the output of runs."""
     for root, folders, files in os.walk(folder, followlinks=True):
-        is_output = _is_output(Path(root))
+        is_output = is_output_folder(Path(root))
         folders[:] = sorted(name for name in folders if not is_output and not name.startswith((".", "__pycache__")))
         yield from (Path(root, name) for name in sorted(files) if not is_output and not name.startswith("."))

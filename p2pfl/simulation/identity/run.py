@@ -1,6 +1,7 @@
 """Derives the identity of a run: one digest for each input that its settings only name, or that is a Python object.
 
-Two runs are the same if their settings and their identities are equal. See `digests` for the format.
+Two runs are the same if their settings and their identities are equal, and the inputs in `observed` are too. See
+`digests` for the format.
 """
 
 import re
@@ -24,6 +25,7 @@ from p2pfl.recipe.relative_paths import FOLDER_SETTINGS, PATH_SETTINGS
 from p2pfl.recipe.settings import SETTINGS
 from p2pfl.recipe.topology_files import TopologyLike, list_files, load_schedule
 from p2pfl.recipe.user_code.loading import import_user_function
+from p2pfl.runtime.opened_files import watch_native_readers
 from p2pfl.simulation.identity.code import ObjectHasher, Unidentifiable, hash_source
 from p2pfl.simulation.identity.digests import FILE, GRAPH, OBJECT, UNKNOWN, WEIGHTS, Identity
 from p2pfl.simulation.identity.files import FileHasher, hash_parts
@@ -32,7 +34,12 @@ from p2pfl.specs import plugins, split_names, split_path
 _COMPARED_ROUNDS = 4  # rounds that identify a topology that is resampled every round
 
 
-def identify(recipe: Recipe, objects: Mapping[str, Any], known: dict[Any, str] | None = None) -> Identity:
+def identify(
+    recipe: Recipe,
+    objects: Mapping[str, Any],
+    known: dict[Any, str] | None = None,
+    hasher: type[FileHasher] = FileHasher,
+) -> Identity:
     """Return the identity of a run. Settings that fully define their input, such as `ring`, have no entry.
 
     Args:
@@ -43,23 +50,24 @@ def identify(recipe: Recipe, objects: Mapping[str, Any], known: dict[Any, str] |
     tasks: dict[str, tuple[object, Callable[[], str]]] = {}
     for key in PATH_SETTINGS:
         if (text := getattr(recipe, key)) != SETTINGS[key].default:
-            tasks[key] = text, partial(_identify_setting, key, text, recipe)
+            tasks[key] = text, partial(_identify_setting, key, text, recipe, hasher)
     for key, value in objects.items():
         tasks[key] = (
             id(value),
-            partial(_identify_graph, value) if key == "topology" else partial(identify_object, value),
+            partial(_identify_graph, value) if key == "topology" else partial(identify_object, value, hasher=hasher),
         )
     if isinstance(module := objects.get("model"), nn.Module):
-        tasks[WEIGHTS], tasks["model"] = tasks["model"], (id(module), partial(identify_object, module, weights=False))
+        tasks[WEIGHTS] = tasks["model"]
+        tasks["model"] = id(module), partial(identify_object, module, weights=False, hasher=hasher)
     for key, (value, task) in tasks.items():
         if (key, value) not in known:
             known[key, value] = _explained(task)
     return {key: digest for key, (value, _) in sorted(tasks.items()) if (digest := known[key, value])}
 
 
-def identify_object(value: object, *, weights: bool = True) -> str:
+def identify_object(value: object, *, weights: bool = True, hasher: type[FileHasher] = FileHasher) -> str:
     """Return the digest of a Python object. Without `weights`, tensors count only by their shapes."""
-    return _explained(lambda: OBJECT + hash_parts([ObjectHasher(FileHasher(), reads_tensors=weights)(value)]))
+    return _explained(lambda: OBJECT + hash_parts([ObjectHasher(hasher(), reads_tensors=weights)(value)]))
 
 
 def is_stored(digest: str) -> bool:
@@ -83,13 +91,13 @@ def _identify_graph(topology: TopologyLike) -> str:
     return GRAPH + hash_parts((g.nodes, g.directed, g.pairs.tolist(), g.weights, g.labels) for g in graphs)
 
 
-def _identify_setting(key: str, text: str, recipe: Recipe) -> str:
+def _identify_setting(key: str, text: str, recipe: Recipe, hasher: type[FileHasher]) -> str:
     """Return the digest of the functions and files that a setting names, or "" if it names none."""
     if key == "topology" and not named.is_buildable(text):
         with suppress(P2pflError):  # the run reports the error
             return "" if text in list_files() else _identify_graph(text)
         return ""
-    files, kind, parts = FileHasher(), FILE, []
+    files, kind, parts = hasher(), FILE, []
     is_list = SETTINGS[key].about.listed and not plugins.split_function_spec(text)
     for entry in split_names(text) if is_list else [text]:
         function, options = plugins.split_function_spec(entry) or ("", entry)
@@ -112,7 +120,8 @@ def _hash_function(reference: str, files: FileHasher) -> str:
     """Return the hash of the function `file.py:name` or `module:name`, or "" if it is not the user's own."""
     location, _, name = reference.rpartition(":")
     try:
-        import_user_function(reference)  # its module may add folders to `sys.path`
+        with watch_native_readers():
+            import_user_function(reference)  # its module may add folders to `sys.path`
     except P2pflError:
         return ""  # the run reports the error
     is_file = location.endswith(".py")

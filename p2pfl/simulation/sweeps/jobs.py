@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
@@ -14,22 +14,28 @@ from p2pfl.errors import FolderInUse, ModelError, P2pflError
 from p2pfl.recipe.auto import is_auto
 from p2pfl.recipe.from_settings import baseline_overrides, build_run_recipe, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.relative_paths import PATH_SETTINGS
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_functions
 from p2pfl.recipe.user_code.objects import collect_custom_functions
+from p2pfl.runtime.opened_files import OpenedFiles, watch_native_readers
 from p2pfl.simulation.engines import NETWORK_MODEL_SETTINGS
 from p2pfl.simulation.identity.digests import GRAPH, GRAPH_FILE, UNKNOWN, Identity
-from p2pfl.simulation.identity.files import hash_parts
+from p2pfl.simulation.identity.files import MAX_READ_BYTES, FileHasher, hash_parts
+from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
 from p2pfl.simulation.identity.run import identify, is_stored
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state import checkpoints
-from p2pfl.specs import plugins
+from p2pfl.specs import is_function_reference, plugins, split_names
 from p2pfl.storage.models.model_files import read_checkpoint_metadata
 from p2pfl.storage.run_layout import BASELINES_DIR, CHECKPOINTS_DIR
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.json_values import to_json
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.types import Setting
+
+if TYPE_CHECKING:
+    from p2pfl.simulation.results.simulated_run import SimulatedRun
 
 Row: TypeAlias = dict[str, Any]  # JSON-serializable job result with the keys folder, error and summary
 
@@ -38,6 +44,8 @@ _MAX_PATH_CHARS = 4096  # maximum characters in a path
 HASH_CHARS = 10  # characters of a job's key at the end of its folder name
 TOPOLOGIES_DIR = "topologies"  # subfolder of a sweep for topologies that were passed as objects
 _TOPOLOGY_SETTINGS = ("topology", "mixing", "topology_seed")  # settings that do not affect baselines
+# The files that this process's runs have opened, by sweep and code. Code with a cache opens them only in its first run.
+_opened_earlier: dict[tuple[Path, str], set[Path]] = {}
 
 
 class SweepJob(msgspec.Struct, frozen=True):
@@ -49,6 +57,7 @@ class SweepJob(msgspec.Struct, frozen=True):
         identity: The digests of the run's inputs. See `simulation.identity.run`.
         labels: The names by which readers tell the swept objects and topology files apart.
         objects: The further arguments of `simulate`. A job that has any cannot be encoded as JSON.
+        observed: The data and files that were read before the run, or None if the run need not record its inputs.
     """
 
     settings: dict[str, Setting]
@@ -58,6 +67,14 @@ class SweepJob(msgspec.Struct, frozen=True):
     identity: Identity = {}
     labels: dict[str, str] = {}
     objects: dict[str, Any] = {}
+    observed: ObservedInputs | None = None
+
+    @property
+    def functions(self) -> list[str]:
+        """The references to functions in the settings, such as `model.py:net`."""
+        texts = [str(self.settings.get(key, "")) for key in PATH_SETTINGS if key != "metrics"]
+        texts += split_names(str(self.settings.get("metrics", "")))
+        return [parsed[0] for parsed in map(plugins.split_function_spec, texts) if parsed]
 
     @property
     def unidentified(self) -> dict[str, str]:
@@ -73,6 +90,7 @@ def create_job(
     objects: Mapping[str, Any] = MappingProxyType({}),
     labels: Mapping[str, str] = MappingProxyType({}),
     known: dict[Any, str] | None = None,
+    hasher: type[FileHasher] = FileHasher,
 ) -> SweepJob:
     """Create the sweep job for a recipe, with an output folder whose name is derived from the run's identity.
 
@@ -86,7 +104,7 @@ def create_job(
         f"{topology_name[:_MAX_NAME_CHARS]} {recipe.averaging_summary}" if recipe.averages_models else recipe.algorithm
     )
     slug = re.sub(r"[^\w=.]+", "-", label)[: 2 * _MAX_NAME_CHARS].strip("-.")
-    identity = identify(recipe, {name: value for name, value in objects.items() if name != "track"}, known)
+    identity = identify(recipe, {name: value for name, value in objects.items() if name != "track"}, known, hasher)
     inputs = [(name, digest, digest.startswith(UNKNOWN) and labels.get(name)) for name, digest in identity.items()]
     key = hash_parts([recipe.fingerprint, *inputs]) if inputs else recipe.fingerprint
     folder = (out if recipe.averages_models else out / BASELINES_DIR) / f"{slug}-{key[:HASH_CHARS]}"
@@ -158,7 +176,6 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
     import torch
 
     from p2pfl.averaging.algorithms.named import make_algorithm
-    from p2pfl.simulation.simulate import simulate
 
     saved_result = load_finished_result(job)
     if saved_result is not None:
@@ -173,8 +190,7 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         if folder.path.exists() and not resume:
             with lock_run_folder(folder.path):  # ensure that no other process is using the folder
                 shutil.rmtree(folder.path)  # discard an attempt that cannot be resumed
-        arguments: dict[str, Any] = {"save_models": False, "track": job.track, **job.objects}
-        run = simulate(recipe, out=folder.path, resume=resume, stopped=stopped, progress=False, **arguments)
+        run = _simulate_job(job, recipe, resume, stopped)
         if not run.summary["stopped"]:
             shutil.rmtree(folder.path / CHECKPOINTS_DIR, ignore_errors=True)  # large, and no longer needed
         summary = add_identity(job, to_json_values(run.summary))
@@ -192,6 +208,46 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         with suppress(OSError):  # the run has reported that its folder is not writable
             folder.write_summary(add_identity(job, written))
     return {"folder": job.folder, "error": error, "summary": summary}
+
+
+def _simulate_job(job: SweepJob, recipe: Recipe, resume: bool, stopped: Callable[[], bool] | None) -> "SimulatedRun":
+    """Simulate a job, and record the files that the user's code opens."""
+    from p2pfl.simulation.simulate import simulate
+
+    folder = Path(job.folder)
+    arguments: dict[str, Any] = {"save_models": False, "track": job.track, **job.objects}
+    arguments.update(out=folder, resume=resume, progress=False)
+    if job.observed is None:
+        return simulate(recipe, stopped=stopped, **arguments)
+    known = read_inputs(folder) or job.observed
+    opened = OpenedFiles(MAX_READ_BYTES)
+    opened.states.update((Path(name), state) for name, state in known.files.items())
+    out = folder.parent if recipe.averages_models else folder.parent.parent
+    earlier = _opened_earlier.setdefault((out.absolute(), str(job.identity)), set())
+    for path in earlier:
+        opened.add(path)
+    saved_count = -1
+
+    def save() -> None:
+        nonlocal saved_count
+        saved_count = len(opened.states)
+        write_inputs(folder, msgspec.structs.replace(known, files={}).with_files(opened.states))
+
+    def save_and_poll() -> bool:
+        if len(opened.states) != saved_count:  # a run that is killed resumes from its checkpoint
+            save()
+        return stopped is not None and stopped()
+
+    try:
+        with opened.record():
+            run = simulate(recipe, stopped=save_and_poll, **arguments)
+            if "model" in job.objects or is_function_reference(recipe.model):
+                with watch_native_readers():  # too slow for the whole run
+                    run.problem.build()
+    finally:
+        earlier.update(path for path in opened.states if str(path) not in job.observed.files)
+        save()
+    return run
 
 
 def run_remote_job(job: ValueWithCode[SweepJob]) -> Row:

@@ -24,9 +24,11 @@ from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS, register_custom_func
 from p2pfl.recipe.user_code.objects import readable_name
 from p2pfl.simulation.baselines import BASELINE_NAMES
 from p2pfl.simulation.identity.digests import UNKNOWN, short_digest
+from p2pfl.simulation.identity.files import FileHasher
 from p2pfl.simulation.identity.run import identify_object
 from p2pfl.simulation.setup.problem import OWN
 from p2pfl.simulation.sweeps.jobs import TOPOLOGIES_DIR, SweepJob, baseline_recipe, create_job
+from p2pfl.specs import plugins
 from p2pfl.specs.matching import unused_name
 
 # The arguments of `simulate` that a recipe cannot name if they are objects. Other functions are registered by name.
@@ -66,7 +68,7 @@ class Plan:
         for data in self.axes.get("data", [first.get("data")]):
             check_default_model({**first, "model": "model" in self.fixed or first.get("model"), "data": data})
 
-    def cells(self, out: Path) -> Iterator[Cell]:
+    def cells(self, out: Path, hasher: type[FileHasher] = FileHasher) -> Iterator[Cell]:
         """Yield every combination, with the last axis varying fastest. Incompatible settings make a job that fails."""
         known: dict[Any, str] = {}
         for labels in itertools.product(*self.axes.values()):
@@ -81,11 +83,12 @@ class Plan:
                 recipe, references = convert_types(settings, Recipe), ()
             inputs = {key: value for key, value in objects.items() if key != "engine"}
             baselines = {
-                name: create_job(baseline_recipe(recipe, name), out, inputs, names, known) for name in references
+                name: create_job(baseline_recipe(recipe, name), out, inputs, names, known, hasher)
+                for name in references
             }
             shown = {**msgspec.structs.asdict(recipe), **dict.fromkeys(objects.keys() - {"track"}, OWN), **names}
             shown |= {} if "workers" in chosen else {"workers": 0}  # every run has one core
-            yield Cell(shown, create_job(recipe, out, objects, names, known), baselines)
+            yield Cell(shown, create_job(recipe, out, objects, names, known, hasher), baselines)
 
 
 def build_plan(
@@ -105,6 +108,7 @@ def build_plan(
     if isinstance(base, Recipe):
         base = recipe_to_settings(base)
     unload_modified_files()
+    plugins.forget_components()
     start, common = (base, overrides) if isinstance(base, Sweep) else (Sweep({}), {**(base or {}), **overrides})
     common = {key: value for key, value in common.items() if value is not None and key not in grid}
     fixed = {key: value for key, value in common.items() if _is_object(key, value)}

@@ -19,6 +19,7 @@ from p2pfl.runtime.signals import handle_interrupts
 from p2pfl.simulation.identity.digests import WEIGHTS
 from p2pfl.simulation.ray.ship_code import ValueWithCode
 from p2pfl.simulation.setup.arguments import check_functions, check_functions_or_names, warn_unused
+from p2pfl.simulation.sweeps.changed_inputs import check_observed_inputs
 from p2pfl.simulation.sweeps.earlier_runs import find_earlier_runs, mark_outdated_runs
 from p2pfl.simulation.sweeps.jobs import (
     Row,
@@ -28,6 +29,7 @@ from p2pfl.simulation.sweeps.jobs import (
 )
 from p2pfl.simulation.sweeps.plan import Plan, build_plan
 from p2pfl.simulation.sweeps.processes import run_in_processes
+from p2pfl.simulation.sweeps.released_keys import update_released_keys
 from p2pfl.simulation.sweeps.results_table import ResultsTable
 from p2pfl.storage.run_layout import SWEEP_PLAN_FILE
 from p2pfl.storage.run_lock import lock_run_folder
@@ -161,14 +163,15 @@ def _prepare(plan: Plan, folder: Path, share: slice, say: Callable[[str], None])
         raise UsageError(
             f"cannot create the folder {folder}: {error.strerror}. Choose another output folder."
         ) from error
-    cells = find_earlier_runs(cells, folder, say)
+    cells = find_earlier_runs(update_released_keys(plan, cells, folder), folder, say)
     all_jobs = [*(cell.job for cell in cells), *(job for cell in cells for job in cell.baselines.values())]
     jobs = dict(list({job.folder: job for job in all_jobs}.items())[share])
     mark_outdated_runs([cell for cell in cells if cell.job.folder in jobs], folder, say)
     for key, reason in {key: reason for job in jobs.values() for key, reason in job.unidentified.items()}.items():
         if key != WEIGHTS:
             say(f"note: runs with this {key} are never reused, because {reason}")
-    return ResultsTable(folder, cells, list(plan.axes), plan.sweep.references), list(jobs.values())
+    observed = check_observed_inputs(list(jobs.values()), folder, say)
+    return ResultsTable(folder, cells, list(plan.axes), plan.sweep.references), observed
 
 
 def _run_jobs(

@@ -1,0 +1,146 @@
+"""Records the files that the user's code opens for reading, with their state at that moment."""
+
+import hashlib
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import Any, NamedTuple
+
+from p2pfl.specs.plugins import is_library_file
+
+_SOURCE_READERS = ("importlib._bootstrap", "_frozen_importlib", "zipimport", "linecache")
+_DATASET_READERS = ("p2pfl.data.lazy_examples", "p2pfl.simulation.identity.data")  # these also call a library's Dataset
+_NATIVE_READERS = ("h5py.", "pyarrow.", "safetensors.")  # these open files without an audit event
+_PATH_PARAMETERS = ("name", "source", "filename", "path", "path_or_paths")  # of the functions in `_NATIVE_READERS`
+_KERNEL_FOLDERS = ("/proc/", "/sys/")
+_WRITE_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_EXCL
+_recorders: list["OpenedFiles"] = []
+
+
+class FileState(NamedTuple):
+    """The state of a file. The defaults stand for a missing file, and `digest` is empty if the file was not read."""
+
+    size: int = -1
+    modified_ns: int = 0
+    digest: str = ""
+
+    def matches(self, path: Path) -> bool:
+        """Return whether a file still has this state: by its content if that is known, and otherwise by its time."""
+        if self.digest:
+            return read_state(path, self.size).digest == self.digest
+        return read_state(path, 0) == self
+
+
+def read_state(path: Path, max_bytes: int) -> FileState:
+    """Return the state of a file, with a digest if it has 1 to `max_bytes` bytes."""
+    with suppress(OSError, ValueError):
+        if path.is_file():
+            status = path.stat()
+            if not 0 < status.st_size <= max_bytes:
+                return FileState(status.st_size, status.st_mtime_ns)
+            with path.open("rb") as file:
+                digest = hashlib.file_digest(file, "sha256").hexdigest()[:32]
+            return FileState(status.st_size, status.st_mtime_ns, digest)
+    return FileState()
+
+
+class OpenedFiles:
+    """A recorder of the files that the user's code reads. A file that the code also writes is an output."""
+
+    def __init__(self, max_bytes: int = 0) -> None:
+        """Create a recorder that hashes up to `max_bytes` in total."""
+        self.states: dict[Path, FileState] = {}
+        self._written: set[Path] = set()
+        self._remaining_bytes = max_bytes
+
+    def add(self, path: Path) -> None:
+        """Record a file as an input."""
+        if path not in self.states and path not in self._written:
+            state = read_state(path, self._remaining_bytes)
+            self.states[path] = state
+            if state.digest:
+                self._remaining_bytes -= state.size
+
+    def add_output(self, path: Path) -> None:
+        """Record that a file is not an input."""
+        self._written.add(path)
+        self.states.pop(path, None)
+
+    @contextmanager
+    def record(self) -> Iterator[None]:
+        """Record the files that any thread of this process opens through Python inside the block."""
+        _install_hook()
+        _recorders.append(self)
+        try:
+            yield
+        finally:
+            _recorders.remove(self)
+
+
+@contextmanager
+def watch_native_readers() -> Iterator[None]:
+    """Also record the files that this thread passes to h5py, PyArrow and safetensors. This slows down every call."""
+    if sys.getprofile() is not None:  # a profiler that is written in C could not be restored
+        yield
+        return
+    sys.setprofile(_on_call)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+
+
+@cache  # an audit hook cannot be removed
+def _install_hook() -> None:
+    sys.addaudithook(_on_audit_event)
+
+
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "open" and _recorders and _is_for_user(sys._getframe().f_back):
+        name, _, flags = arguments
+        _report(name, is_written=bool(flags & _WRITE_FLAGS))
+
+
+def _on_call(frame: FrameType, event: str, _: object) -> None:
+    if event != "call" or not _module_name(frame).startswith(_NATIVE_READERS):
+        return
+    for parameter in _PATH_PARAMETERS:
+        name = frame.f_locals.get(parameter)
+        if isinstance(name, str | Path) and read_state(Path(name), 0).size > 0 and _is_for_user(frame):
+            _report(name, is_written=False)
+
+
+def _report(name: Any, *, is_written: bool) -> None:
+    try:
+        path = Path(os.fsdecode(name)).absolute()
+    except (TypeError, OSError):  # a file descriptor, or a working directory that was deleted
+        return
+    if str(path).startswith(_KERNEL_FOLDERS):
+        return
+    for recorder in tuple(_recorders):
+        if is_written:
+            recorder.add_output(path)
+        else:
+            recorder.add(path)
+
+
+def _is_for_user(frame: FrameType | None) -> bool:
+    """Return whether a call comes from the user's code or dataset, rather than from p2pfl or from an import."""
+    while frame is not None:
+        module = _module_name(frame)
+        if module.startswith(_SOURCE_READERS):
+            return False
+        if module.startswith("p2pfl."):
+            return module in _DATASET_READERS
+        if module == "__main__" or not is_library_file(frame.f_code.co_filename):
+            return True
+        frame = frame.f_back
+    return True  # a thread that runs only a library's function, as in `pool.map(numpy.load, files)`
+
+
+def _module_name(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))

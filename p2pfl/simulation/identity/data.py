@@ -1,0 +1,186 @@
+"""Hashes the samples that the user's functions and Datasets return, wherever they come from."""
+
+import copy
+import gc
+import random
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+
+from p2pfl.data.examples import Data, Examples
+from p2pfl.data.lazy_examples import LazyExamples
+from p2pfl.runtime.opened_files import FileState, OpenedFiles, watch_native_readers
+from p2pfl.runtime.random_state import fork_global_rngs
+from p2pfl.simulation.identity.code import ObjectHasher, Unidentifiable
+from p2pfl.simulation.identity.files import MAX_READ_BYTES, FileHasher, hash_parts
+
+_MAX_SAMPLES = 100_000  # of one Dataset
+_MAX_STREAM_ITEMS = 4096  # a stream may be endless
+_WATCHED_SAMPLES = 64  # of one Dataset, because `watch_native_readers` is slow
+
+
+@dataclass(frozen=True)
+class DataSource:
+    """A function or an object that provides samples.
+
+    Attributes:
+        name: A name that is unique within a sweep, and the same in the next one.
+        function: The user's function that `load` calls, if any.
+    """
+
+    name: str
+    load: Callable[[], object]
+    function: object = None
+
+
+@dataclass(frozen=True)
+class DataReading:
+    """The result of reading the user's data once.
+
+    Attributes:
+        digest: The hash of the samples, or "" if reading them failed.
+        files: The files that were opened.
+        is_complete: Whether all samples were read.
+    """
+
+    digest: str
+    files: Mapping[Path, FileState]
+    is_complete: bool
+
+
+def read_data(source: DataSource) -> DataReading:
+    """Hash the data of a source. The global generators are seeded, so that augmentation repeats."""
+    opened = OpenedFiles(MAX_READ_BYTES)
+    hasher = _SampleHasher()
+    try:
+        with (
+            _restore_generators(source.function),
+            opened.record(),
+            fork_global_rngs(seed=0),
+            warnings.catch_warnings(action="ignore"),
+        ):
+            with watch_native_readers():
+                data = source.load()
+            digest = hasher.hash(data)
+    except (Exception, SystemExit):  # the run reports the errors of the user's code
+        digest = ""
+    return DataReading(digest, opened.states, hasher.is_complete)
+
+
+@contextmanager
+def _restore_generators(function: object) -> Iterator[None]:
+    """Restore the random generators that a function refers to, so that a call does not change the data of the runs."""
+    hasher = ObjectHasher(FileHasher(), reads_tensors=False)
+    with suppress(Exception):  # inspecting an object runs the user's code
+        hasher(getattr(function, "__wrapped__", function))
+    with ExitStack() as on_exit:
+        for item in hasher.visited:
+            if isinstance(item, np.random.Generator):
+                on_exit.callback(setattr, item.bit_generator, "state", item.bit_generator.state)
+            elif isinstance(item, np.random.RandomState | torch.Generator):
+                generator: Any = item  # their states have different types
+                on_exit.callback(generator.set_state, generator.get_state())
+            elif type(item) is random.Random:
+                on_exit.callback(item.setstate, item.getstate())
+        yield
+
+
+class _SampleHasher:
+    """A hasher for data in any form that `simulate` accepts."""
+
+    def __init__(self) -> None:
+        self.is_complete = True
+        self._read_bytes = 0
+        self._files = FileHasher()
+        self._copies: dict[int, Any] = {}
+        self._visited: dict[int, object] = {}  # holding each object prevents the reuse of its id
+        self._datasets: dict[int, tuple[str, object]] = {}
+
+    def hash(self, value: Any) -> str:
+        if isinstance(value, str | bytes | int | float | range | None):
+            return repr(value)
+        if isinstance(value, Mapping):
+            return hash_parts((key, self.hash(item)) for key, item in value.items())
+        if (parts := _parts(value)) is not None:
+            return hash_parts(map(self.hash, parts))
+        if _is_dataset(value):
+            if id(value) not in self._datasets:  # the clients may be subsets of one Dataset
+                self._datasets[id(value)] = hash_parts(self._hash_samples(self._copy(value))), value
+            return self._datasets[id(value)][0]
+        if hasattr(value, "__array_interface__") and not isinstance(value, np.ndarray):  # such as an image
+            value = np.asarray(value)
+        self._read_bytes += getattr(value, "nbytes", 0)
+        try:
+            return ObjectHasher(self._files)(value)
+        except Unidentifiable:
+            self.is_complete = False
+            return type(value).__name__
+
+    def _hash_samples(self, dataset: Any) -> Iterator[object]:
+        if isinstance(dataset, IterableDataset):
+            samples = iter(dataset)
+            limit = _MAX_STREAM_ITEMS
+        else:
+            yield len(dataset)
+            samples = (dataset[index] for index in range(len(dataset)))
+            limit = _MAX_SAMPLES
+        max_bytes = self._read_bytes + MAX_READ_BYTES
+        with watch_native_readers():
+            first = [self.hash(sample) for sample in islice(samples, _WATCHED_SAMPLES)]
+        yield from first
+        for count, sample in enumerate(samples, len(first)):
+            if count >= limit or self._read_bytes > max_bytes:
+                self.is_complete = False
+                return
+            yield self.hash(sample)
+
+    def _copy(self, dataset: Any) -> Any:
+        """Copy a Dataset except for its arrays, because reading may advance its generator or fill its cache."""
+        pending = [dataset]
+        while pending:
+            item = pending.pop()
+            if isinstance(item, np.ndarray | torch.Tensor):
+                self._copies[id(item)] = item
+            elif id(item) not in self._visited and not isinstance(item, type | ModuleType | FunctionType | str):
+                self._visited[id(item)] = item
+                pending += gc.get_referents(item)
+        copies = dict(self._copies)
+        with suppress(Exception):  # copying runs the user's code, and fails for an open file
+            dataset = copy.deepcopy(dataset, copies)
+            self._copies = copies
+        return dataset
+
+
+def _parts(value: Any) -> list[Any] | None:
+    """Return the contents of a container of samples, or None for any other value."""
+    if isinstance(value, tuple | list):
+        return list(value)
+    if isinstance(value, Data):
+        return [value.train, value.test, value.labels, value.holders]
+    if isinstance(value, LazyExamples):
+        return [value.samples, value.indices, value.targets]
+    if isinstance(value, Examples):
+        return [value.fingerprint(), value.held_by]
+    if isinstance(value, DataLoader):
+        return [value.dataset, getattr(value.sampler, "indices", None)]
+    if type(value) is Subset:
+        return [value.dataset, value.indices]
+    if type(value) is TensorDataset:
+        return list(value.tensors)
+    return None
+
+
+def _is_dataset(value: object) -> bool:
+    if isinstance(value, IterableDataset | torch.utils.data.Dataset) or hasattr(value, "column_names"):
+        return True
+    is_array = hasattr(value, "shape") or hasattr(value, "keys")
+    return hasattr(value, "__getitem__") and hasattr(value, "__len__") and not is_array

@@ -1,0 +1,53 @@
+"""Stores the inputs that a sweep's run was seen to use: the files that it opened, and the hashes of its data."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.runtime.opened_files import FileState
+from p2pfl.storage.files import atomic_files
+from p2pfl.storage.run_layout import SWEEP_INPUTS_FILE
+
+
+class ObservedInputs(msgspec.Struct, frozen=True):
+    """The inputs of a run that neither its settings nor its code reveal.
+
+    Attributes:
+        data: The hash of the samples, by their source.
+        files: The state of each file that was read, by its absolute path.
+        directory: The working directory of the sweep.
+    """
+
+    data: dict[str, str] = {}
+    files: dict[str, FileState] = {}
+    directory: str = ""
+
+    def with_files(self, files: Mapping[Path, FileState]) -> "ObservedInputs":
+        """Return a copy with further files. A known file keeps its earlier state."""
+        added = {str(path): state for path, state in dict(files).items()}
+        return msgspec.structs.replace(self, files=added | self.files)
+
+    def locate(self, name: str) -> Path:
+        """Return the current path of a file, which is in the working directory if the project was moved or copied."""
+        path = Path(name)
+        if self.directory and path.is_relative_to(self.directory):
+            with suppress(OSError):
+                if (relative := path.relative_to(self.directory)).exists():
+                    return relative
+        return path
+
+
+def read_inputs(folder: Path) -> ObservedInputs | None:
+    """Return the observed inputs in a run's folder, or None if they are missing or corrupt."""
+    try:
+        return msgspec.json.decode((folder / SWEEP_INPUTS_FILE).read_bytes(), type=ObservedInputs)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def write_inputs(folder: Path, inputs: ObservedInputs) -> None:
+    """Write the observed inputs to a run's folder."""
+    with suppress(OSError, UnicodeError):  # the next sweep reports a run without this file
+        atomic_files.write(folder / SWEEP_INPUTS_FILE, msgspec.json.encode(inputs), b"\n")

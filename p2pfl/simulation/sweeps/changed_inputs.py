@@ -1,0 +1,150 @@
+"""Reads the user's data once per sweep, and sets aside the runs whose data or opened files have changed."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from itertools import count
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.errors import P2pflError, UsageError
+from p2pfl.printable import format_names, pluralize
+from p2pfl.recipe.from_settings import convert_types
+from p2pfl.recipe.recipe import Recipe
+from p2pfl.recipe.user_code.loading import files_read_on_import, import_user_function, register_function
+from p2pfl.runtime.opened_files import FileState, OpenedFiles
+from p2pfl.simulation.identity.data import DataReading, DataSource, read_data
+from p2pfl.simulation.identity.files import MAX_READ_BYTES
+from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
+from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
+from p2pfl.simulation.sweeps.jobs import SweepJob
+from p2pfl.specs import create_from_spec, is_function_reference, plugins
+from p2pfl.storage.run_lock import lock_run_folder
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+
+
+def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, say: Callable[[str], None]) -> list[SweepJob]:
+    """Return the jobs with their current data, and mark the runs in `out` that have used other data or files."""
+    current = _CurrentInputs()
+    observed = [msgspec.structs.replace(job, observed=current.observe(job)) for job in jobs]
+    requested = {Path(job.folder): job for job in observed}
+    changes = []
+    unchecked_runs = 0
+    for folder in sorted({*requested, *recorded_folders(out)}):
+        record = read_record(folder) or SweepRecord("", {})
+        job = requested.get(folder)
+        if job is None and record.is_outdated:
+            continue
+        if (earlier := read_inputs(folder)) is None:
+            if job is not None and job.observed is not None and RunFolder(folder).has_events:
+                write_inputs(folder, job.observed)
+                unchecked_runs += 1
+        elif change := current.find_change(earlier):
+            changes.append(change)
+            if job is None:
+                write_record(folder, msgspec.structs.replace(record, is_outdated=True))
+            else:
+                _set_aside(folder, record)
+    if changes:
+        say(
+            f"note: {format_names(sorted(set(changes)), conjunction='and')} changed since "
+            f"{pluralize(len(changes), 'earlier run')}, which the results and the analysis now leave out. The folders "
+            "are kept."
+        )
+    if unchecked_runs:
+        say(
+            f"note: keeping {pluralize(unchecked_runs, 'run')} of an earlier release, which did not record the files "
+            "that your code opened. To repeat a run, delete its folder."
+        )
+    if current.has_unchecked_samples:
+        say(
+            "note: the data is too large or too random to compare all samples with those of earlier runs. The files "
+            "that your code was seen to open are unchanged. To repeat a run, delete its folder."
+        )
+    return observed
+
+
+class _CurrentInputs:
+    """The present data and files of a sweep, each of which is read only once."""
+
+    def __init__(self) -> None:
+        self.has_unchecked_samples = False
+        self._sources: dict[str, DataSource] = {}
+        self._readings: dict[str, DataReading] = {}
+        self._second_digests: dict[str, str] = {}
+        self._imports = OpenedFiles(MAX_READ_BYTES)
+        self._matches = cache(FileState.matches)
+
+    def observe(self, job: SweepJob) -> ObservedInputs | None:
+        """Return the inputs that are known before a job runs, or None if it has no user code or is never reused."""
+        if job.unidentified or not (job.objects or job.functions):
+            return None
+        digests = {}
+        files: dict[Path, FileState] = {}
+        with suppress(P2pflError):  # the run reports a function that cannot be imported
+            for source in _data_sources(job):
+                if source.name not in self._readings:
+                    self._sources[source.name] = source
+                    self._readings[source.name] = read_data(source)
+                digests[source.name] = self._readings[source.name].digest
+                files.update(self._readings[source.name].files)
+        for function in job.functions:
+            for path in files_read_on_import(function):
+                self._imports.add(path)
+                files[path] = self._imports.states[path]
+        return ObservedInputs(digests, directory=str(Path.cwd())).with_files(files)
+
+    def find_change(self, earlier: ObservedInputs) -> str:
+        """Return the name of an input that has changed since a run, or ""."""
+        for name, state in earlier.files.items():
+            if not self._matches(state, path := earlier.locate(name)):
+                return str(path)
+        for source in earlier.data.keys() & self._readings.keys():
+            reading = self._readings[source]
+            differs = reading.digest != earlier.data[source]
+            if differs and self._is_repeatable(source):
+                return "the data"
+            if differs or not reading.digest or not reading.is_complete:
+                self.has_unchecked_samples = True
+        return ""
+
+    def _is_repeatable(self, source: str) -> bool:
+        if source not in self._second_digests:
+            self._second_digests[source] = read_data(self._sources[source]).digest
+        return self._second_digests[source] == self._readings[source].digest
+
+
+def _data_sources(job: SweepJob) -> Iterator[DataSource]:
+    """Yield each function and object that provides samples to a job."""
+    recipe = convert_types(job.settings, Recipe)
+    for key in ("train", "test", "clients"):
+        if key in job.objects and not callable(job.objects[key]):
+            yield DataSource(f"{key} {job.identity[key]}", partial(job.objects.get, key))
+    if is_function_reference(recipe.data) and "train" not in job.objects:
+        function = import_user_function(recipe.data)
+        yield DataSource(f"data {recipe.data}", function, function)
+    clients = job.objects.get("clients", recipe.clients)
+    if "clients" in job.identity and (callable(clients) or plugins.split_function_spec(recipe.clients)):
+        spec = str(register_function("clients", clients))
+        parameters = plugins.function_parameters(spec)
+        if not parameters.keys() & {"labels", "test_labels", "train"}:  # otherwise, it divides other data
+            offered = {"peers": recipe.peers, "seed": recipe.seed_for("data")}
+            arguments = {name: value for name, value in offered.items() if name in parameters}
+            source = f"clients {recipe.clients} {job.identity['clients']} {arguments}"
+            reference, _ = plugins.split_function_spec(spec) or (spec, "")
+            function = plugins.get_function("clients", reference)
+            yield DataSource(source, lambda: create_from_spec("clients", spec, {}, **arguments), function)
+
+
+def _set_aside(folder: Path, record: SweepRecord) -> None:
+    """Rename the folder of an outdated run, so that the run can be repeated."""
+    names = (folder.with_name(f"{folder.name}-outdated-{number}") for number in count(1))
+    target = next(name for name in names if not name.exists())
+    with lock_run_folder(folder):  # raises if the run is active; Windows cannot rename a locked folder
+        write_record(folder, msgspec.structs.replace(record, key=target.name, is_outdated=True, is_adopted=False))
+    try:
+        folder.rename(target)
+    except OSError as error:
+        raise UsageError(f"cannot rename the outdated run {folder}: {error.strerror}. Delete the folder.") from error

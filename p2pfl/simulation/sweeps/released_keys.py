@@ -1,0 +1,86 @@
+"""Finds the runs of the release whose keys included every file that a string in the code might be a part of."""
+
+import glob
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.simulation.identity.files import FileHasher, is_output_folder
+from p2pfl.simulation.sweeps.jobs import SweepJob
+from p2pfl.simulation.sweeps.plan import Cell, Plan
+from p2pfl.storage.run_layout import BASELINES_DIR, SWEEP_INPUTS_FILE
+from p2pfl.telemetry.run_folder.folder import RunFolder
+from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
+
+_MAX_DEPTH = 3  # levels of folders in which an ending such as ".npy" is looked for
+_PLACEHOLDER = re.compile(r"\{[^}]*\}|%[\d.]*[sd]")  # as in "site{}.csv" or "site%d.csv"
+_FILE_NAME_END = re.compile(r"[\w*/. -]*\.[A-Za-z]\w{1,11}")
+
+
+def update_released_keys(plan: Plan, cells: Sequence[Cell], out: Path) -> list[Cell]:
+    """Give that release's unchanged runs their current keys, and return the cells with each job in its run's folder."""
+    folders = [folder for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/")]
+    unobserved = [folder for folder in folders if not (folder / SWEEP_INPUTS_FILE).exists()]
+    if unobserved and any(job.objects or job.functions for job in _jobs(cells)):
+        pairs = zip(_jobs(list(plan.cells(out, _ReleasedHasher))), _jobs(cells), strict=True)
+        _update_records(unobserved, [(old, new) for old, new in pairs if old.key != new.key])
+    by_key = {record.key: str(folder) for folder in folders if (record := read_record(folder))}
+
+    def locate(job: SweepJob) -> SweepJob:
+        if Path(job.folder).exists() or not job.identity:
+            return job
+        return msgspec.structs.replace(job, folder=by_key.get(job.key, job.folder))
+
+    return [replace(c, job=locate(c.job), baselines={k: locate(v) for k, v in c.baselines.items()}) for c in cells]
+
+
+def _jobs(cells: Sequence[Cell]) -> list[SweepJob]:
+    return [job for cell in cells for job in (cell.job, *cell.baselines.values())]
+
+
+def _update_records(folders: Sequence[Path], pairs: Sequence[tuple[SweepJob, SweepJob]]) -> None:
+    """Replace the keys and digests of the first job of each pair with those of the second."""
+    keys = {old.key: new.key for old, new in pairs}
+    digests = {old.identity.get(name): digest for old, new in pairs for name, digest in new.identity.items()}
+    killed = {Path(old.folder): SweepRecord(old.key, {}, old.identity) for old, _ in pairs}  # these have no record
+
+    def update(identity: dict[str, Any]) -> dict[str, str]:
+        return {name: digests.get(digest, digest) for name, digest in identity.items()}
+
+    for folder in folders:
+        if (record := read_record(folder) or killed.get(folder)) is None:
+            continue
+        key = keys.get(record.key, record.key)
+        updated = msgspec.structs.replace(record, key=key, identity=update(record.identity))
+        if updated != record:
+            if summary := RunFolder(folder).summary_or_empty():
+                with suppress(OSError):  # writing the results table reports an unwritable folder
+                    RunFolder(folder).write_summary({**summary, "identity": update(summary.get("identity", {}))})
+            write_record(folder, updated)
+
+
+class _ReleasedHasher(FileHasher):
+    """The file hasher of that release."""
+
+    def _computed_paths(self, folder: Path, text: str) -> list[Path]:
+        matches = (match for pattern in _patterns(text) for match in _glob(folder, pattern))
+        return sorted(path for path in matches if not any(map(is_output_folder, (path, *path.parents[:_MAX_DEPTH]))))
+
+
+def _patterns(text: str) -> list[str]:
+    """Return patterns for the files whose names code may compute from a string, as its start or as its end."""
+    pattern = _PLACEHOLDER.sub("*", text)
+    if not _FILE_NAME_END.fullmatch(pattern):
+        return [f"{pattern}*"] if re.search(r"\w/\w", pattern) else []
+    is_end = text.startswith((".", "_", "-", "*", "/")) and not text.startswith(("./", "../"))
+    ends = [f"{'*/' * depth}*{pattern.lstrip('*')}" for depth in range(_MAX_DEPTH)]
+    return [pattern, *ends] if is_end else [pattern]
+
+
+def _glob(folder: Path, pattern: str) -> Iterator[Path]:
+    return (folder / match for match in glob.iglob(pattern, root_dir=folder))  # noqa: PTH207  # it may be absolute

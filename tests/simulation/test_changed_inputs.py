@@ -1,0 +1,234 @@
+"""Tests that a run uses the current values of its inputs, and that a sweep notices them wherever they come from."""
+
+import itertools
+import json
+import os
+import random
+import shutil
+import sys
+from pathlib import Path
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import p2pfl
+from p2pfl import plots
+from p2pfl.simulation.sweeps import released_keys
+from p2pfl.simulation.sweeps.plan import Plan
+from tests.support.messages import mentions
+
+TINY = {"peers": 2, "rounds": 1, "steps": 1, "model": "logistic"}
+X = torch.linspace(-1, 1, 16).reshape(8, 2)
+Y = torch.arange(8) % 2
+READERS = {  # the module to import, and an expression that reads a number
+    "open": ("io", "Path(path).read_bytes()"),
+    "numpy": ("numpy", "numpy.load(path)"),
+    "pandas": ("pandas", "pandas.read_csv(path, header=None)[0][0]"),
+    "pyarrow": ("pyarrow.parquet", "pyarrow.parquet.read_table(path)['v'][0].as_py()"),
+    "h5py": ("h5py", "h5py.File(path)['v'][()]"),
+    "torch": ("torch", "torch.load(path, weights_only=True)"),
+}
+ORIGINS = [
+    "json.loads(Path('config.json').read_bytes())",
+    "'/'.join(os.environ['PARTS'].split())",
+    "{backwards!r}[::-1]",
+]
+USES = {
+    "function": {"data": "mine.py:load"},
+    "lazy": {"data": "mine.py:lazy"},
+    "clients": {"clients": "mine.py:sites"},
+    "model": {"model": "mine.py:net", "train": (X, Y), "test": (X, Y)},
+    "import": {"data": "mine.py:constant"},
+}
+CODE = """
+import json, os, torch, {module}
+from pathlib import Path
+X, Y = torch.linspace(-1, 1, 16).reshape(8, 2), torch.arange(8) % 2
+def value():
+    path = {origin}
+    return float({read})
+def load():
+    return (X * value(), Y), (X, Y)
+class Noisy(torch.utils.data.Dataset):
+    def __len__(self):
+        return 8
+    def __getitem__(self, index):
+        return X[index] * value() + torch.rand(2), Y[index]
+def lazy():
+    return Noisy(), (X, Y)
+def sites():
+    return dict(a=(X * value(), Y), b=(X, Y))
+def net():
+    layer = torch.nn.Linear(2, 2)
+    layer.weight.data *= value()
+    return layer
+def constant():
+    return (X * VALUE, Y), (X, Y)
+"""
+_stamps = itertools.count(10**9)
+reach = 1
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+def write(path, value, reader="open"):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    with Path(path).open("w+b") as file:
+        if reader == "numpy":
+            np.save(file, value)
+        elif reader == "pyarrow":
+            pd.DataFrame({"v": [value]}).to_parquet(file)
+        elif reader == "h5py":
+            with sys.modules["h5py"].File(file, "w") as store:
+                store["v"] = value
+        elif reader == "torch":
+            torch.save(value, file)
+        else:
+            file.write(str(value).encode())
+    touch(path)
+
+
+def touch(path):
+    os.utime(path, (stamp := next(_stamps), stamp))
+
+
+def write_code(origin, reader="open", end=""):
+    module, read = READERS[reader]
+    write("mine.py", CODE.format(module=module, origin=origin, read=read) + end)
+
+
+def reused(settings, seeds=(0,), say=lambda text: None, workers=1):
+    steps = []
+    frame = p2pfl.sweep(TINY | settings, {"seed": [*seeds]}, out="out", workers=workers, progress=steps.append, say=say)
+    assert frame["error"].dropna().tolist() == []
+    return steps[-1].repeated
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize(("reader", "use"), list(itertools.product(READERS, USES)))
+def test_run_is_reused_exactly_if_the_file_that_it_read_is_unchanged(reader, use, tmp_path, monkeypatch):
+    pytest.importorskip(READERS[reader][0])
+    draw = random.Random(reader + use)
+    path = (
+        f"{draw.choice(['logs', '.cache', 'out', '../site-packages'])}/{draw.choice(['v.log', '.v', 'summary.json'])}"
+    )
+    path = path.replace("out/", "out/raw/")
+    write("config.json", json.dumps(path))
+    monkeypatch.setenv("PARTS", path.replace("/", " "))
+    write_code(draw.choice(ORIGINS).format(backwards=path[::-1]), reader, "VALUE = value()" if use == "import" else "")
+    write(path, 1, reader)
+    assert reused(USES[use]) == 0
+    for value, is_changed in enumerate(draw.sample([True, False, False], 3), 2):
+        write(path if is_changed else Path(path).with_name("other.log"), value, reader)
+        touch(path)
+        assert reused(USES[use]) == (0 if is_changed else 1)
+    assert len(pd.read_csv("out/results.csv")) == 1
+
+
+def test_samples_count_without_any_file_and_outdate_other_runs(monkeypatch):
+    write_code("0", end="def value(): return float(os.environ['scale'.upper()])")
+    said = []
+    for scale, seeds in (("1", [0, 1]), ("2", [0])):
+        monkeypatch.setenv("SCALE", scale)
+        assert reused(USES["lazy"], seeds, said.append) == 0
+    assert mentions(said[-1], "data", "2 earlier runs")
+    assert plots.compare("out").table["seeds"].tolist() == [1]
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+def test_cached_file_counts_for_every_run_and_a_log_does_not(workers):
+    schedule = "import functools\nvalue = functools.cache(value)\ndef rate(round):\n"
+    schedule += "    log = Path('LOG'.lower() + '2')\n    log.write_bytes(log.read_bytes() + b'.')\n    return value()"
+    write_code("f'v{1}'", end=schedule)
+    write("log2", "")
+    for value, expected in ((1, 0), (1, 2), (2, 0)):
+        write("v1", value)
+        assert (
+            reused({"data": "quadratic:dim=2", "model": None, "lr_schedule": "mine.py:rate"}, [0, 1], workers=workers)
+            == expected
+        )
+
+
+def test_copied_project_checks_its_own_files(monkeypatch):
+    write_code("Path(__file__).with_name(f'v{1}')")
+    write("v1", 1)
+    reused(USES["model"])
+    monkeypatch.chdir(shutil.copytree(".", "../copy"))
+    assert reused(USES["model"]) == 1
+    write("v1", 2)
+    assert reused(USES["model"]) == 0
+
+
+class Augmented(torch.utils.data.Dataset):
+    def __init__(self):
+        self.generator = np.random.default_rng(0)
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, index):
+        return X[index] + self.generator.random(), Y[index]
+
+
+def test_reading_the_data_does_not_advance_the_users_generators():
+    def drawn_clients():
+        generator = np.random.default_rng(0)
+        return {"clients": lambda: {name: (X + generator.random(), Y) for name in "ab"}}
+
+    for make in (drawn_clients, lambda: {"train": Augmented()}):
+        frame = p2pfl.sweep(TINY | make(), test=(X, Y), out="out", workers=1, say=print)
+        assert frame["loss_mean"][0] == pytest.approx(
+            p2pfl.simulate(**TINY, **make(), test=(X, Y)).summary["loss"]["mean"]
+        )
+
+
+def test_unseeded_data_is_compared_by_its_files_with_a_note():
+    write_code("f'v{1}'", "numpy", "def load(): return (X * value() + numpy.random.default_rng().random(), Y), (X, Y)")
+    said = []
+    for value, expected in ((1, 0), (1, 1), (2, 0)):
+        write("v1", value, "numpy")
+        assert reused(USES["function"], say=said.append) == expected
+    assert mentions(said[0], "random")
+
+
+@pytest.mark.parametrize(("value", "expected"), [(1, 1), (2, 0)])
+def test_released_run_with_a_computed_file_name_is_kept_if_unchanged(value, expected, monkeypatch):
+    write_code("f'site{1}.dat'")
+    write("site1.dat", 1)
+    with monkeypatch.context() as release:
+        release.setattr(Plan.cells, "__defaults__", (released_keys._ReleasedHasher,))
+        reused(USES["function"], [0, 1])
+    for file in Path("out").glob("*/observed.json"):
+        file.unlink()
+    write("site1.dat", value)
+    assert reused(USES["function"], [0]) == expected
+    assert len(pd.read_csv("out/results.csv")) == 1 + expected
+    assert reused(USES["function"], [0, 1]) == 1 + expected
+    write("site1.dat", 3)
+    assert reused(USES["function"]) == 0
+    assert reused(USES["function"]) == 1
+
+
+def circulant(nodes):
+    return nx.circulant_graph(nodes, range(1, reach + 1))
+
+
+def scheduled(nodes):
+    graph = p2pfl.Topology.from_networkx(circulant(nodes))
+    return p2pfl.Schedule("scheduled", nodes, 2, lambda round: graph)
+
+
+@pytest.mark.parametrize("topology", [circulant, scheduled, f"{__name__}:circulant"])
+def test_topology_function_reads_the_current_global(topology, monkeypatch):
+    for hops in (1, 2):
+        monkeypatch.setitem(globals(), "reach", hops)
+        run = p2pfl.simulate(data="quadratic:dim=2", peers=6, rounds=1, steps=1, topology=topology, mixing="lazy")
+        assert len(run.edges) == 12 * hops
