@@ -10,6 +10,7 @@
     │   └── MissingExtra        an optional dependency is not installed
     ├── BudgetError             the privacy budget of a dataset is exhausted
     ├── TrainingError           training failed on this peer (for example, the loss is not finite)
+    ├── FastPathMismatch        a fast training path is wrong for a model, so the simulation restarts
     ├── NetworkError            a network operation failed (port in use, no peers found, connection lost)
     │   ├── Unreachable         a connection could not be established
     │   ├── LinkClosed          a control connection was closed
@@ -116,6 +117,10 @@ class BudgetError(P2pflError):
 
 class TrainingError(P2pflError):
     """Raised when training fails on this peer."""
+
+
+class FastPathMismatch(P2pflError):
+    """Raised by an engine whose fast training path differs from the reference step. `simulate` then restarts."""
 
 
 class NetworkError(P2pflError):

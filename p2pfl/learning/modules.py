@@ -136,6 +136,11 @@ def has_only_known_layers(module: nn.Module) -> bool:
     )
 
 
+def runs_user_code(module: nn.Module, loss: object) -> bool:
+    """Return whether a training step may run user code, in a layer or in the loss."""
+    return loss is not None or not has_only_known_layers(module)
+
+
 def lazy_tensor_names(module: nn.Module) -> list[str]:
     """Return the names of the parameters and buffers that lazy layers have not created yet."""
     return [

@@ -36,6 +36,12 @@ class NamedLoss:
         return _resolve_loss(self.spec)(outputs, targets)
 
     @property
+    def custom_function(self) -> Callable[..., Any] | None:
+        """The user's function that the spec names, or None for a built-in loss."""
+        reference = None if parse_name(self.spec) in LOSSES else plugins.split_function_spec(self.spec)
+        return None if reference is None else plugins.get_function("loss", reference[0])
+
+    @property
     def plain(self) -> LossFunction | None:
         """The equivalent `torch.nn.functional` loss, or None if there is none.
 

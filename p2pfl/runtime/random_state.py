@@ -59,5 +59,10 @@ def _lock_if_free() -> Iterator[bool]:
 
 def global_rng_states() -> tuple[object, ...]:
     """Return a value that changes whenever one of the global generators is used."""
+    return *python_rng_states(), torch.get_rng_state().numpy().tobytes()
+
+
+def python_rng_states() -> tuple[object, ...]:
+    """Return a value that changes whenever the global generator of Python or NumPy is used."""
     numpy_state = [np.asarray(part).tobytes() for part in np.random.get_state()]
-    return random.getstate(), numpy_state, torch.get_rng_state().numpy().tobytes()
+    return random.getstate(), numpy_state

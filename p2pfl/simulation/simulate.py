@@ -50,8 +50,7 @@ from p2pfl.simulation.setup.problem import OWN, Problem
 from p2pfl.simulation.setup.resolve import resolve
 from p2pfl.simulation.single_run import SimulationOptions, load_run_missing_baselines, run_problem
 from p2pfl.simulation.state.checkpoints import is_legacy_run
-from p2pfl.specs import split_names
-from p2pfl.specs import plugins
+from p2pfl.specs import plugins, split_names
 from p2pfl.storage.run_layout import BASELINES_DIR, EVENTS_FILE, RECIPE_FILE
 from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.progress import create_progress_display as shown_progress

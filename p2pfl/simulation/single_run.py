@@ -16,7 +16,7 @@ from p2pfl.averaging.attacks.selection import excess_attackers_warning, select_b
 from p2pfl.data.partition import union_of_partitions
 from p2pfl.data.sources.load import is_builtin_data
 from p2pfl.data.sources.seen_rows import record_split
-from p2pfl.errors import TrainingError, UsageError
+from p2pfl.errors import FastPathMismatch, TrainingError, UsageError
 from p2pfl.graphs.connectivity import disconnection_warning
 from p2pfl.graphs.named import NAMES
 from p2pfl.learning.devices import DeviceChoice, explain_device_errors
@@ -73,7 +73,8 @@ class SimulationOptions:
 def run_problem(problem: Problem, options: SimulationOptions, records: list[SimulationRecorder]) -> SimulatedRun:
     """Run one simulation from the start or from its checkpoint, and write its output files.
 
-    The caller must hold the lock on the output folder.
+    The caller must hold the lock on the output folder. If a fast training path differs from the reference step, the
+    run restarts from its first round without fast paths.
 
     Args:
         records: A list to which the run's recorder is appended at the start, so that the caller can stop the run.
@@ -82,6 +83,26 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         UsageError: The engine cannot run the problem, the folder is not writable, or there is nothing to resume.
         TrainingError: The training loss is not finite.
     """
+    if options.resume and options.folder is not None:
+        problem = replace(problem, fast_path_mismatch=checkpoints.read_mismatch(options.folder))
+    try:
+        return _run_once(problem, options, records)
+    except FastPathMismatch as mismatch:
+        problem = replace(problem, fast_path_mismatch=f"the run was restarted, because {mismatch}")
+    if options.log is None:  # otherwise, the engine's warning is shown
+        logging.getLogger("p2pfl").warning(problem.fast_path_mismatch)
+    if records.pop().stopped:
+        options = replace(options, stopped=lambda: True)
+    if options.folder is not None:
+        try:
+            checkpoints.checkpoint_path(options.folder).unlink(missing_ok=True)
+            RunFolder(options.folder).clear()
+        except OSError as error:
+            raise _unwritable_folder_error(options.folder, error) from error
+    return _run_once(problem, replace(options, resume=False), records)
+
+
+def _run_once(problem: Problem, options: SimulationOptions, records: list[SimulationRecorder]) -> SimulatedRun:
     layout = problem.recipe.model_layout(module := problem.build())
     if options.engine is not None and not is_built_in_engine(options.engine):
         layout = layout.whole or layout  # the layout that custom engines written for release 0.1.0 expect
@@ -119,6 +140,8 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
     if options.folder is not None and begin.round and not previous_summary.get("alone"):
         _delete_local_only_models(options.folder, problem)
     try:
+        if options.folder is not None and not options.resume:
+            checkpoints.write_mismatch(options.folder, problem.fast_path_mismatch)
         record.open(begin.round, steps, emitted_event_count(begin.memory) if is_replay else None)
     except OSError as error:
         raise _unwritable_folder_error(options.folder, error) from error

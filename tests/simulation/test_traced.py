@@ -131,3 +131,9 @@ def test_product_is_not_fused_when_factor_is_parameter() -> None:
     expected = left - 0.1 * left_grad, right - 0.1 * right_grad
     step.step([left, right], [x], 0.1)
     torch.testing.assert_close((left, right), expected)
+
+
+def test_square_gradient_that_is_zero_during_tracing_is_not_transposed() -> None:
+    weight, x, y = random_tensors((2, 3, 3), (2, 3, 4), (2, 4, 3))
+    step = trace_step(lambda w, x, y: (torch.bmm(x, y).mT, w.sum(dim=(1, 2))), [weight], [x, torch.zeros_like(y)])
+    torch.testing.assert_close(step.gradients([weight], [x, y])[0][0], (x @ y).mT)

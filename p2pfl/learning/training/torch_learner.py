@@ -31,7 +31,7 @@ from p2pfl.learning.learner import (
     Training,
     is_classification,
 )
-from p2pfl.learning.modules import own_training_notes, preserve_rng_state
+from p2pfl.learning.modules import own_training_notes, preserve_rng_state, runs_user_code
 from p2pfl.learning.step.class_weights import class_weighted_loss
 from p2pfl.learning.step.dry_run import try_first_batch
 from p2pfl.learning.step.evaluation import Evaluator
@@ -59,7 +59,7 @@ class TorchLearner:
     """A learner that trains an `nn.Module` with mini-batches.
 
     The module's parameters become views of one flat vector, so loading or reading them takes a single copy. During
-    training, PyTorch's default generator is seeded from (seed, seat, round) and restored afterwards. Dropout and the
+    training, the global generators are seeded from (seed, seat, round) and restored afterwards. Dropout and the
     order of samples are therefore the same on every machine. With privacy noise, all draws are secret instead.
 
     The optimizer lives as long as the learner. Its state, such as momentum, is local to the peer and is neither
@@ -377,7 +377,8 @@ class TorchLearner:
         snapshot = UnsharedTensorSnapshot(self.model, self.layout)
         self.model.train()
         key = derive_seed(self._seed, "training", self._seat, round)
-        fork_rngs = preserve_rng_state if isinstance(self._train, LazyExamples) else fork_default_rng
+        may_use_any_rng = isinstance(self._train, LazyExamples) or runs_user_code(self.model, self._loss.loss)
+        fork_rngs = preserve_rng_state if may_use_any_rng else fork_default_rng
         correction_context = step_corrector(self._step_correction, self._flat.vector, self.model, self.layout.frozen)
         draws: AbstractContextManager[None] = fork_rngs(self._device, key)
         plain_steps, private = partial(self._take_steps, round, drop_last), self._private_training

@@ -29,6 +29,7 @@ from p2pfl.simulation.training.trainers import allocate_learner_states
 from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
 from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
+from p2pfl.simulation.training.verification import FastPathVerifier
 from p2pfl.specs import is_function_reference
 from p2pfl.vectors.layout import ModelLayout, Vector
 
@@ -68,6 +69,7 @@ class BatchedTrainer:
             unoptimized=True,
             learner_states=self._learner_state,
         )
+        self._verifier = FastPathVerifier(problem, _CPU, self._learner_state)
         self._buffers = dict(self._module.named_buffers())
         self._batched_forward = vmap(self._forward, in_dims=(0, None))
         self._test_losses = vmap(problem.loss or default_loss, in_dims=(0, None))
@@ -79,7 +81,8 @@ class BatchedTrainer:
             peers, steps, models = zip(*((task.peer, task.steps, task.out) for task in block), strict=True)
             torch._foreach_copy_(models, [task.vector for task in block])
             with stack_step_corrections([task.step_correction for task in block]) as correction:
-                losses += self._stepper.train(round, peers, models, correction, steps)
+                train = partial(self._stepper.train, round, peers, models, correction, steps)
+                losses += self._verifier.run(train, round, peers, models, correction, steps)
         return losses
 
     def skip(self, round: int, tasks: Sequence[TrainingTask]) -> None:

@@ -187,6 +187,8 @@ def choose_training_path(
 
     Warns if the model requires the slow implementation, which trains one peer at a time.
     """
+    if problem.fast_path_mismatch:
+        requested_path = None
     path, reason = (requested_path, "") if requested_path is not None else fastest_training_path(problem, dtype, device)
     if path == "learners" and reason:
         recorder.warn(f"peers are trained one at a time, which is slower than batched training: {reason}")

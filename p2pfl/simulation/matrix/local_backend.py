@@ -16,6 +16,7 @@ import torch
 from p2pfl.averaging.shares.shared_tensors import SharedTensors
 from p2pfl.recipe.user_code.loading import PLUGIN_SETTINGS
 from p2pfl.recipe.user_code.objects import collect_custom_functions
+from p2pfl.runtime.processes import can_train_in_fork
 from p2pfl.runtime.shared_memory import SharedArena
 from p2pfl.runtime.worker_pool import Task, TaskMethods, TaskResult, WorkerPool, serve_tasks
 from p2pfl.simulation.matrix.rounds import (
@@ -34,6 +35,7 @@ from p2pfl.simulation.training.full_gradient import GRADIENT_PARTS, FullGradient
 from p2pfl.simulation.training.trainers import (
     group_into_blocks,
 )
+from p2pfl.simulation.training.verification import checked_peers
 from p2pfl.simulation.workers.spawning import WorkerProgram, WorkerSpawner
 
 _TASKS_PER_WORKER = 8  # tasks per worker in each phase, for load balancing
@@ -71,7 +73,11 @@ class LocalBackend:
         self._learner_state = run.learner_state
         self._facts = {**facts, "workers": 1}
         self._is_pinned = run.path == "learners"  # a learner stays in the worker that created it
-        tasks = WorkerTasks(run.problem, run.path, run.rows, run.learner_state)
+        make_tasks = partial(WorkerTasks, run.problem, run.path, run.rows, run.learner_state)
+        # Beside a GPU, forks can run the handwritten paths, but not autograd. This process then runs the checks.
+        workers_can_verify = plan.count == 1 or plan.is_spawned or can_train_in_fork()
+        tasks = make_tasks(is_verified=workers_can_verify)
+        self._verifying_tasks = None if workers_can_verify else make_tasks()
         peers = run.problem.peers
         if tasks.block_size > 1:
             self._blocks = group_into_blocks(run.problem.counts.tolist(), tasks.block_size)
@@ -104,7 +110,13 @@ class LocalBackend:
         self._facts["workers"] = self._workers.count
 
     def train(self, round: int, then_mix: bool) -> tuple[PeerFloats, PeerFloats]:
-        self._workers.run_tasks([("train", (round, *block)) for block in self._blocks], pinned=self._is_pinned)
+        blocks = self._blocks
+        if self._verifying_tasks is not None:
+            checked = set(checked_peers(self._problem, round))
+            blocks = [block for block in self._blocks if checked.isdisjoint(block)]
+            for block in filter(checked.intersection, self._blocks):
+                self._verifying_tasks.train(round, block)
+        self._workers.run_tasks([("train", (round, *block)) for block in blocks], pinned=self._is_pinned)
         return self._copy_metric("train_loss"), self._copy_metric("train_s")
 
     def mix(self, round: int) -> MixReport:

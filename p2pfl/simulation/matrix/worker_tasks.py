@@ -28,6 +28,8 @@ class WorkerTasks:
         rows: ModelRows,
         learner_state: LearnerStateTable,
         row_by_peer: Mapping[int, int] | None = None,
+        *,
+        is_verified: bool = True,
     ) -> None:
         """Build the trainer and the evaluator.
 
@@ -35,11 +37,12 @@ class WorkerTasks:
             path: The training implementation, one of `trainers.TRAINING_PATHS`.
             learner_state: The state of the peers' learners.
             row_by_peer: The row of each peer, if it differs from the index of the peer.
+            is_verified: Whether to compare a fast path with the reference step, which needs autograd.
         """
         dtype, device = rows.models.dtype, rows.models.device
         self._rows, self._row_by_peer = rows, row_by_peer or {peer: peer for peer in range(problem.peers)}
         self._uses_generator = path == "learners"  # learners are built lazily and draw random numbers
-        self._stepper = make_trainer(path, problem, dtype, device, learner_state)
+        self._stepper = make_trainer(path, problem, dtype, device, learner_state, is_verified)
         self._evaluator = None if problem.test is None else VectorEvaluator(problem, dtype, device)
         self._learner_state, self._peer_by_row = learner_state, {row: peer for peer, row in self._row_by_peer.items()}
         self._participants = partial(participants, problem.recipe, problem.peers)

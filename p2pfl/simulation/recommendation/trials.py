@@ -1,5 +1,6 @@
 """Runs a trial, which trains a simulated network for a few rounds and scores it on held-out training samples."""
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 
@@ -9,7 +10,7 @@ import torch
 
 from p2pfl.averaging.compatibility import topology_incompatibility
 from p2pfl.data.partition import Indices
-from p2pfl.errors import RecipeError, TrainingError
+from p2pfl.errors import FastPathMismatch, RecipeError, TrainingError
 from p2pfl.recipe.from_settings import build_run_recipe, recipe_to_settings
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.settings import SETTINGS
@@ -143,6 +144,11 @@ class Trial:
             recorder = _TrialRecorder(self._states[fold][0], until, stopped)
             try:
                 self._resume_fold(fold, problem, recorder)
+            except FastPathMismatch as mismatch:
+                logging.getLogger("p2pfl").warning("a trial was restarted, because %s", mismatch)
+                self._problems[fold] = replace(problem, fast_path_mismatch=str(mismatch))
+                self._states = [(0, None, {}) for _ in self._problems]
+                return self.train(until, stopped)
             except TrainingError:
                 self.scores[until] = -np.inf
                 return True

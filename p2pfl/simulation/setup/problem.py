@@ -73,6 +73,7 @@ class Problem:
         legacy_column: Whether the column of a split stays an input, because an earlier release started the run.
         model_device: The device of the user's module, and of the models that the user and custom metrics receive.
             `build` always returns a module on the CPU.
+        fast_path_mismatch: How a fast path differed from the reference step, if the run has restarted for that reason.
     """
 
     recipe: Recipe
@@ -98,6 +99,7 @@ class Problem:
     identity: Mapping[str, str] = field(default_factory=dict)
     legacy_column: bool = False
     model_device: str = "cpu"
+    fast_path_mismatch: str = ""
     _tried_devices: dict[str, DeviceChoice] = field(default_factory=dict, repr=False, compare=False)
 
     def try_device(self) -> DeviceChoice:

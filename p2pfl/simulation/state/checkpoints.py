@@ -42,11 +42,25 @@ from p2pfl.vectors.layout import ModelLayout
 # results. Unlike for live peers, `patience` may not change, because in virtual time it determines which shares are
 # late.
 _CHANGEABLE_ON_RESUME = tuple(name for name, entry in SETTINGS.items() if "simulated" in entry.about.changeable)
+_MISMATCH_FILE = "restarted.txt"
 _FROZEN_PARAMETERS_KEY = "not trained"  # checkpoint key of the frozen parameters, stored next to the algorithm state
 
 
 def checkpoint_path(folder: Path) -> Path:
     return RunFolder(folder).checkpoint_file("peers")
+
+
+def write_mismatch(folder: Path, mismatch: str) -> None:
+    """Store a run's `Problem.fast_path_mismatch`, so that it resumes on the same path. May raise `OSError`."""
+    if mismatch:
+        atomic_files.write(folder / _MISMATCH_FILE, mismatch.encode())
+    else:
+        (folder / _MISMATCH_FILE).unlink(missing_ok=True)
+
+
+def read_mismatch(folder: Path) -> str:
+    path = folder / _MISMATCH_FILE
+    return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
 
 
 def write(

@@ -64,6 +64,34 @@ def _unfused_attention(*args: Any, need_weights: bool, **kwargs: Any) -> tuple[t
     return outputs, weights if need_weights else None
 
 
+def _embedding(
+    input: torch.Tensor, weight: torch.Tensor, padding_idx: int | None = None, *args: Any, **kwargs: Any
+) -> torch.Tensor:
+    """Look up embeddings. `vmap` joins the peers' tables, and would apply `padding_idx` only to the first table."""
+    outputs = functional.embedding(input, weight, None, *args, **kwargs)
+    if padding_idx is None:
+        return outputs
+    is_padding = input == padding_idx % len(weight)
+    return torch.where(is_padding.unsqueeze(-1), outputs.detach(), outputs)
+
+
+def _torch_embedding(
+    weight: torch.Tensor,
+    indices: torch.Tensor,
+    padding_idx: int = -1,
+    scale_grad_by_freq: bool = False,
+    sparse: bool = False,
+) -> torch.Tensor:
+    padding = None if padding_idx < 0 else padding_idx
+    return _embedding(indices, weight, padding, scale_grad_by_freq=scale_grad_by_freq, sparse=sparse)
+
+
+_VMAP_CORRECTIONS: Mapping[Any, Callable[..., Any]] = {
+    functional.embedding: _embedding,
+    torch.embedding: _torch_embedding,
+}
+
+
 def attention_mode(module: nn.Module) -> AbstractContextManager[Any]:
     """Return the mode in which the backward pass through a module's attention layers is fastest."""
     if not any(isinstance(layer, nn.MultiheadAttention) for layer in module.modules()):
@@ -135,11 +163,17 @@ def channels_last_mode(*, checks_copies: bool = False) -> OverrideMode:
     return OverrideMode({torch.conv2d: _conv2d_channels_last}, checks_copies=checks_copies)
 
 
+def plain_vmap_mode() -> OverrideMode:
+    """Return the mode that replaces only the functions that are wrong under `vmap`."""
+    return OverrideMode(_VMAP_CORRECTIONS, checks_copies=True)
+
+
 def vmap_mode(layout: torch.memory_format = torch.contiguous_format) -> OverrideMode:
-    """Return the mode that replaces the functions that are slow under `vmap`. `layout` is that of the images."""
+    """Return the mode that replaces functions that are slow or wrong under `vmap`. `layout` is that of the images."""
     pools = (functional.max_pool2d, functional.avg_pool2d, functional.adaptive_avg_pool2d)
     return OverrideMode(
         {
+            **_VMAP_CORRECTIONS,
             **{pool: partial(channel_groups.pool2d, pool) for pool in pools},
             torch.conv2d: partial(channel_groups.conv2d, layout),
             functional.group_norm: channel_groups.group_norm,

@@ -141,7 +141,9 @@ def _are_factors_swapped(factors: tuple[torch.Tensor, torch.Tensor], gradient: t
     for swapped in (False, True):
         left, right = _orient_factors(factors, swapped)
         shapes_match = (*left.shape[:2], right.shape[2]) == tuple(gradient.shape)
-        if shapes_match and _is_close(torch.bmm(left, right), gradient):
+        # The values cannot show how the gradient views the product if they are symmetric, for example all 0.
+        strides_match = shapes_match and (gradient.mT if swapped else gradient).is_contiguous()
+        if strides_match and _is_close(torch.bmm(left, right), gradient):
             return swapped
     return None
 

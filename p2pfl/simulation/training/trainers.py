@@ -20,6 +20,7 @@ from p2pfl.simulation.training.dense import DenseTrainer, extract_dense_layers
 from p2pfl.simulation.training.stacked import StackedTrainer, is_stacking_faster
 from p2pfl.simulation.training.trial import reference_only_reason, trial_failure
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
+from p2pfl.simulation.training.verification import FastPathVerifier
 
 TRAINING_PATHS = {
     "stacked": "handwritten backward pass, applied to a block of peers at once",
@@ -97,6 +98,24 @@ class PerLearnerTrainer:
         return float("nan") if loss is None else loss
 
 
+class VerifiedTrainer:
+    """A `BlockTrainer` that trains on a fast path, and raises `FastPathMismatch` if a check of that path fails."""
+
+    def __init__(self, trainer: BlockTrainer, verifier: FastPathVerifier) -> None:
+        self._trainer = trainer
+        self._verifier = verifier
+
+    @property
+    def peers_per_block(self) -> int:
+        return self._trainer.peers_per_block
+
+    def train(
+        self, round: int, peers: Sequence[int], rows: Sequence[torch.Tensor], steering: StepCorrection | None = None
+    ) -> list[float]:
+        train = partial(self._trainer.train, round, peers, rows, steering)
+        return self._verifier.run(train, round, peers, rows, steering)
+
+
 def fastest_training_path(problem: Problem, dtype: torch.dtype, device: torch.device) -> tuple[str, str]:
     """Return the fastest training path that passes a trial step, and why faster paths are not used, if known."""
     reason = reference_only_reason(problem)
@@ -121,13 +140,18 @@ def make_trainer(
     dtype: torch.dtype,
     device: torch.device,
     learner_states: LearnerStateTable | None = None,
+    is_verified: bool = False,
 ) -> BlockTrainer:
     """Create the trainer for the given training path, which must support the problem.
 
-    `learner_states` stores the peers' learner state. It may be None for a trial run.
+    `learner_states` stores the peers' learner state. It may be None for a trial run. With `is_verified`, a fast path
+    is compared with the reference step while it trains.
     """
     if learner_states is None and not problem.recipe.optimizer_config.optimizer.plain:
         learner_states = allocate_learner_states(path, problem, problem.build_as(dtype))
+    if is_verified and path != "learners":
+        trainer = make_trainer(path, problem, dtype, device, learner_states)
+        return VerifiedTrainer(trainer, FastPathVerifier(problem, device, learner_states))
     if path in ("dense", "stacked"):
         layers = extract_dense_layers(problem.build(), problem)
         assert not isinstance(layers, str)  # already checked by `fastest_training_path`

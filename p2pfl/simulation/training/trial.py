@@ -15,15 +15,17 @@ from p2pfl.data.examples import is_sequences
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import tensors_in
 from p2pfl.errors import suppress_warnings
-from p2pfl.learning.modules import copy_module, gradient_hooks, has_only_known_layers, preserve_rng_state
+from p2pfl.learning.modules import copy_module, gradient_hooks, preserve_rng_state, runs_user_code
+from p2pfl.runtime.random_state import python_rng_states
 from p2pfl.simulation.setup.problem import Problem
+from p2pfl.simulation.training.python_state import StateSnapshot
 from p2pfl.vectors.layout import module_to_vector
 
 _BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _TRIAL_SAMPLES = 8
 _WEIGHT_NOISE = 0.01  # added to the weights, because a last layer of zeros would hide all earlier layers
-_TOLERANCE = {torch.float32: 5e-3, torch.float64: 1e-8}  # relative to the change of a tensor in the trial step
+TOLERANCE = {torch.float32: 5e-3, torch.float64: 1e-8}  # relative to the change of a tensor in training
 _BIAS_SCALE = 0.1
 
 
@@ -33,6 +35,8 @@ class _Trainer(Protocol):
 
 def reference_only_reason(problem: Problem) -> str | None:
     """Return why no fast path can be tried, or None. The reason is empty if it is normal for a built-in model."""
+    if problem.fast_path_mismatch:
+        return problem.fast_path_mismatch
     train = problem.data.train
     if problem.recipe.optimizer_config.optimizer.own is not None:
         return "the optimizer is custom, and only sgd, adam and adamw can update many peers at once"
@@ -54,12 +58,15 @@ def trial_failure(
 ) -> str:
     """Take one step for two peers with a fast path and with the reference, and return how they differ, or "".
 
-    The step uses plain SGD, because Adam would magnify rounding errors. All paths share the optimizer code.
+    The step uses plain SGD, because Adam would magnify rounding errors. This only selects a path, which
+    `FastPathVerifier` then checks with the real batches and settings.
     """
     trial = _trial_problem(problem)
     try:
         with preserve_rng_state(device, seed=0), suppress_warnings("Converting a tensor with requires_grad"):
-            return _side_effect(trial, dtype) or _difference(trial, make_trainer(trial), dtype, device)
+            return _side_effect(problem, trial.build_as(dtype).train()) or _difference(
+                trial, make_trainer(trial), dtype, device
+            )
     except Exception as error:  # a custom module that fails on a fast path may still train with the reference step
         text = str(error).strip().partition("\n")[0] or type(error).__name__
         if "randomness" in text:
@@ -83,26 +90,34 @@ def _trial_problem(problem: Problem) -> Problem:
     return replace(problem, recipe=recipe, data=data, parts=tuple(np.split(np.arange(2 * size), 2)), test=None)
 
 
-def _side_effect(trial: Problem, dtype: torch.dtype) -> str:
-    """Return what the forward pass changes in the model or the loss, which the peers of a block would share."""
-    module = trial.build_as(dtype).train()
+def _side_effect(problem: Problem, module: nn.Module) -> str:
+    """Return what the forward pass or the loss changes, which a block would share and a trace would freeze."""
     if any(map(gradient_hooks, module.parameters())):  # a hook such as clipping may have no effect in the trial step
         return "a parameter has a gradient hook"
-    if has_only_known_layers(module) and not isinstance(trial.loss, nn.Module) and not [*module.buffers()]:
+    if not runs_user_code(module, problem.loss) and not [*module.buffers()]:
         return ""
-    step = trial.batch_loss(module)
-    inputs, targets = step.prepare(*trial.data.train.batch(torch.from_numpy(trial.parts[0])))
-    watched = nn.ModuleDict({"model": module, **({"loss": step.loss} if isinstance(step.loss, nn.Module) else {})})
-    before = _snapshot(watched)
-    calls = _UnsupportedCalls(module)
-    with calls:
-        step(inputs, targets)
-    if calls.reason:
-        return calls.reason
-    changed = [
-        name for name, (value, state) in _snapshot(watched).items() if before.get(name, (None, None))[1] != state
-    ]
-    return f"the forward pass modifies {changed[0]}" if changed else ""
+    step = problem.batch_loss(module)
+    indices = torch.from_numpy(max(problem.parts, key=len)[: problem.recipe.batch_size])
+    statistics = _batch_norm_statistics(module)
+    # Global variables outlive a run, so they are watched only in a second pass. A cache that the first pass fills
+    # would otherwise give the first run of a process another path than the next.
+    for follows_code in (False, True):
+        inputs, targets = step.prepare(*problem.data.train.batch(indices))
+        watched: dict[str, object] = {"model": module}
+        if follows_code or isinstance(step.loss, nn.Module):
+            watched["loss"] = step.loss
+        before = StateSnapshot(watched, statistics, follows_code=follows_code)
+        generators = python_rng_states()
+        calls = _UnsupportedCalls(module)
+        with calls:
+            step(inputs, targets)
+        if calls.reason:
+            return calls.reason
+        if python_rng_states() != generators:
+            return "the forward pass uses random numbers from Python's or NumPy's generator"
+        if changed := StateSnapshot(watched, statistics, follows_code=follows_code).first_change(before):
+            return f"the forward pass modifies {changed}"
+    return ""
 
 
 class _UnsupportedCalls(TorchFunctionMode):
@@ -124,21 +139,10 @@ class _UnsupportedCalls(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def _snapshot(module: nn.Module) -> dict[str, tuple[object, object]]:
-    """Return each attribute, parameter and buffer, and a value that changes when it is replaced or written to."""
-    snapshot: dict[str, tuple[object, object]] = {}
-    for prefix, layer in module.named_modules():
-        has_own_statistics = type(layer) in _BATCH_NORMS and layer.momentum is not None  # in each peer's row
-        buffers = {
-            name: value for name, value in layer._buffers.items() if not has_own_statistics or name not in _STATISTICS
-        }
-        for name, value in {**vars(layer), **layer._parameters, **buffers}.items():
-            if isinstance(value, torch.Tensor) and value.layout == torch.strided:
-                # Keeping the tensor alive prevents a replacement from getting the same address.
-                snapshot[f"{prefix}.{name}"] = value.detach(), (value.data_ptr(), value._version)
-            elif isinstance(value, bool | int | float | str):
-                snapshot[f"{prefix}.{name}"] = value, repr(value)
-    return snapshot
+def _batch_norm_statistics(module: nn.Module) -> set[int]:
+    """Return the IDs of the buffers that may change, because each peer of a block has its own."""
+    layers = [layer for layer in module.modules() if type(layer) in _BATCH_NORMS and layer.momentum is not None]
+    return {id(buffer) for layer in layers for name, buffer in layer.named_buffers() if name in _STATISTICS}
 
 
 def _difference(trial: Problem, trainer: _Trainer, dtype: torch.dtype, device: torch.device) -> str:
@@ -157,6 +161,6 @@ def _difference(trial: Problem, trainer: _Trainer, dtype: torch.dtype, device: t
         # A bias before BatchNorm has the gradient 0, but rounding errors in proportion to the gradient of its weight.
         weight_change = changes.get(name.removesuffix("bias") + "weight", torch.zeros(()))
         change = float(changes[name].norm() + _BIAS_SCALE * weight_change.norm())
-        if not float(error.norm()) <= _TOLERANCE[dtype] * change + rounding:
+        if not float(error.norm()) <= TOLERANCE[dtype] * change + rounding:
             return f"in a trial step, batched training gave {name!r} other values than plain PyTorch"
     return ""

@@ -1,7 +1,6 @@
 """Trains an arbitrary module for many peers at once with `torch.func`, by stacking the peers' parameters."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property
 from itertools import groupby
@@ -17,7 +16,7 @@ from p2pfl.simulation.setup.problem import Problem
 from p2pfl.simulation.state.learner_state import LearnerStateTable
 from p2pfl.simulation.training.batches import InputGatherer, iter_epoch_indices, max_batch_size, steps_per_round
 from p2pfl.simulation.training.forward_cost import forward_cost
-from p2pfl.simulation.training.function_overrides import has_convolutions, image_layout, vmap_mode
+from p2pfl.simulation.training.function_overrides import has_convolutions, image_layout, plain_vmap_mode, vmap_mode
 from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.simulation.training.traced import TracedStep, trace_step
@@ -77,7 +76,7 @@ class VectorizedTrainer:
         ]
         self._image_layout = image_layout(self._module, dtype, device)
         self._mode = (
-            nullcontext() if unoptimized and not has_convolutions(self._module) else vmap_mode(self._image_layout)
+            plain_vmap_mode() if unoptimized and not has_convolutions(self._module) else vmap_mode(self._image_layout)
         )
         self._losses = vmap(self._compute_loss)
         self._traces: dict[tuple[int, int], TracedStep | None] = {}
