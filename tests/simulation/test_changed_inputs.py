@@ -16,6 +16,7 @@ import torch
 
 import p2pfl
 from p2pfl import plots
+from p2pfl.simulation.identity import data
 from p2pfl.simulation.sweeps import released_keys
 from p2pfl.simulation.sweeps.plan import Plan
 from tests.support.messages import mentions
@@ -157,6 +158,46 @@ def test_cached_file_counts_for_every_run_and_a_log_does_not(workers):
         )
 
 
+def test_failed_load_keeps_the_runs_and_their_digests():
+    write_code("f'v{1}'")
+    write("v1", 1)
+    reused(USES["function"])
+    (record,) = Path("out").glob("*/observed.json")
+    stored = record.read_bytes()
+    Path("v1").unlink()
+    said = []
+    assert reused(USES["function"], say=said.append) == 1
+    assert mentions(said[-1], "could not be checked")
+    assert record.read_bytes() == stored
+
+
+@pytest.mark.parametrize(("cached", "expected"), [(1, 1), (2, 0)])
+def test_missing_file_counts_only_if_the_samples_differ(cached, expected):
+    write_code("f'v{1}'", end="read = value\ndef value(): return read() if Path(f'v{1}').exists() else 1.0")
+    write("v1", cached)
+    reused(USES["function"])
+    Path("v1").unlink()
+    assert reused(USES["function"]) == expected
+
+
+@pytest.mark.parametrize(("limit", "is_complete"), [(15, False), (16, True)])
+def test_clients_share_one_budget(limit, is_complete, monkeypatch):
+    monkeypatch.setattr(data, "_MAX_SAMPLES", limit)
+    source = data.DataSource("clients", lambda: [Augmented(), Augmented()], None)
+    assert data.read_data(source).is_complete == is_complete
+
+
+def test_stream_that_cannot_be_copied_keeps_its_samples():
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return self.samples
+
+    stream = Stream()
+    stream.samples = (number for number in range(3))
+    assert not data.read_data(data.DataSource("train", lambda: stream, stream)).is_complete
+    assert list(stream) == [0, 1, 2]
+
+
 def test_copied_project_checks_its_own_files(monkeypatch):
     write_code("Path(__file__).with_name(f'v{1}')")
     write("v1", 1)
@@ -183,7 +224,16 @@ def test_reading_the_data_does_not_advance_the_users_generators():
         generator = np.random.default_rng(0)
         return {"clients": lambda: {name: (X + generator.random(), Y) for name in "ab"}}
 
-    for make in (drawn_clients, lambda: {"train": Augmented()}):
+    def transformed():
+        generator = np.random.default_rng(0)
+
+        class Transformed(Augmented):
+            def __getitem__(self, index):
+                return X[index] + generator.random(), Y[index]
+
+        return {"train": Transformed()}
+
+    for make in (drawn_clients, transformed, lambda: {"train": Augmented()}):
         frame = p2pfl.sweep(TINY | make(), test=(X, Y), out="out", workers=1, say=print)
         assert frame["loss_mean"][0] == pytest.approx(
             p2pfl.simulate(**TINY, **make(), test=(X, Y)).summary["loss"]["mean"]

@@ -23,7 +23,7 @@ from p2pfl.runtime.random_state import fork_global_rngs
 from p2pfl.simulation.identity.code import ObjectHasher, Unidentifiable
 from p2pfl.simulation.identity.files import MAX_READ_BYTES, FileHasher, hash_parts
 
-_MAX_SAMPLES = 100_000  # of one Dataset
+_MAX_SAMPLES = 100_000  # of all Datasets of one source
 _MAX_STREAM_ITEMS = 4096  # a stream may be endless
 _WATCHED_SAMPLES = 64  # of one Dataset, because `watch_native_readers` is slow
 
@@ -34,12 +34,12 @@ class DataSource:
 
     Attributes:
         name: A name that is unique within a sweep, and the same in the next one.
-        function: The user's function that `load` calls, if any.
+        origin: The user's function that `load` calls, or the object that it returns.
     """
 
     name: str
     load: Callable[[], object]
-    function: object = None
+    origin: object
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ def read_data(source: DataSource) -> DataReading:
     hasher = _SampleHasher()
     try:
         with (
-            _restore_generators(source.function),
+            _restore_generators(source.origin),
             opened.record(),
             fork_global_rngs(seed=0),
             warnings.catch_warnings(action="ignore"),
@@ -77,11 +77,11 @@ def read_data(source: DataSource) -> DataReading:
 
 
 @contextmanager
-def _restore_generators(function: object) -> Iterator[None]:
-    """Restore the random generators that a function refers to, so that a call does not change the data of the runs."""
+def _restore_generators(origin: object) -> Iterator[None]:
+    """Restore the random generators that an object refers to, so that reading does not change the data of the runs."""
     hasher = ObjectHasher(FileHasher(), reads_tensors=False)
     with suppress(Exception):  # inspecting an object runs the user's code
-        hasher(getattr(function, "__wrapped__", function))
+        hasher(getattr(origin, "__wrapped__", origin))
     with ExitStack() as on_exit:
         for item in hasher.visited:
             if isinstance(item, np.random.Generator):
@@ -100,6 +100,7 @@ class _SampleHasher:
     def __init__(self) -> None:
         self.is_complete = True
         self._read_bytes = 0
+        self._read_samples = 0
         self._files = FileHasher()
         self._copies: dict[int, Any] = {}
         self._visited: dict[int, object] = {}  # holding each object prevents the reuse of its id
@@ -114,7 +115,7 @@ class _SampleHasher:
             return hash_parts(map(self.hash, parts))
         if _is_dataset(value):
             if id(value) not in self._datasets:  # the clients may be subsets of one Dataset
-                self._datasets[id(value)] = hash_parts(self._hash_samples(self._copy(value))), value
+                self._datasets[id(value)] = hash_parts(self._hash_dataset(value)), value
             return self._datasets[id(value)][0]
         if hasattr(value, "__array_interface__") and not isinstance(value, np.ndarray):  # such as an image
             value = np.asarray(value)
@@ -125,22 +126,36 @@ class _SampleHasher:
             self.is_complete = False
             return type(value).__name__
 
-    def _hash_samples(self, dataset: Any) -> Iterator[object]:
-        if isinstance(dataset, IterableDataset):
-            samples = iter(dataset)
-            limit = _MAX_STREAM_ITEMS
+    @property
+    def _is_budget_spent(self) -> bool:
+        return self._read_samples >= _MAX_SAMPLES or self._read_bytes > MAX_READ_BYTES
+
+    def _hash_dataset(self, original: Any) -> Iterator[object]:
+        is_stream = isinstance(original, IterableDataset)
+        if self._is_budget_spent:
+            self.is_complete = False
+            yield None if is_stream else len(original)
+            return
+        dataset = self._copy(original)
+        if is_stream and dataset is original:  # the run would lose the samples that are read here
+            self.is_complete = False
+            return
+        if is_stream:
+            digests = self._hash_samples(iter(dataset), _MAX_STREAM_ITEMS)
         else:
             yield len(dataset)
-            samples = (dataset[index] for index in range(len(dataset)))
-            limit = _MAX_SAMPLES
-        max_bytes = self._read_bytes + MAX_READ_BYTES
+            digests = self._hash_samples((dataset[index] for index in range(len(dataset))), _MAX_SAMPLES)
         with watch_native_readers():
-            first = [self.hash(sample) for sample in islice(samples, _WATCHED_SAMPLES)]
+            first = list(islice(digests, _WATCHED_SAMPLES))
         yield from first
-        for count, sample in enumerate(samples, len(first)):
-            if count >= limit or self._read_bytes > max_bytes:
+        yield from digests
+
+    def _hash_samples(self, samples: Iterator[object], limit: int) -> Iterator[str]:
+        for count, sample in enumerate(samples):
+            if count >= limit or self._is_budget_spent:
                 self.is_complete = False
                 return
+            self._read_samples += 1
             yield self.hash(sample)
 
     def _copy(self, dataset: Any) -> Any:
@@ -153,10 +168,11 @@ class _SampleHasher:
             elif id(item) not in self._visited and not isinstance(item, type | ModuleType | FunctionType | str):
                 self._visited[id(item)] = item
                 pending += gc.get_referents(item)
-        copies = dict(self._copies)
+        known_count = len(self._copies)
         with suppress(Exception):  # copying runs the user's code, and fails for an open file
-            dataset = copy.deepcopy(dataset, copies)
-            self._copies = copies
+            return copy.deepcopy(dataset, self._copies)
+        while len(self._copies) > known_count:  # discard the unfinished copies
+            self._copies.popitem()
         return dataset
 
 

@@ -1,7 +1,6 @@
 """Reads the user's data once per sweep, and sets aside the runs whose data or opened files have changed."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import cache, partial
 from itertools import count
 from pathlib import Path
@@ -13,7 +12,7 @@ from p2pfl.printable import format_names, pluralize
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.recipe.user_code.loading import files_read_on_import, import_user_function, register_function
-from p2pfl.runtime.opened_files import FileState, OpenedFiles
+from p2pfl.runtime.opened_files import FileState, OpenedFiles, read_state
 from p2pfl.simulation.identity.data import DataReading, DataSource, read_data
 from p2pfl.simulation.identity.files import MAX_READ_BYTES
 from p2pfl.simulation.identity.observed import ObservedInputs, read_inputs, write_inputs
@@ -39,7 +38,8 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, say: Callable[[st
             continue
         if (earlier := read_inputs(folder)) is None:
             if job is not None and job.observed is not None and RunFolder(folder).has_events:
-                write_inputs(folder, job.observed)
+                if all(job.observed.data.values()):
+                    write_inputs(folder, job.observed)
                 unchecked_runs += 1
         elif change := current.find_change(earlier):
             changes.append(change)
@@ -58,6 +58,11 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, say: Callable[[st
             f"note: keeping {pluralize(unchecked_runs, 'run')} of an earlier release, which did not record the files "
             "that your code opened. To repeat a run, delete its folder."
         )
+    if current.has_unchecked_inputs:
+        say(
+            "note: keeping earlier runs whose inputs could not be checked, because the data failed to load, either "
+            "now or when they started. To repeat a run, delete its folder."
+        )
     if current.has_unchecked_samples:
         say(
             "note: the data is too large or too random to compare all samples with those of earlier runs. The files "
@@ -71,6 +76,8 @@ class _CurrentInputs:
 
     def __init__(self) -> None:
         self.has_unchecked_samples = False
+        self.has_unchecked_inputs = False
+        self._has_failed_load = False
         self._sources: dict[str, DataSource] = {}
         self._readings: dict[str, DataReading] = {}
         self._second_digests: dict[str, str] = {}
@@ -83,13 +90,15 @@ class _CurrentInputs:
             return None
         digests = {}
         files: dict[Path, FileState] = {}
-        with suppress(P2pflError):  # the run reports a function that cannot be imported
+        try:
             for source in _data_sources(job):
                 if source.name not in self._readings:
                     self._sources[source.name] = source
-                    self._readings[source.name] = read_data(source)
+                    self._readings[source.name] = self._read(source)
                 digests[source.name] = self._readings[source.name].digest
                 files.update(self._readings[source.name].files)
+        except P2pflError:  # the run reports a function that cannot be imported
+            self._has_failed_load = True
         for function in job.functions:
             for path in files_read_on_import(function):
                 self._imports.add(path)
@@ -98,21 +107,49 @@ class _CurrentInputs:
 
     def find_change(self, earlier: ObservedInputs) -> str:
         """Return the name of an input that has changed since a run, or ""."""
-        for name, state in earlier.files.items():
-            if not self._matches(state, path := earlier.locate(name)):
-                return str(path)
-        for source in earlier.data.keys() & self._readings.keys():
-            reading = self._readings[source]
+        readings = {source: self._readings[source] for source in earlier.data if source in self._readings}
+        if any(earlier.data[source] and not reading.digest for source, reading in readings.items()):
+            self.has_unchecked_inputs = True
+            return ""
+        if file := self._find_changed_file(earlier):
+            return file
+        for source, reading in readings.items():
             differs = reading.digest != earlier.data[source]
-            if differs and self._is_repeatable(source):
+            if not earlier.data[source]:
+                self.has_unchecked_inputs = True
+            elif differs and self._is_repeatable(source):
                 return "the data"
-            if differs or not reading.digest or not reading.is_complete:
+            elif differs or not reading.is_complete:
                 self.has_unchecked_samples = True
         return ""
 
+    def _find_changed_file(self, earlier: ObservedInputs) -> str:
+        has_same_samples = bool(earlier.data) and all(self._has_digest(*item) for item in earlier.data.items())
+        for name, state in earlier.files.items():
+            if self._matches(state, path := earlier.locate(name)):
+                continue
+            is_missing = read_state(path, 0) == FileState()
+            if is_missing and has_same_samples:  # such as a scratch file or a cache
+                continue
+            if is_missing and self._has_failed_load:  # its drive may be unmounted
+                self.has_unchecked_inputs = True
+                continue
+            return str(path)
+        return ""
+
+    def _has_digest(self, source: str, digest: str) -> bool:
+        reading = self._readings.get(source)
+        return bool(digest) and reading is not None and reading.is_complete and reading.digest == digest
+
+    def _read(self, source: DataSource) -> DataReading:
+        reading = read_data(source)
+        if not reading.digest:
+            self._has_failed_load = True
+        return reading
+
     def _is_repeatable(self, source: str) -> bool:
         if source not in self._second_digests:
-            self._second_digests[source] = read_data(self._sources[source]).digest
+            self._second_digests[source] = self._read(self._sources[source]).digest
         return self._second_digests[source] == self._readings[source].digest
 
 
@@ -121,7 +158,7 @@ def _data_sources(job: SweepJob) -> Iterator[DataSource]:
     recipe = convert_types(job.settings, Recipe)
     for key in ("train", "test", "clients"):
         if key in job.objects and not callable(job.objects[key]):
-            yield DataSource(f"{key} {job.identity[key]}", partial(job.objects.get, key))
+            yield DataSource(f"{key} {job.identity[key]}", partial(job.objects.get, key), job.objects[key])
     if is_function_reference(recipe.data) and "train" not in job.objects:
         function = import_user_function(recipe.data)
         yield DataSource(f"data {recipe.data}", function, function)
