@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 import numpy as np
 import torch
@@ -95,11 +96,22 @@ def run_problem(problem: Problem, options: SimulationOptions, records: list[Simu
         options = replace(options, stopped=lambda: True)
     if options.folder is not None:
         try:
+            if options.resume:
+                _keep_copy(options.folder)
             checkpoints.checkpoint_path(options.folder).unlink(missing_ok=True)
             RunFolder(options.folder).clear()
         except OSError as error:
             raise _unwritable_folder_error(options.folder, error) from error
     return _run_once(problem, replace(options, resume=False), records)
+
+
+def _keep_copy(folder: Path) -> None:
+    """Archive the stored rounds of a resumed run, which a restart replaces."""
+    files = [path for path in folder.rglob("*") if path.is_file() and path.suffix not in (".zip", ".lock")]
+    with ZipFile(folder / "before-restart.zip", "w", strict_timestamps=False) as archive:
+        for path in files:
+            if not path.name.startswith("."):
+                archive.write(path, path.relative_to(folder))
 
 
 def _run_once(problem: Problem, options: SimulationOptions, records: list[SimulationRecorder]) -> SimulatedRun:

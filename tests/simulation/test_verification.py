@@ -3,6 +3,7 @@
 import math
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 import pytest
 import torch
@@ -55,6 +56,16 @@ def test_mismatch_restarts_run(
     assert torch.equal(result.vectors, expected.vectors)
     assert line_mentions("\n".join(result.summary["warnings"]), "restarted", f"round {round + 1}")
     assert len((tmp_path / "rounds.csv").read_text(encoding="utf-8").splitlines()) == 1 + 3
+
+
+def test_restart_keeps_the_stored_files_of_a_resumed_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    simulate(out=tmp_path)
+    stored = (tmp_path / "metrics.csv").read_bytes()
+    plant_fault(monkeypatch, 3, 1e-3)
+    simulate(out=tmp_path, resume=True, rounds=4)
+    with ZipFile(tmp_path / "before-restart.zip") as archive:
+        assert archive.read("metrics.csv").startswith(stored)
+        assert any(name.startswith("checkpoints/") for name in archive.namelist())
 
 
 def test_restarted_run_resumes_on_reference_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -20,8 +20,8 @@ from p2pfl.printable import format_names, printable
 from p2pfl.storage.run_layout import MEAN_MODEL
 from p2pfl.types import seat_order
 
-_HELD_OUT_NAME = re.compile(
-    r"(?<![a-z])(test(ing|set|data)?|validation|h[eo]ld[-_ ]?out)(?![a-z])|(^|_)(val|valid|eval)(\.|$)", re.IGNORECASE
+_HELD_OUT_NAME = re.compile(  # as the last word, so that "test_rig_2.csv" is a client
+    r"(?<![a-z])(test(ing|[-_ ]?set|[-_ ]?data)?|validation|h[eo]ld[-_ ]?out|(?-i:val)|valid|eval)(\.|$)", re.IGNORECASE
 )
 
 

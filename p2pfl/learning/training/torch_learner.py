@@ -59,7 +59,7 @@ class TorchLearner:
     """A learner that trains an `nn.Module` with mini-batches.
 
     The module's parameters become views of one flat vector, so loading or reading them takes a single copy. During
-    training, the global generators are seeded from (seed, seat, round) and restored afterwards. Dropout and the
+    training, PyTorch's default generator is seeded from (seed, seat, round) and restored afterwards. Dropout and the
     order of samples are therefore the same on every machine. With privacy noise, all draws are secret instead.
 
     The optimizer lives as long as the learner. Its state, such as momentum, is local to the peer and is neither
@@ -377,7 +377,9 @@ class TorchLearner:
         snapshot = UnsharedTensorSnapshot(self.model, self.layout)
         self.model.train()
         key = derive_seed(self._seed, "training", self._seat, round)
-        may_use_any_rng = isinstance(self._train, LazyExamples) or runs_user_code(self.model, self._loss.loss)
+        # On a live peer, a public seed would reveal noise that the user's code draws from NumPy.
+        simulates_user_code = self.noise_seed is not None and runs_user_code(self.model, self._loss.loss)
+        may_use_any_rng = isinstance(self._train, LazyExamples) or simulates_user_code
         fork_rngs = preserve_rng_state if may_use_any_rng else fork_default_rng
         correction_context = step_corrector(self._step_correction, self._flat.vector, self.model, self.layout.frozen)
         draws: AbstractContextManager[None] = fork_rngs(self._device, key)
