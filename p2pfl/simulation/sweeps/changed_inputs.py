@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -168,7 +169,7 @@ def _data_sources(job: SweepJob) -> Iterator[DataSource]:
         parameters = plugins.function_parameters(spec)
         if not parameters.keys() & {"labels", "test_labels", "train"}:  # otherwise, it divides other data
             offered = {"peers": recipe.peers, "seed": recipe.seed_for("data")}
-            arguments = {name: value for name, value in offered.items() if name in parameters}
+            arguments: dict[str, Any] = {name: value for name, value in offered.items() if name in parameters}
             source = f"clients {recipe.clients} {job.identity['clients']} {arguments}"
             reference, _ = plugins.split_function_spec(spec) or (spec, "")
             function = plugins.get_function("clients", reference)
