@@ -1,5 +1,9 @@
-"""Records the files that the user's code opens for reading, with their state at that moment."""
+"""Records the files that the user's code opens for reading, with their state at that moment.
 
+A folder listing is recorded like a file. Its path is a glob pattern, and its content is the names that match.
+"""
+
+import glob
 import hashlib
 import os
 import sys
@@ -18,6 +22,10 @@ _NATIVE_READERS = ("h5py.", "pyarrow.", "safetensors.")  # these open files with
 _PATH_PARAMETERS = ("name", "source", "filename", "path", "path_or_paths")  # of the functions in `_NATIVE_READERS`
 _KERNEL_FOLDERS = ("/proc/", "/sys/")
 _WRITE_FLAGS = os.O_WRONLY | os.O_TRUNC | os.O_APPEND | os.O_EXCL
+_GLOB_EVENTS = ("glob.glob/2", "pathlib.Path.glob", "pathlib.Path.rglob")
+_FOLDER_EVENTS = ("os.listdir", "os.scandir")
+_GLOB_FUNCTIONS = ("glob", "iglob", "rglob")  # of the standard library; these raise `_GLOB_EVENTS`
+_FOLDER_FUNCTIONS = ("iterdir", "walk", "_walk")
 _recorders: list["OpenedFiles"] = []
 
 
@@ -27,6 +35,11 @@ class FileState(NamedTuple):
     size: int = -1
     modified_ns: int = 0
     digest: str = ""
+
+    @property
+    def is_listing(self) -> bool:
+        """Whether this is the state of a folder listing. An empty file has no digest."""
+        return self.size == 0 and bool(self.digest)
 
     def matches(self, path: Path) -> bool:
         """Return whether a file still has this state: by its content if that is known, and otherwise by its time."""
@@ -45,7 +58,17 @@ def read_state(path: Path, max_bytes: int) -> FileState:
             with path.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()[:32]
             return FileState(status.st_size, status.st_mtime_ns, digest)
+        if glob.has_magic(str(path)):
+            return _read_listing(str(path))
     return FileState()
+
+
+def _read_listing(pattern: str) -> FileState:
+    matches = glob.glob(pattern, recursive=True, include_hidden=True)  # noqa: PTH207 (the pattern may be absolute)
+    names = sorted(Path(match).name for match in matches)
+    if not names:
+        return FileState()
+    return FileState(size=0, digest=hashlib.sha256(ascii(names).encode()).hexdigest()[:32])
 
 
 class OpenedFiles:
@@ -100,9 +123,19 @@ def _install_hook() -> None:
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event == "open" and _recorders and _is_for_user(sys._getframe().f_back):
+    if not _recorders:
+        return
+    if event == "open" and _is_for_user(sys._getframe().f_back):
         name, _, flags = arguments
         _report(name, is_written=bool(flags & _WRITE_FLAGS))
+    elif event in _FOLDER_EVENTS and _is_called_by_user(sys._getframe().f_back, through=_FOLDER_FUNCTIONS):
+        _report_listing(arguments[0], "*")
+    elif event in _GLOB_EVENTS and _is_called_by_user(sys._getframe().f_back, through=_GLOB_FUNCTIONS):
+        if event == "glob.glob/2":
+            pattern, _, folder, _ = arguments
+        else:
+            folder, pattern = arguments
+        _report_listing(folder, f"**/{pattern}" if event.endswith("rglob") else pattern)
 
 
 def _on_call(frame: FrameType, event: str, _: object) -> None:
@@ -126,6 +159,23 @@ def _report(name: Any, *, is_written: bool) -> None:
             recorder.add_output(path)
         else:
             recorder.add(path)
+
+
+def _report_listing(folder: Any, pattern: Any) -> None:
+    with suppress(TypeError, OSError):  # a file descriptor, or a working directory that was deleted
+        absolute = Path(os.fsdecode(folder or ".")).absolute()
+        _report(Path(glob.escape(str(absolute)), os.fsdecode(pattern)), is_written=False)
+
+
+def _is_called_by_user(frame: FrameType | None, through: tuple[str, ...]) -> bool:
+    """Return whether the user's code itself lists a folder. Libraries also list folders, to find their plugins."""
+    while frame is not None and not _module_name(frame).startswith("p2pfl."):
+        if _module_name(frame).partition(".")[0] not in sys.stdlib_module_names:
+            return not is_library_file(frame.f_code.co_filename)
+        if frame.f_code.co_name not in through:
+            break
+        frame = frame.f_back
+    return False
 
 
 def _is_for_user(frame: FrameType | None) -> bool:

@@ -180,6 +180,42 @@ def test_missing_file_counts_only_if_the_samples_differ(cached, expected):
     assert reused(USES["function"]) == expected
 
 
+@pytest.mark.parametrize("use", ["model", "both"])
+def test_missing_file_of_the_model_counts_although_the_samples_are_equal(use):
+    optional = "read = value\ndef value(): return read() if Path(f'v{1}').exists() else 1.0\n"
+    write_code("f'v{1}'", end=optional + "def load(): return (X + 0 * value(), Y), (X, Y)")
+    settings = USES.get(use, {"model": "mine.py:net", "data": "mine.py:load"})
+    write("v1", 2)
+    reused(settings)
+    Path("v1").unlink()
+    assert reused(settings) == 0
+
+
+@pytest.mark.parametrize(
+    ("listing", "unrelated"),
+    [
+        ("glob.glob(folder + '/v*')", "saved1/notes"),
+        ("Path(folder).glob('v*')", "saved1/notes"),
+        ("Path(folder).rglob('v*')", "saved1/notes"),
+        ("Path(folder).iterdir()", "notes"),
+        ("os.listdir(folder)", "notes"),
+        ("next(os.walk(folder))[2]", "notes"),
+    ],
+)
+def test_file_that_is_added_to_a_listed_folder_counts(listing, unrelated):
+    write_code("0", end=f"import glob\ndef value():\n    folder = f'saved{{1}}'\n    return len(list({listing}))")
+    for added, expected in (("saved1/v1", 0), (unrelated, 1), ("saved1/v2", 0)):
+        write(added, 1)
+        assert reused(USES["model"]) == expected
+
+
+def test_listing_of_a_data_function_counts_only_through_its_samples():
+    write_code("max(name for name in os.listdir() if name.startswith('v'))")
+    for added, value, expected in (("v1", 1, 0), ("notes", 1, 1), ("v2", 2, 0)):
+        write(added, value)
+        assert reused(USES["function"]) == expected
+
+
 @pytest.mark.parametrize(("limit", "is_complete"), [(15, False), (16, True)])
 def test_clients_share_one_budget(limit, is_complete, monkeypatch):
     monkeypatch.setattr(data, "_MAX_SAMPLES", limit)

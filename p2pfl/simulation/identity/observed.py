@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.runtime.opened_files import FileState
+from p2pfl.runtime.opened_files import FileState, read_state
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.run_layout import SWEEP_INPUTS_FILE
 
@@ -18,11 +18,13 @@ class ObservedInputs(msgspec.Struct, frozen=True):
         data: The hash of the samples, by their source.
         files: The state of each file that was read, by its absolute path.
         directory: The working directory of the sweep.
+        data_files: The entries of `files` that were read to load the samples.
     """
 
     data: dict[str, str] = {}
     files: dict[str, FileState] = {}
     directory: str = ""
+    data_files: frozenset[str] = frozenset()
 
     def with_files(self, files: Mapping[Path, FileState]) -> "ObservedInputs":
         """Return a copy with further files. A known file keeps its earlier state."""
@@ -33,9 +35,9 @@ class ObservedInputs(msgspec.Struct, frozen=True):
         """Return the current path of a file, which is in the working directory if the project was moved or copied."""
         path = Path(name)
         if self.directory and path.is_relative_to(self.directory):
-            with suppress(OSError):
-                if (relative := path.relative_to(self.directory)).exists():
-                    return relative
+            relative = path.relative_to(self.directory)
+            if read_state(relative, 0) != FileState():
+                return relative
         return path
 
 

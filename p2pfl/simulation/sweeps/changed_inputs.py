@@ -100,11 +100,13 @@ class _CurrentInputs:
                 files.update(self._readings[source.name].files)
         except P2pflError:  # the run reports a function that cannot be imported
             self._has_failed_load = True
+        data_files = set(map(str, files))
         for function in job.functions:
             for path in files_read_on_import(function):
                 self._imports.add(path)
                 files[path] = self._imports.states[path]
-        return ObservedInputs(digests, directory=str(Path.cwd())).with_files(files)
+                data_files.discard(str(path))
+        return ObservedInputs(digests, directory=str(Path.cwd()), data_files=frozenset(data_files)).with_files(files)
 
     def find_change(self, earlier: ObservedInputs) -> str:
         """Return the name of an input that has changed since a run, or ""."""
@@ -129,9 +131,10 @@ class _CurrentInputs:
         for name, state in earlier.files.items():
             if self._matches(state, path := earlier.locate(name)):
                 continue
-            is_missing = read_state(path, 0) == FileState()
-            if is_missing and has_same_samples:  # such as a scratch file or a cache
-                continue
+            current = read_state(path, 0)
+            is_missing = current == FileState()
+            if (is_missing or current.is_listing) and has_same_samples and name in earlier.data_files:
+                continue  # such as a deleted cache, or an unrelated file in the data's folder
             if is_missing and self._has_failed_load:  # its drive may be unmounted
                 self.has_unchecked_inputs = True
                 continue

@@ -242,8 +242,10 @@ def _simulate_job(job: SweepJob, recipe: Recipe, resume: bool, stopped: Callable
         with opened.record():
             run = simulate(recipe, stopped=save_and_poll, **arguments)
             if "model" in job.objects or is_function_reference(recipe.model):
-                with watch_native_readers():  # too slow for the whole run
+                model_files = OpenedFiles()
+                with model_files.record(), watch_native_readers():  # too slow for the whole run
                     run.problem.build()
+                known = msgspec.structs.replace(known, data_files=known.data_files - set(map(str, model_files.states)))
     finally:
         earlier.update(path for path in opened.states if str(path) not in job.observed.files)
         save()
