@@ -1,9 +1,10 @@
 """Measures one average of a large model with `p2pfl.gossip`, with gloo, and the transfer alone over bare TLS.
 
-    python -m tests.benchmarks.large_average [--peers 2] [--mb 100] [--topology complete] [--only p2pfl]
+    python -m tests.benchmarks.large_average [--peers 2] [--mb 100] [--topology complete] [--only p2pfl] [--mbit 200]
 
 Each peer is a process with one PyTorch thread. gloo computes the exact average, without encryption. With bare TLS, each
-process sends one model to the next, and computes nothing. Memory is the peak above the model itself. Needs Linux.
+process sends the bytes of an exact average to the next, on a blocking socket, and computes nothing. Memory is the peak
+above the model itself. Needs Linux, and root for `--mbit`.
 """
 
 import argparse
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import cycle, islice
 from pathlib import Path
 
 import psutil
@@ -27,6 +29,8 @@ import torch
 from torch import distributed, nn
 
 from p2pfl import gossip
+from p2pfl.bench.chaos.hosts import Host, virtual_lan
+from p2pfl.live.processes.child import enter_namespace
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
@@ -43,6 +47,10 @@ class Setup:
     topology: str
     folder: Path
     key: NetworkKey
+    hosts: list[Host]  # empty if the peers use loopback
+
+    def address(self, rank: int) -> str:
+        return self.hosts[rank].address if self.hosts else "127.0.0.1"
 
 
 @dataclass(frozen=True)
@@ -77,7 +85,10 @@ def with_bare_tls(model: nn.Module, rank: int, setup: Setup) -> Iterator[Callabl
     credentials = TlsCredentials(Identity(os.urandom(32)), KeyRing(setup.key))
     tag, context = credentials.client_contexts()[0]
     ports = distributed.FileStore(str(setup.folder / "store"))
-    blocks = [weight.detach().numpy().data.cast("B") for weight in model.parameters()]
+    layers = [weight.detach().numpy().data.cast("B") for weight in model.parameters()]
+    models_sent = 2 * (setup.peers - 1) / setup.peers
+    blocks = list(islice(cycle(layers), round(models_sent * len(layers))))
+    successor = (rank + 1) % setup.peers
     received = memoryview(bytearray(sum(map(len, blocks))))
 
     def send() -> None:
@@ -91,9 +102,9 @@ def with_bare_tls(model: nn.Module, rank: int, setup: Setup) -> Iterator[Callabl
             position += incoming.recv_into(received[position:])
         sending.result()
 
-    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as thread:
+    with socket.create_server((setup.address(rank), 0)) as server, ThreadPoolExecutor(1) as thread:
         ports.set(str(rank), str(server.getsockname()[1]))
-        connection = socket.create_connection(("127.0.0.1", int(ports.get(str((rank + 1) % setup.peers)))))
+        connection = socket.create_connection((setup.address(successor), int(ports.get(str(successor)))))
         accepting = thread.submit(credentials.server_context.wrap_socket, server.accept()[0], server_side=True)
         with context.wrap_socket(connection, server_hostname=tag) as outgoing, accepting.result() as incoming:
             yield exchange
@@ -103,6 +114,8 @@ METHODS = {"gloo": with_gloo, "tls": with_bare_tls, "p2pfl": with_p2pfl}
 
 
 def measure_peer(method: str, rank: int, setup: Setup) -> Measurement:
+    if setup.hosts:
+        enter_namespace(setup.hosts[rank].namespace)
     torch.set_num_threads(1)
     torch.manual_seed(rank)
     model = nn.ParameterList(torch.rand(LAYER_MB << 18) for _ in range(setup.mb // LAYER_MB))
@@ -127,7 +140,7 @@ def measure_peer(method: str, rank: int, setup: Setup) -> Measurement:
 
 def measure(method: str, setup: Setup) -> Measurement:
     """Return the median times and the largest memory use of all peers."""
-    os.environ.update(P2PFL_HOME=str(setup.folder), GLOO_SOCKET_IFNAME="lo")
+    os.environ.update(P2PFL_HOME=str(setup.folder), GLOO_SOCKET_IFNAME="eth0" if setup.hosts else "lo")
     subprocess.run([sys.executable, "-m", "p2pfl", "network", "create", "benchmark"], check=True, capture_output=True)
     with ProcessPoolExecutor(setup.peers, multiprocessing.get_context("spawn")) as processes:
         running = [processes.submit(measure_peer, method, rank, setup) for rank in range(setup.peers)]
@@ -139,6 +152,18 @@ def measure(method: str, setup: Setup) -> Measurement:
     )
 
 
+@contextmanager
+def shaped_hosts(count: int, mbit: int | None) -> Iterator[list[Host]]:
+    """Provide a host with a limited uplink for each peer, or no hosts if there is no limit."""
+    if mbit is None:
+        yield []
+        return
+    with virtual_lan(count) as hosts:
+        for host in hosts:
+            host.run(*f"tc qdisc replace dev eth0 root tbf rate {mbit}mbit burst 128kb latency 20ms".split())
+        yield hosts
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--peers", type=int, default=2)
@@ -146,11 +171,12 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--topology", default="complete")
     parser.add_argument("--only", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--mbit", type=int, help="rate of each uplink in Mbit/s (default: loopback)")
     options = parser.parse_args()
     for method in options.only:
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory() as folder, shaped_hosts(options.peers, options.mbit) as hosts:
             key = NetworkKey("benchmark", os.urandom(32))
-            setup = Setup(options.peers, options.mb, options.rounds, options.topology, Path(folder), key)
+            setup = Setup(options.peers, options.mb, options.rounds, options.topology, Path(folder), key, hosts)
             result = measure(method, setup)
         print(f"{method:6} {result.wall_s:.3f} s, CPU {result.cpu_s:.3f} s per peer, memory {result.memory:.2f} models")
 
