@@ -163,6 +163,15 @@ def test_counter_counts_only_shares_that_were_averaged() -> None:
     assert counter.averaged == {"b": AveragingHistory(2, ((0, 1),)), "d": AveragingHistory(1, ((2, 2),))}
 
 
+@pytest.mark.parametrize(("reason", "partners"), [("exploded", {"c"}), ("second share", {"b", "c"})])
+def test_received_model_counts_unless_it_is_left_out(reason: str, partners: set[str]) -> None:
+    counter = AveragingCounter({})
+    counter.handle_event(ShareReceived(peer="a", round=0, other="b", bytes=1))
+    counter.handle_event(ShareRejected(peer="a", round=0, other="b", reason=reason))
+    simulate_round(counter, 0, "c")
+    assert set(counter.averaged) == partners
+
+
 def reply_from_counter(name: str, counter: AveragingCounter, rounds: int) -> OwnerReply:
     answer = owner_reply(name, "", rounds=rounds)
     return msgspec.structs.replace(answer, standing=msgspec.structs.replace(answer.standing, averaged=counter.averaged))

@@ -22,6 +22,15 @@ def uses_pairwise_averaging(settings: Mapping[str, Setting]) -> bool:
     return spec_has_name(str(settings.get("algorithm", "")), "pairwise")
 
 
+def _is_left_out(share: ShareReceived, rejection: ShareRejected) -> bool:
+    """Return whether a later rejection means that the average lacks all or part of the model of a share's sender."""
+    if rejection.round != share.round:
+        return False
+    if share.slice_index is None:
+        return rejection.reason in ("absurd norm", "exploded")  # other reasons concern a further offer
+    return rejection.reason != "second share"  # a slice counts only if the rest of the exchange succeeds
+
+
 class AveragingCounter:
     """A counter of the rounds in which one owner averaged with, or missed, each other owner's model.
 
@@ -41,26 +50,26 @@ class AveragingCounter:
         self._missed = Counter({other: count.missed for other, count in (averaged or {}).items()})
         self._disconnected = set(self._missed)  # after a restart, partners count as disconnected until they reconnect
         self._expected: set[PeerId] = set()  # partners whose model is expected in the current round
-        self._received: dict[PeerId, int] = {}  # round of each received model that is not yet averaged
+        self._received: dict[PeerId, ShareReceived] = {}  # each partner's latest share that is not yet averaged
 
     def handle_event(self, event: RunEvent) -> None:
         """Update the per-partner counts of averaged and missed models from an event of the local peer.
 
         A received model counts as averaged once its round ends with averaging. Any other expected model counts as
-        missed.
+        missed, as does one that is in only some slices of the average.
         """
         match event:
             case PeerGone(other=other):
                 self._disconnected.add(other)
             case PeerJoined(other=other):
                 self._disconnected.discard(other)
-            case ShareReceived(other=other, round=round):
-                self._received[other] = round
+            case ShareReceived(other=other):
+                self._received[other] = event
                 self._expected.add(other)
                 self._disconnected.discard(other)
-            case ShareRejected(other=other, round=round, reason=reason) if reason != "late":  # already counted if late
+            case ShareRejected(other=other, reason=reason) if reason != "late":  # already counted if late
                 self._expected.add(other)
-                if reason == "absurd norm" and self._received.get(other) == round:
+                if other in self._received and _is_left_out(self._received[other], event):
                     del self._received[other]
             case RoundFinished(neighbors=neighbors, missing=missing):
                 if missing >= neighbors:
@@ -76,7 +85,8 @@ class AveragingCounter:
         if self.averaged is None:
             return
         counts = {other: (count.rounds, count.spans) for other, count in self.averaged.items()}
-        for other, round in received.items():
+        for other, share in received.items():
+            round = share.round
             self._missed[other] //= 2
             rounds, spans = counts.get(other, (0, ()))
             if spans and round == spans[-1][1] + 1:
