@@ -329,7 +329,7 @@ class EarlyOffersMachine(RuleBasedStateMachine):
     @rule(round=st.integers(0, 9))
     def pop_round(self, round: int) -> None:
         expected = {peer: held[round] for peer, held in self.held.items() if round in held}
-        assert self.early.pop_round(round) == expected
+        assert dict(self.early.pop_round(round)) == expected
         self.held = {
             peer: {number: offer for number, offer in held.items() if number > round}
             for peer, held in self.held.items()

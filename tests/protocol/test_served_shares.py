@@ -118,9 +118,9 @@ def test_early_offers_retain_latest_four_per_peer_until_due() -> None:
         early.add("a", make_offer(round))
     early.add("b", make_offer(7))
     assert [peer for peer, _ in early.items()] == ["a", "a", "a", "a", "b"]
-    assert early.pop_round(7) == {"a": make_offer(7), "b": make_offer(7)}
+    assert early.pop_round(7) == [("a", make_offer(7)), ("b", make_offer(7))]
     assert early.items() == [("a", make_offer(8)), ("a", make_offer(9))]
-    assert early.pop_round(12) == {}
+    assert early.pop_round(12) == []
     assert early.items() == []
     early.add("a", make_offer(13))
     early.add("b", make_offer(13))

@@ -7,10 +7,12 @@ import pytest
 import torch
 
 from p2pfl.events import RoundFinished
-from p2pfl.protocol.participant import SliceAveraged, Trained
+from p2pfl.grid.training.contributions import AveragingCounter
+from p2pfl.protocol.messages import ProgressUpdate
+from p2pfl.protocol.participant import Mixed, SliceAveraged, Trained
 from tests.support.slice_audit import SliceAudit
 from tests.support.virtual import VirtualNetwork, identity
-from tests.support.virtual_peer import train
+from tests.support.virtual_peer import MODEL_BYTES, train
 
 SIZE = 11  # four slices have 3, 3, 3 and 2 elements
 
@@ -111,15 +113,108 @@ def test_killed_member_costs_only_its_slice_for_one_round(event, contributors):
         assert torch.equal(node.saves[3], sum(trained(net.nodes[:3], 2) * (1 / 3)))
 
 
-@pytest.mark.parametrize("event", [Trained, SliceAveraged])
-def test_silent_member_is_awaited_for_one_deadline(event):
-    net, plain = make_network(), make_network(slices=False)
-    fail_at(net, event, lambda node: net.kill(node, silent=True))
-    fail_at(plain, Trained, lambda node: plain.kill(node, silent=True))
+def drop_delay_notices(net, first_round):
+    """Keep the last peer from announcing delays, from a round on."""
+    send = net.links.send
+
+    def send_others(node, link, message):
+        is_notice = isinstance(message, ProgressUpdate) and message.delayed
+        if not (is_notice and node is net.nodes[-1] and message.round >= first_round):
+            send(node, link, message)
+
+    net.links.send = send_others
+
+
+def wait_for_silent_peer(slices, reached, is_second_slow=False, has_diverged=False):
+    """Return the longest wait in the second round, in which the last peer delivers only `reached` of its parts.
+
+    The peer still answers probes, so only deadlines end the waits. Downloads take 0.3 s per model size.
+    """
+    net = make_network(5, slices)
+    silent = net[4]
+    fetch = net._fetch
+
+    def fetch_slowly(node, peer, offer):
+        is_part = offer.round == 1 and offer.slice is not None and not offer.slice.is_average
+        if peer != silent.peer or offer.round == 0 or (is_part and node in net.nodes[:reached]):
+            net.at(net.now + 0.3 * offer.bytes / MODEL_BYTES, lambda: fetch(node, peer, offer))
+
+    net._fetch = fetch_slowly
+    drop_delay_notices(net, first_round=0)
+    if is_second_slow:
+        net[1].train_s = lambda round: 2.8 if round == 1 else 1.0
+    net.run(when=lambda: 0 in net[0].trains)
+    if has_diverged:
+        net[0].target = net[0].target * 100
+    net.run(when=lambda: all(2 in node.saves for node in net.nodes[:4]))
+    assert {other for node in net.nodes[:4] for _, other, _ in node.count_rejections()} == {silent.peer}
+    return max(node.find_events(RoundFinished)[1].wait_s for node in net.nodes[:4])
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("has_diverged", [False, True], ids=["slices", "fallback"])
+@pytest.mark.parametrize("is_second_slow", [False, True], ids=["even", "slow"])
+@pytest.mark.parametrize("reached", [0, 1, 3, 4])
+def test_silent_member_is_awaited_no_longer_than_with_whole_models(reached, is_second_slow, has_diverged):
+    sliced, whole = (wait_for_silent_peer(slices, reached, is_second_slow, has_diverged) for slices in (True, False))
+    assert sliced <= whole + 1e-9
+
+
+@pytest.mark.exhaustive
+def test_announced_delay_of_silent_member_extends_only_one_deadline():
+    def total_wait(slices):
+        net = make_network(5, slices)
+        net[1].train_s = lambda round: 2.8 if round == 1 else 1.0  # all others announce a delay
+        fetch = net._fetch
+
+        def fetch_until_silent(node, peer, offer):
+            is_average = offer.slice is not None and offer.slice.is_average
+            if peer != net[4].peer or (offer.round, is_average) <= (1, False):
+                fetch(node, peer, offer)
+
+        net._fetch = fetch_until_silent
+        drop_delay_notices(net, first_round=2)
+        net.run(when=lambda: 4 in net[0].saves)
+        return sum(report.wait_s for report in net[0].find_events(RoundFinished))
+
+    assert total_wait(slices=True) <= total_wait(slices=False)
+
+
+def test_lagging_member_averages_parts_that_were_followed_by_averaged_slices():
+    net = make_network()
+    feed_later = net.feed_later
+
+    def mix_slowly(node, event, delay=None):
+        is_slow = node is net[3] and isinstance(event, Mixed) and event.round == 0
+        feed_later(node, event, 3.22 if is_slow else delay)  # until the others have offered their averaged slices
+
+    net.feed_later = mix_slowly
     net.run()
-    plain.run()
-    waits = [each[0].find_events(RoundFinished)[1].wait_s for each in (net, plain)]
-    assert waits[0] <= waits[1] + 0.15  # three times the duration of the second phase
+    models = trained(net.nodes, 1)
+    assert torch.allclose(net[3].saves[2], torch.cat([models[:3, :9].mean(0), models[:, 9:].mean(0)]))
+
+
+@pytest.mark.parametrize("lost", ["part", "averaged slice", "whole model"])
+def test_grid_counts_only_rounds_with_the_whole_model_of_a_partner(lost):
+    net = make_network()
+    if lost == "whole model":
+        filter_slices(net, False, lambda vector: vector * math.nan, receiver=net[0])
+        net.download_filters.append(
+            lambda owner, node, offer, vector: (
+                "gone" if owner is net[3] and (offer.round, offer.slice) == (1, None) else vector
+            )
+        )
+    elif lost == "part":
+        filter_slices(net, False, lambda vector: "gone", receiver=net[0])
+    else:
+        filter_slices(net, True, lambda vector: "gone")
+    net.run()
+    for node in net.nodes[:2]:
+        counter = AveragingCounter({})
+        for _, event in node.events:
+            counter.handle_event(event)
+        assert counter.averaged[net[3].peer].spans == ((0, 0), (2, 3))
+        assert counter.averaged[net[2].peer].spans == ((0, 3),)
 
 
 def test_member_that_is_missing_from_one_slice_is_reported():

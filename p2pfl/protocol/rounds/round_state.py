@@ -49,6 +49,9 @@ class RoundState:
     is_second_phase: bool = False  # whether the shares are averaged slices, whose senders had to wait for others
     offers: dict[PeerId, ModelOffer] = field(default_factory=dict)  # accepted offers, downloading or downloaded
     accepted_at: dict[PeerId, float] = field(default_factory=dict)  # time at which each download started
+    received_at: dict[PeerId, float] = field(default_factory=dict)  # time at which each download ended
+    # After an exchange of parts: the time at which each download could have started if nobody had waited for others.
+    ready_at: dict[PeerId, float] = field(default_factory=dict)
     fetch_attempts: dict[PeerId, int] = field(default_factory=dict)
     received: dict[PeerId, Vector] = field(default_factory=dict)
     norms: dict[PeerId, float] = field(default_factory=dict)  # norms of the received shares
@@ -85,8 +88,29 @@ class RoundState:
     def without_shares(self) -> "RoundState":
         """Return a copy of the state in which nothing has been offered or has arrived."""
         return replace(
-            self, offers={}, accepted_at={}, fetch_attempts={}, received={}, norms={}, failed_peers=set(), arrivals_s=[]
+            self,
+            offers={},
+            accepted_at={},
+            received_at={},
+            ready_at={},
+            fetch_attempts={},
+            received={},
+            norms={},
+            failed_peers=set(),
+            arrivals_s=[],
         )
+
+    def download_s(self, peer: PeerId) -> float:
+        """Return the duration of a completed download."""
+        return self.received_at[peer] - self.accepted_at[peer]
+
+    def arrivals_without_waiting_s(self) -> list[float]:
+        """Return `arrivals_s` as they would be if no member had waited for another earlier in the round."""
+        if not self.ready_at or not self.received_at:
+            return self.arrivals_s
+        started_at = self.accepted_at | self.ready_at
+        times = [self.gathering_since, *(started_at[peer] + self.download_s(peer) for peer in self.received_at)]
+        return [time - self.start_time for time in times]
 
     def expects_share(self, peer: PeerId, offer: ModelOffer) -> bool:
         """Return whether the round accepted this offer from the peer and is still accepting model shares."""

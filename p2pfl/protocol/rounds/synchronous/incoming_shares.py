@@ -111,6 +111,7 @@ class IncomingShares:
             current.failed_peers.add(event.peer)
             return self.send_rejection(event.peer, event.offer, reason)
         current.received[event.peer], current.norms[event.peer] = event.vector, event.norm
+        current.received_at[event.peer] = now
         arrived_s = now - current.start_time
         current.arrivals_s.append(arrived_s)
         self._times.record_arrival(event.peer, arrived_s, len(current.sources))
@@ -119,7 +120,7 @@ class IncomingShares:
             round=current.number,
             other=event.peer,
             bytes=event.offer.bytes,
-            seconds=now - current.accepted_at[event.peer],
+            seconds=current.download_s(event.peer),
             model_bytes=0 if event.offer.slice is None else self._context.prepared.bytes,
             slice_index=None if event.offer.slice is None else event.offer.slice.index,
         )

@@ -5,8 +5,6 @@ finished. An extra exchange ends the run by averaging the last round's models. T
 number in the protocol. Users do not see that number, because its metrics are reported as part of the last round.
 """
 
-from collections.abc import Mapping
-
 from msgspec.structs import replace
 
 from p2pfl.events import Finished, RoundFinished, RoundsSkipped, RunEvent, Started, StateChanged
@@ -41,11 +39,14 @@ class OverlapRound(SynchronousRound):
 
     # Training during the exchange
 
-    def _open_round(self, current: RoundState, early_offers: Mapping[PeerId, ModelOffer], now: float) -> list[Effect]:
+    def _open_round(
+        self, current: RoundState, early_offers: list[tuple[PeerId, ModelOffer]], now: float
+    ) -> list[Effect]:
         """Learn the neighbors' training times from their buffered offers before the training budget is chosen."""
         self._is_training, self._training_result = False, None
-        for peer in early_offers.keys() & set(current.sources):
-            self._times.record_reported_times(peer, early_offers[peer], len(current.sources))
+        for peer, offer in early_offers:
+            if peer in current.sources:
+                self._times.record_reported_times(peer, offer, len(current.sources))
         return super()._open_round(current, early_offers, now)
 
     def _request_training(self, current: RoundState, training: TrainRound) -> list[Effect]:

@@ -22,8 +22,6 @@ Other kinds of exchange are subclasses that override single steps of the round: 
 `sliced_round`. The `kinds` module chooses the class.
 """
 
-from collections.abc import Mapping
-
 from p2pfl.events import RoundFinished, RoundsSkipped, StateChanged
 from p2pfl.protocol.messages import ModelOffer, OfferDeclined, UnmaskRequest, UnmaskResponse
 from p2pfl.protocol.participant import (
@@ -136,10 +134,12 @@ class SynchronousRound:
         """Return the initial state of the round that is starting, and the events and warnings about it."""
         return self._setup.create_round(self.round, now, self._norm)
 
-    def _open_round(self, current: RoundState, early_offers: Mapping[PeerId, ModelOffer], now: float) -> list[Effect]:
+    def _open_round(
+        self, current: RoundState, early_offers: list[tuple[PeerId, ModelOffer]], now: float
+    ) -> list[Effect]:
         """Start training, and handle the offers and notices that arrived before the round started."""
         effects = self._start_training(current, now)
-        for peer, offer in early_offers.items():
+        for peer, offer in early_offers:
             effects += self.on_offer(peer, offer, now)
         return effects + self._incoming.skip_withheld(current)
 

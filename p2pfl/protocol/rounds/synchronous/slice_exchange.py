@@ -125,6 +125,7 @@ class SliceExchange:
         state.neighbors = replace(state.neighbors, sources=tuple(filter(self.awaits_average, self.others)))
         state.phase = "gathering"
         state.is_second_phase = True
+        state.ready_at = self.parts.accepted_at | self.parts.received_at
         state.arrivals_s.append(now - state.start_time)
         self.averages = state
         return state

@@ -73,6 +73,7 @@ class SlicedRound(SynchronousRound):
         effects: list[Effect] = [CancelFetch(peer, state.offers[peer].token) for peer in downloading]
         self._exchange = None
         current = self._current = exchange.parts.without_shares()
+        current.ready_at = dict(exchange.parts.accepted_at)
         if current.trained is not None:
             current.phase = "training"  # until the driver replies
             effects.append(ShareWholeModel(current.trained))
@@ -131,6 +132,7 @@ class SlicedRound(SynchronousRound):
             return super().on_offer(peer, offer, now)
         if exchange is None:
             if offer.slice is not None and offer.view == current.view.digest:
+                current.ready_at.setdefault(peer, now)
                 return []  # the sender falls back when it receives this peer's offer
             return super().on_offer(peer, offer, now)
         if exchange.matches(peer, offer):
@@ -187,6 +189,8 @@ class SlicedRound(SynchronousRound):
             self._missed_peers = set(current.sources) - current.received.keys()
             return super()._finish_gathering(current, now)
         if current.is_second_phase:
+            for peer in current.pending_sources():
+                self._wait_policy.forget(peer)  # an announced delay extends only one missed deadline
             return self._incoming.abandon_missing(current) + self._join_slices(exchange, current, now)
         if exchange.has_suspicious_norms():
             return self._fall_back(exchange)

@@ -4,7 +4,7 @@ A peer that waits until its deadline starts the next round late, and would miss 
 Halfway to the deadline, it therefore announces the delay, and those neighbors wait longer for its next share.
 """
 
-from math import inf
+from math import ceil, inf
 
 from p2pfl.protocol.messages import ProgressUpdate
 from p2pfl.protocol.participant import Effect
@@ -124,16 +124,25 @@ class WaitPolicy:
         last_round = current.number if current.is_second_phase else current.number - 1
         delayed = {p for p, round in self._delayed_in.items() if round <= last_round and self._times.keeps_pace(p)}
         is_delayed = bool(delayed) and not delayed.isdisjoint(self._awaited_peers(current))
-        return current.start_time + self._extended_s(self._timeout_s(current), is_delayed)
+        timeout_s = self._timeout_s(current, current.arrivals_without_waiting_s())
+        return max(current.start_time + self._extended_s(timeout_s, is_delayed), self._download_deadline(current))
 
-    def _timeout_s(self, current: RoundState) -> float:
+    def _download_deadline(self, current: RoundState) -> float:
+        """Return the earliest deadline after an exchange of parts, which may have used up the round's timeout.
+
+        It allows `patience` times the median download, unless only members that offered no part are awaited.
+        """
+        if not current.ready_at or current.ready_at.keys().isdisjoint(self._awaited_peers(current)):
+            return -inf
+        patience = self._context.rules.patience
+        ends = sorted(current.accepted_at[peer] + patience * current.download_s(peer) for peer in current.received_at)
+        return max(ends[: ceil(len(current.sources) / 2)], default=-inf)
+
+    def _timeout_s(self, current: RoundState, arrivals_s: list[float]) -> float:
         reachable = [peer for peer in current.sources if self._context.reachable(peer)]
         participant_count = 1 + len(reachable)
         moved_on_count = sum(self._has_passed_round(current, peer) for peer in reachable)
-        arrivals_s = [
-            *current.arrivals_s,
-            *[0.0] * moved_on_count,
-        ]  # these peers finished the round before it started here
+        arrivals_s = arrivals_s + [0.0] * moved_on_count  # these peers finished the round before it started here
         return self._times.round_timeout_s(arrivals_s, participant_count, current.sources)
 
     # Delays
@@ -155,7 +164,7 @@ class WaitPolicy:
             return inf
         timeout_s = self._times.catch_up_timeout_s()  # the round's own timeout is very long if most shares are late
         if current.phase == "gathering":
-            timeout_s = min(timeout_s, self._timeout_s(current))
+            timeout_s = min(timeout_s, self._timeout_s(current, current.arrivals_s))
         return current.start_time + DELAY_NOTICE_FRACTION * timeout_s
 
     def record_delay(self, peer: PeerId, round: int) -> None:
@@ -172,7 +181,7 @@ class WaitPolicy:
         }
 
     def forget(self, peer: PeerId) -> None:
-        """Discard the announced delay of a disconnected peer."""
+        """Discard the announced delay of a peer that has disconnected or has used up its extra time."""
         self._delayed_in.pop(peer, None)
 
     def _extended_s(self, timeout_s: float, is_delayed: bool) -> float:
