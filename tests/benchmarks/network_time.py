@@ -5,7 +5,7 @@
     python -m tests.benchmarks.network_time slices DIR      # a model of 8.6 MB on the complete graph
 
 The training step sleeps. The simulation gets the nominal step time and the rates of the shapers, without the share
-that packet headers take. Nothing is fitted to the live times.
+that packet headers take. Nothing is fitted to the live times. `slices` also simulates the measured step time.
 """
 
 import argparse
@@ -17,6 +17,7 @@ import sys
 from collections import Counter
 from itertools import combinations
 from pathlib import Path
+from statistics import fmean
 
 import p2pfl
 from p2pfl.bench.chaos.hosts import partition_hosts, virtual_lan
@@ -71,7 +72,8 @@ def run_peer(index, barrier, pipe, hosts, secret, width, settings, folder):
     barrier.wait()
     asyncio.run(peer.run())
     files.close()
-    pipe.send({"ends": log.wall_s, "senders": senders})
+    compute_s = [report.train_s + report.mix_s for report in log.rounds]
+    pipe.send({"ends": log.wall_s, "cpu_s": log.cpu_s, "compute_s": compute_s, "senders": senders})
 
 
 def run_live(hosts, width, settings, folder):
@@ -79,10 +81,10 @@ def run_live(hosts, width, settings, folder):
     return run_children(run_peer, len(hosts), addresses, os.urandom(32), width, settings, folder)
 
 
-def run_simulated(peers, width, settings, **network):
+def run_simulated(peers, width, settings, step_s=STEP_S, **network):
     model, data = make_task(width)
     return p2pfl.simulate(
-        model=model, train=data, test=data, peers=peers, step_s=STEP_S, latency=0, progress=False, **settings, **network
+        model=model, train=data, test=data, peers=peers, step_s=step_s, latency=0, progress=False, **settings, **network
     )
 
 
@@ -223,18 +225,36 @@ def slow_link(folder, shaper, peers=16, rounds=24, width=100, mb_per_s=0.02):
         )
 
 
+def sent_bytes(host):
+    """Return the bytes that have passed a host's shaper, including headers, acknowledgements and retransmissions."""
+    return json.loads(host.run("tc", "-s", "-j", "qdisc", "show", "dev", "eth0"))[0]["bytes"]
+
+
 def compare_slices(folder, tcp, queue_ms):
-    """Print the mean time of four rounds by slices, after two rounds of warm-up."""
-    width, mb_per_s = 4300, 4.0
-    settings = {"topology": "complete", "rounds": 6, "steps": STEPS, "wait_for_all": True}
+    """Print the mean time of four rounds by slices, after two rounds of warm-up, and what it consists of.
+
+    With a model of this size, a step computes for a noticeable time besides sleeping, and all peers share the cores. A
+    second simulation therefore gets the time that the peers report for training and mixing, as `topology measure` does.
+    """
+    width, mb_per_s, rounds = 4300, 4.0, 6
+    settings = {"topology": "complete", "rounds": rounds, "steps": STEPS, "wait_for_all": True}
+
+    def round_s(ends):
+        return (ends[-1] - ends[1]) / (rounds - 2)
+
     with virtual_lan(PEERS) as hosts:
         shape_network(hosts, [mb_per_s] * PEERS, 0.0, tcp, queue_ms)
         results = run_live(hosts, width, settings, folder)
-    live = [max(ends) for ends in zip(*(each["ends"] for each in results), strict=True)]
-    metrics = run_simulated(PEERS, width, settings, upload_limit=str(mb_per_s)).metrics
-    simulated = metrics.groupby("round")["simulated_time_s"].max().tolist()
-    for label, ends in (("live", live), ("simulated", simulated)):
-        print(f"{label}: {(ends[5] - ends[1]) / 4:.2f} s per round")
+        busy_s = fmean(map(sent_bytes, hosts)) * PAYLOAD_SHARE / (1e6 * mb_per_s) / rounds
+    live_s = round_s([max(ends) for ends in zip(*(each["ends"] for each in results), strict=True)])
+    compute_s = fmean(seconds for each in results for seconds in each["compute_s"][2:])
+    cpu_s = sum(round_s(each["cpu_s"]) for each in results)
+    print(f"live: {live_s:.2f} s per round; an uplink is busy for {busy_s:.2f} s; all peers use {cpu_s:.2f} s of CPU")
+    for label, seconds in (("nominal", STEPS * STEP_S), ("measured", compute_s)):
+        metrics = run_simulated(PEERS, width, settings, seconds / STEPS, upload_limit=str(mb_per_s)).metrics
+        simulated_s = round_s(metrics.groupby("round")["simulated_time_s"].max().tolist())
+        error = simulated_s / live_s - 1
+        print(f"simulated with the {label} computing time of {seconds:.2f} s: {simulated_s:.2f} s ({error:+.0%})")
 
 
 if __name__ == "__main__":
