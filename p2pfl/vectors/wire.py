@@ -40,7 +40,11 @@ def decode_vector(layout: ModelLayout, framed: memoryview) -> Vector:
 
 
 def decode_into(layout: ModelLayout, data: memoryview, vector: Vector) -> None:
-    """Copy the values that `encode_vector` has serialized to a vector."""
+    """Copy the values that `encode_vector` has serialized to a vector.
+
+    `data` may overlap the vector if it does not end before the vector does. No value is wider on the wire than in the
+    vector, so each block then overwrites only bytes that have been read.
+    """
     start = 0
     for block, dtype in _blocks(layout, vector):
         aligned = torch.empty_like(block, dtype=dtype)  # float32 may follow an odd number of 2-byte values

@@ -9,6 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl.averaging.method import make_method
+from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.live.driver.control_links import TrafficCounters
 from p2pfl.live.driver.model_transfer import ModelTransfer
 from p2pfl.network.buffers import BufferPool
@@ -16,6 +18,7 @@ from p2pfl.network.memory import MemoryNetwork
 from p2pfl.network.transport import Link, TransportHandlers, body_from_blocks
 from p2pfl.protocol.messages import ModelOffer
 from p2pfl.protocol.participant import Event, Fetch, Fetched, FetchFailed
+from p2pfl.vectors.layout import module_layout
 from tests.support.small_share import AVERAGING, LAYOUT
 
 VECTOR = torch.arange(7.0)
@@ -26,10 +29,11 @@ async def _hang_up(link: Link) -> None:
     await link.close("nothing to say")
 
 
-def fetch_body(body: bytes, declared_size: int | None = None) -> Event:
+def fetch_body(
+    body: bytes, declared_size: int | None = None, averaging: PeerAverager = AVERAGING, pool: BufferPool | None = None
+) -> Event:
     """Download a body whose offer has the correct hash and the given or true size, and return the resulting event."""
     events: list[Event] = []
-    pool = BufferPool()
 
     async def run() -> None:
         memory = MemoryNetwork()
@@ -44,13 +48,13 @@ def fetch_body(body: bytes, declared_size: int | None = None) -> Event:
         transfer = ModelTransfer(
             "me",
             local,
-            pool,
+            pool or BufferPool(),
             TrafficCounters(),
             lambda peer: None,
             events.append,
             lambda event: None,
         )
-        transfer.averaging = AVERAGING
+        transfer.averaging = averaging
         offer = ModelOffer(
             kind="share",
             round=0,
@@ -58,7 +62,7 @@ def fetch_body(body: bytes, declared_size: int | None = None) -> Event:
             bytes=len(body) if declared_size is None else declared_size,
             recipe="r",
             view="v",
-            layout=LAYOUT.digest,
+            layout=averaging.layout.digest,
             degree=1,
             payload=hashlib.sha256(body).digest(),
         )
@@ -98,6 +102,28 @@ def test_body_with_local_layout_header_is_accepted() -> None:
     event = fetch_body(VALID_BODY)
     assert isinstance(event, Fetched)
     assert torch.equal(event.vector, VECTOR)
+
+
+@pytest.mark.parametrize(
+    "tensors",
+    [
+        [(torch.bfloat16, 800_001)],
+        [(torch.bfloat16, 3), (torch.float32, 600_000), (torch.float16, 1)],
+        [(torch.float64, 5), (torch.float16, 300_001), (torch.float32, 300_001)],
+        [(torch.bfloat16, 1), *[(torch.bfloat16, 0)] * 20],
+    ],
+    ids=["bfloat16", "mostly float32", "with float64", "longer than in float32"],
+)
+def test_narrow_tensors_are_widened_within_one_pooled_buffer(tensors) -> None:
+    draws = torch.Generator().manual_seed(0)
+    values = [torch.randn(size, generator=draws).to(dtype) for dtype, size in tensors]
+    layout = module_layout(torch.nn.ParameterList(values), "refuse", any_dtype=True)
+    body = layout.header + b"".join(value.view(torch.uint8).numpy().tobytes() for value in values)
+    pool = BufferPool()
+    event = fetch_body(body, averaging=PeerAverager(make_method(), layout), pool=pool)
+    assert isinstance(event, Fetched)
+    assert torch.equal(event.vector.double(), torch.cat([value.double() for value in values]))
+    assert (pool.allocated, pool.num_free) == (1, 0)
 
 
 @pytest.mark.system

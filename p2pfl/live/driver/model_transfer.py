@@ -252,16 +252,17 @@ class ModelTransfer:
         try:
             if offer.bytes != layout.framed_bytes:
                 raise FetchError("wrong size", f"{offer.bytes} bytes")
-            buffer = self._pool.take(layout.framed_bytes)
-            await self._downloader.fetch(effect.peer, effect.addresses, offer.token, buffer.data)
+            if offer.masked and layout.narrow:
+                raise FetchError("malformed header", "a masked model cannot contain tensors of a smaller dtype")
+            # Narrow tensors are widened in place, so the body goes to the end of the vector's buffer.
+            wide = layout.widened()
+            buffer = self._pool.take(max(wide.framed_bytes, layout.framed_bytes)).data
+            body = buffer[-layout.framed_bytes :]
+            await self._downloader.fetch(effect.peer, effect.addresses, offer.token, body)
             header = layout.masked_header if offer.masked else layout.header
-            if bytes(buffer[: len(header)]) != header:
+            if bytes(body[: len(header)]) != header:
                 raise FetchError("malformed header", "the header does not match the local model's layout")
-            if layout.narrow:
-                vector = await asyncio.to_thread(decode_vector, layout, buffer.data)
-            else:
-                vector = layout.words_in(buffer.data) if offer.masked else layout.vector_in(buffer.data)
-            del buffer
+            vector = wide.words_in(buffer) if offer.masked else wide.vector_in(buffer)
             if offer.masked:
                 # Masked shares are not hashed, because each receiver gets different values, generated while sending.
                 # The authenticated connection identifies the sender.
@@ -270,7 +271,9 @@ class ModelTransfer:
                 return
 
             def check() -> tuple[bool, float]:
-                self._verify_hash(offer, wire_body(layout, vector).pieces())
+                self._verify_hash(offer, [body])
+                if layout.narrow:
+                    decode_into(layout, body[len(header) :], vector)
                 return averaging.measure_share(vector)
 
             finite, norm = check() if layout.size <= _MAX_INLINE_ELEMENTS else await asyncio.to_thread(check)
@@ -288,7 +291,7 @@ class ModelTransfer:
         layout = slice_layout(shares, header.index, header.count)
         try:
             with self.slice_buffers.writing(shares, offer.round, header, is_average=header.is_average) as vector:
-                buffer = self._pool.take(layout.vector_bytes) if layout.narrow else vector.numpy().view(np.uint8)
+                buffer = vector.numpy().view(np.uint8)[-layout.vector_bytes :]  # narrow tensors are widened in place
                 await self._downloader.fetch(effect.peer, effect.addresses, offer.token, buffer.data)
 
                 def read() -> tuple[bool, float]:
