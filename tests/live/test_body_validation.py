@@ -8,6 +8,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from p2pfl.averaging.method import make_method
 from p2pfl.averaging.peer_averaging import PeerAverager
@@ -30,7 +31,11 @@ async def _hang_up(link: Link) -> None:
 
 
 def fetch_body(
-    body: bytes, declared_size: int | None = None, averaging: PeerAverager = AVERAGING, pool: BufferPool | None = None
+    body: bytes,
+    declared_size: int | None = None,
+    averaging: PeerAverager = AVERAGING,
+    pool: BufferPool | None = None,
+    **changes: object,
 ) -> Event:
     """Download a body whose offer has the correct hash and the given or true size, and return the resulting event."""
     events: list[Event] = []
@@ -67,7 +72,7 @@ def fetch_body(
             payload=hashlib.sha256(body).digest(),
         )
         async with local.serve(idle), remote.serve(sender):
-            await transfer.fetch(Fetch("sender", remote.addresses, offer))
+            await transfer.fetch(Fetch("sender", remote.addresses, replace(offer, **changes)))
 
     asyncio.run(run())
     (event,) = events
@@ -124,6 +129,12 @@ def test_narrow_tensors_are_widened_within_one_pooled_buffer(tensors) -> None:
     assert isinstance(event, Fetched)
     assert torch.equal(event.vector.double(), torch.cat([value.double() for value in values]))
     assert (pool.allocated, pool.num_free) == (1, 0)
+
+
+def test_masked_snapshot_is_rejected() -> None:
+    event = fetch_body(LAYOUT.masked_header + VECTOR.numpy().tobytes(), kind="snapshot", masked=b"m" * 16)
+    assert isinstance(event, FetchFailed)
+    assert event.reason == "malformed header"
 
 
 @pytest.mark.system

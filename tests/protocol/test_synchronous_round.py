@@ -249,6 +249,7 @@ MISMATCHES: dict[str, dict[str, object]] = {
     "schema mismatch": {"layout": "other"},
     "recipe mismatch": {"recipe": "other"},
     "view mismatch": {"view": "0" * 16},
+    "other masks": {"masked": b"m" * 16},
     "gone": {"token": "nowhere.at all"},
 }
 

@@ -252,8 +252,8 @@ class ModelTransfer:
         try:
             if offer.bytes != layout.framed_bytes:
                 raise FetchError("wrong size", f"{offer.bytes} bytes")
-            if offer.masked and layout.narrow:
-                raise FetchError("malformed header", "a masked model cannot contain tensors of a smaller dtype")
+            if offer.masked and not is_share:
+                raise FetchError("malformed header", "a snapshot cannot be masked")
             # Narrow tensors are widened in place, so the body goes to the end of the vector's buffer.
             wide = layout.widened()
             buffer = self._pool.take(max(wide.framed_bytes, layout.framed_bytes)).data

@@ -215,6 +215,8 @@ def mismatch_reason(offer: ModelOffer, prepared: Prepared) -> str:
         return "schema mismatch"
     if offer.recipe != prepared.fingerprint:
         return "recipe mismatch"
+    if offer.masked and not prepared.rules.secure:  # the values of a masked share are not checked
+        return "other masks"
     if offer.slice is not None:
         size = prepared.slice_bytes
         return "" if size is not None and offer.bytes == size(offer.slice.index, offer.slice.count) else "wrong size"
