@@ -217,6 +217,24 @@ def test_grid_counts_only_rounds_with_the_whole_model_of_a_partner(lost):
         assert counter.averaged[net[2].peer].spans == ((0, 3),)
 
 
+@pytest.mark.parametrize(("train_s", "usual_s", "slow_s"), [(2.8, 0.3, 0.8), (1.0, 1.0, 2.6), (1.0, 2.5, 2.8)])
+def test_member_that_averages_less_than_three_times_slower_keeps_its_slice(train_s, usual_s, slow_s):
+    net = make_network()
+    feed_later = net.feed_later
+
+    def average_slowly(node, event, delay_s=None):
+        if isinstance(event, SliceAveraged):
+            delay_s = slow_s if node is net[3] else usual_s
+        feed_later(node, event, delay_s)
+
+    net.feed_later = average_slowly
+    net[3].train_s = lambda round: train_s if round == 1 else 1.0
+    net.run()
+    for node in net.nodes:
+        assert not node.count_rejections()
+        assert torch.equal(node.saves[2], sum(trained(net.nodes, 1) / 4))
+
+
 def test_member_that_is_missing_from_one_slice_is_reported():
     net = make_network()
     filter_slices(net, False, lambda vector: "gone", receiver=net[0])

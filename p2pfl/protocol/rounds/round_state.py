@@ -47,6 +47,7 @@ class RoundState:
     has_reduced_steps: bool = False
     has_announced_delay: bool = False
     is_second_phase: bool = False  # whether the shares are averaged slices, whose senders had to wait for others
+    averaging_s: float = 0.0  # in the second phase, the time that this peer took to average its slice
     offers: dict[PeerId, ModelOffer] = field(default_factory=dict)  # accepted offers, downloading or downloaded
     accepted_at: dict[PeerId, float] = field(default_factory=dict)  # time at which each download started
     received_at: dict[PeerId, float] = field(default_factory=dict)  # time at which each download ended
@@ -110,7 +111,7 @@ class RoundState:
             return self.arrivals_s
         started_at = self.accepted_at | self.ready_at
         times = [self.gathering_since, *(started_at[peer] + self.download_s(peer) for peer in self.received_at)]
-        return [time - self.start_time for time in times]
+        return [time + self.averaging_s - self.start_time for time in times]
 
     def expects_share(self, peer: PeerId, offer: ModelOffer) -> bool:
         """Return whether the round accepted this offer from the peer and is still accepting model shares."""

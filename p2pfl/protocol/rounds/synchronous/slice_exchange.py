@@ -29,6 +29,7 @@ class SliceExchange:
         early_averages: The offers of averaged slices that arrived before the second phase.
     """
 
+    _averaging_since: float  # set when the first phase ends
     _own_average: SliceAveraged  # set when the second phase starts
 
     def __init__(self, me: PeerId, owners: tuple[PeerId, ...], parts: RoundState) -> None:
@@ -102,12 +103,13 @@ class SliceExchange:
 
     # Averaging
 
-    def build_average(self, prepared: Prepared) -> AverageSlice:
+    def build_average(self, prepared: Prepared, now: float) -> AverageSlice:
         """Return the effect that averages the parts that have arrived.
 
         All members adopt the result. Giving a missing member's weight to the owner would therefore shift the network's
         average, so the weights are normalized over the contributors.
         """
+        self._averaging_since = now
         contributors = self._local_contributors
         counts = dict.fromkeys(contributors, 1)
         if prepared.rules.sample_weights is not None:
@@ -125,6 +127,7 @@ class SliceExchange:
         state.neighbors = replace(state.neighbors, sources=tuple(filter(self.awaits_average, self.others)))
         state.phase = "gathering"
         state.is_second_phase = True
+        state.averaging_s = now - self._averaging_since
         state.ready_at = self.parts.accepted_at | self.parts.received_at
         state.arrivals_s.append(now - state.start_time)
         self.averages = state

@@ -195,7 +195,7 @@ class SlicedRound(SynchronousRound):
         if exchange.has_suspicious_norms():
             return self._fall_back(exchange)
         current.phase = "averaging slice"
-        return [*self._incoming.abandon_missing(current), exchange.build_average(self._context.prepared)]
+        return [*self._incoming.abandon_missing(current), exchange.build_average(self._context.prepared, now)]
 
     def on_slice_averaged(self, event: SliceAveraged, now: float) -> list[Effect]:
         """Offer this peer's averaged slice, and download the others, which may overwrite the received parts."""

@@ -130,13 +130,17 @@ class WaitPolicy:
     def _download_deadline(self, current: RoundState) -> float:
         """Return the earliest deadline after an exchange of parts, which may have used up the round's timeout.
 
-        It allows `patience` times the median download, unless only members that offered no part are awaited.
+        It allows `patience` times the duration of averaging a slice and of the median download, unless only members
+        that offered no part are awaited.
         """
         if not current.ready_at or current.ready_at.keys().isdisjoint(self._awaited_peers(current)):
             return -inf
         patience = self._context.rules.patience
-        ends = sorted(current.accepted_at[peer] + patience * current.download_s(peer) for peer in current.received_at)
-        return max(ends[: ceil(len(current.sources) / 2)], default=-inf)
+        ends = []
+        for peer in current.received_at:
+            started_at = current.accepted_at[peer] - current.averaging_s
+            ends.append(started_at + patience * (current.received_at[peer] - started_at))
+        return max(sorted(ends)[: ceil(len(current.sources) / 2)], default=-inf)
 
     def _timeout_s(self, current: RoundState, arrivals_s: list[float]) -> float:
         reachable = [peer for peer in current.sources if self._context.reachable(peer)]
