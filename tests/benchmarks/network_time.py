@@ -88,9 +88,9 @@ def run_simulated(peers, width, settings, step_s=STEP_S, **network):
     )
 
 
-def shape(namespace, device, mb_per_s, queue_ms=100, parent="root", burst="16kb"):
+def shape(namespace, device, mb_per_s, queue_ms=100, parent="root"):
     rate = f"{round(8e6 * mb_per_s / PAYLOAD_SHARE)}bit"
-    run(f"tc -n {namespace} qdisc replace dev {device} {parent} tbf rate {rate} burst {burst} latency {queue_ms}ms")
+    run(f"tc -n {namespace} qdisc replace dev {device} {parent} tbf rate {rate} burst 16kb latency {queue_ms}ms")
 
 
 def shape_large_packets(namespace, device, mb_per_s):
@@ -106,9 +106,9 @@ def run(command):
     subprocess.run(command.split(), check=True)
 
 
-def shape_network(hosts, uplinks, line, tcp, queue_ms, burst="16kb"):
+def shape_network(hosts, uplinks, line, tcp, queue_ms):
     for host, mb_per_s in zip(hosts, uplinks, strict=True):
-        shape(host.namespace, "eth0", mb_per_s, queue_ms, burst=burst)
+        shape(host.namespace, "eth0", mb_per_s, queue_ms)
         run(f"ip -n {host.namespace} route replace 10.77.0.0/16 dev eth0 congctl {tcp}")
     if line:
         partition_hosts(hosts[: PEERS // 2], hosts[PEERS // 2 :])
