@@ -343,7 +343,7 @@ def _graph_rows(summary: dict[str, Any]) -> dict[str, str]:
     per_round = "" if period == 1 else " per round"
     edge_label = "directed edges" if summary["directed"] else "edges"
     rows[edge_label + per_round] = f"{format_number(summary['edges'])}{'' if period else ', mean of 40 rounds'}"
-    rows["degree"] = f"{format_range(summary['degree'])} models received per peer per round"
+    rows["degree"] = f"{format_range(summary['degree'])} senders per peer per round"
     if period:
         diameter_note = "" if period == 1 else ", using the edges of all rounds"
         rows["diameter"] = f"{format_number(summary['diameter'])}{diameter_note}"
