@@ -41,7 +41,7 @@ _LEGEND = {
     "are identical. The neighbor distance shown by demo and start compares only neighbors, before averaging.",
     "excess training loss": "f − f*, where f is the loss of the averaged model on all training data, with weight "
     "decay. The plain training loss covers only each peer's own model and last batches, so it can be below f*.",
-    "degree": "Number of models that a peer receives per round.",
+    "degree": "Number of neighbors that send to a peer per round.",
     "spectral gap": "How fast averaging makes the models agree, from 0 (never) to 1 (in one round).",
     "neighborhood skew": "Distance between the label mix that a peer averages over and that of all peers, from 0 "
     "(equal) to 1. Lower is better.",
