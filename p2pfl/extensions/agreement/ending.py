@@ -307,12 +307,13 @@ class Ending:
         models = self._models
         history = self._context.history
         lifecycle = self._components.lifecycle
+        withheld = self._download.find_withheld(others, self.voter.state.record)
         status = Status(
             self.voter.state.run,
             self._phase(),
             models.record(self.voter.state.run),
             holds=tuple(sorted(models.released & models.by_hash.keys()))[:MAX_LISTED],
-            refuses=tuple(sorted(models.refused | self._download.find_withheld(others)))[:MAX_LISTED],
+            refuses=tuple(sorted(models.refused | withheld))[:MAX_LISTED],
             partial_sums=(*history.partial_sums[:1], *history.partial_sums[1:][1 - MAX_LISTED :]),
             closes_by_seat=True,
             closes_in_pairs=self._prefers_pairs,

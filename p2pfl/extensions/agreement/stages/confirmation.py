@@ -88,11 +88,14 @@ class Confirmation:
         stay_s = LINGER_S
         if self._quorum.is_last:
             stay_s = 0.0
-        elif any(tag not in settled and status.phase != "lobby" for tag, status in others.items()):
+        elif any(tag not in settled and self._may_get_result(status) for tag, status in others.items()):
             stay_s = max(LINGER_S, max_wait_s)  # a member is still downloading
         # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
         is_known_everywhere = self.is_satisfied and all(status.is_satisfied for status in others.values())
         self.is_complete = is_known_everywhere or now >= self._waiting_since + stay_s
+
+    def _may_get_result(self, status: Status) -> bool:
+        return status.phase != "lobby" and self.end.record.hash not in status.refuses
 
     def _is_returning(self, tag: Tag) -> bool:
         member = self._quorum.members.get(tag)

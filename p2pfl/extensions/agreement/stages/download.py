@@ -59,13 +59,16 @@ class ResultDownload:
     def _holders(self, digest: bytes, statuses: Mapping[Tag, Status]) -> list[PeerId]:
         return [self._quorum.members[tag].peer for tag in find_holders(digest, statuses)]
 
-    def find_withheld(self, others: Mapping[Tag, Status]) -> set[bytes]:
-        """Return the hashes of the offered models that no holder may send to this peer."""
+    def find_withheld(self, others: Mapping[Tag, Status], agreed: Record | None) -> set[bytes]:
+        """Return the hashes of the offered or agreed models that no holder may send to this peer."""
         withholding = self._transfers.withholding
         if not withholding:
             return set()
-        offered = {status.model.hash for status in others.values() if status.model} - self._models.by_hash.keys()
-        return {digest for digest in offered if withholding.issuperset(self._holders(digest, others))}
+        offered = {status.model.hash for status in others.values() if status.model}
+        if agreed is not None and self._holders(agreed.hash, others):
+            offered.add(agreed.hash)
+        missing = offered - self._models.by_hash.keys()
+        return {digest for digest in missing if withholding.issuperset(self._holders(digest, others))}
 
     def _would_reveal(self, record: Record, statuses: Mapping[Tag, Status]) -> bool:
         """Return whether a result would show this peer one member's model, as the others did not know its sums."""
