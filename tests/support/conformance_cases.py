@@ -465,7 +465,7 @@ CASES = {
     "parametrization": classifier(
         changed(lambda layer: parametrize.register_parametrization(layer, "weight", nn.Softplus())), "vectorized"
     ),
-    "weight_norm": classifier(changed(parametrizations.weight_norm)),
+    "weight_norm": classifier(changed(parametrizations.weight_norm), "vectorized"),
     "spectral_norm": classifier(changed(parametrizations.spectral_norm), settings={"buffers": "mix"}),
     "old_weight_norm": classifier(changed(nn.utils.weight_norm), reason="modifies"),
     "max_norm_assigned": classifier(partial(MaxNorm, assign_data), reason="modifies"),
