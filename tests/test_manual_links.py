@@ -15,6 +15,7 @@ from p2pfl.cli.output.help import HELP_ALL_FLAG
 ROOT = Path(__file__).resolve().parents[1]
 INDEXES = [ROOT / folder / "README.md" for folder in (".", "examples", "p2pfl")]
 PAGES = [*INDEXES, *sorted((ROOT / "docs").rglob("*.md"))]
+BENCHMARK_PAGES = sorted((ROOT / "tests/benchmarks").glob("*.md"))
 PIP_FLAGS = {"--index-url", "--find-links", "--upgrade", "--force-reinstall", "--no-deps"}
 
 
@@ -36,7 +37,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", [*PAGES, *BENCHMARK_PAGES], ids=lambda page: str(page.relative_to(ROOT)))
 def test_link_targets_exist(page: Path) -> None:
     for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text(encoding="utf-8")):
         name, _, section = link.partition("#")
