@@ -192,5 +192,6 @@ nav:
           - reference/reason_codes.md
           - reference/exit_statuses.md
           - reference/home_folder.md
+          - reference/compatibility.md
   - Glossary: glossary.md
   - Benchmarks: benchmarks.md

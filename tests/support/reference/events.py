@@ -34,7 +34,8 @@ The following rules apply to all events:
 - Rounds are numbered from 0, whereas messages and plots number them from 1.
 - A *map* is a JSON object, and a *float* is a JSON number. Python's `None` is written as `null`.
 - NaN is written as `null`. In `events.jsonl`, infinity is written as `1e999` or `-1e999`.
-- p2pfl always writes all fields. A field with a default can be missing from the files of an earlier release.
+- p2pfl always writes all fields. A field with a default can be missing from the files of an
+  [earlier release](compatibility.md).
 - Later releases may add events and fields, but never rename or remove them. A parser should ignore unknown names.
 
 ## List of events"""

@@ -169,7 +169,8 @@ def render_index() -> str:
         "## Public import paths",
         paragraph(
             "Import only from the following modules, each of which lists its public names in `__all__`. All other "
-            "modules are internal and may move. Import paths that appeared in the examples of an earlier release "
+            "modules are internal and may move. Import paths that appeared in the examples of an "
+            "[earlier release](compatibility.md) "
             "continue to work."
         ),
         table(("Module", "Contents"), [("`p2pfl`", "The classes and functions listed below"), *modules]),
