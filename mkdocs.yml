@@ -112,6 +112,7 @@ nav:
       - concepts/privacy.md
       - concepts/threat_model.md
       - concepts/architecture.md
+      - concepts/similar_projects.md
   - Reference:
       - Commands:
           - All commands: reference/commands.md
@@ -195,3 +196,4 @@ nav:
           - reference/compatibility.md
   - Glossary: glossary.md
   - Benchmarks: benchmarks.md
+  - Contributing: CONTRIBUTING.md

@@ -42,10 +42,10 @@ def published(page, pattern):
 def demo():
     summary = json_of("demo", "--no-page")
     for name, key, pattern in (
-        ("together", "accuracy", r"reach (\d+%) accuracy"),
-        ("alone", "alone", r"with (\d+%) when"),
+        ("together", "accuracy", r"reach ([\d.]+%) accuracy"),
+        ("alone", "alone", r"with ([\d.]+%) when"),
     ):
-        yield f"demo accuracy, {name}", published("README.md", pattern), f"{summary[key]['mean']:.0%}"
+        yield f"demo accuracy, {name}", published("README.md", pattern), f"{summary[key]['mean']:.1%}"
 
 
 def tables():
