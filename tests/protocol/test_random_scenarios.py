@@ -26,6 +26,7 @@ FOUND_FAULTS = {
     4062: "a peer that woke after the end of a secure run waited for a newcomer that could get no model",
     4174: "a peer that was cut off stayed a minute for members that had exited",
     4305: "a leaf of a star used up its fast rounds before it noticed that it was cut off",
+    1001070: "a peer that woke ignored the hello of a second connection, and never learned that it was declared dead",
 }
 FOUND_IN_LARGE_NETWORKS = {
     398: "a peer whose run ended while it waited for validation losses spun on an expired timer",

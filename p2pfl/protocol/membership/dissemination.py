@@ -155,6 +155,8 @@ class Disseminator:
                 self._links.add_target(member.peer, member.addresses, now, is_member=True)
                 if old is not None and old.state in DEPARTED_STATES:
                     self._links.retry(member.peer, now)
+        if sender in previous:
+            effects += self._notify_if_dead(sender, now)
         updated = tuple(self._table.get(member.peer) or member for member in changed)
         if updated:
             effects += self._contacts.disseminate(MembershipUpdate(updated), exclude=sender)
@@ -221,6 +223,17 @@ class Disseminator:
             return []
         self._notified_at[claim.peer] = now
         return self._contacts.send(claim.peer, MembershipUpdate((claim,)) if isinstance(claim, MemberRecord) else claim)
+
+    def _notify_if_dead(self, peer: PeerId, now: float) -> list[Effect]:
+        """Send a connected peer its own record if that record declares it dead, so that the peer can refute it.
+
+        The hello contains the record too, but a peer ignores the hello of what it takes for a second connection. Dead
+        peers are not probed, so no later comparison of the tables would deliver the record.
+        """
+        record = self._table.get(peer)
+        if record is None or record.state != "dead":
+            return []
+        return self.notify_accused(record, now)
 
     def _handle_record_about_self(self, record: MemberRecord, max_first_round: int | None, now: float) -> list[Effect]:
         local_record = self._table.me
