@@ -42,9 +42,12 @@ _SPARE_BRIDGE_DELAY_S = 60.0  # added to the backoff for a peer of a run to whic
 
 # Dial budget for members. A recovering network needs many dials, but unverified addresses could direct them all at one
 # host.
-_MAX_CONCURRENT_MEMBER_DIALS, _MEMBER_DIALS_PER_S, _MEMBER_DIAL_BURST = 64, 16.0, 64
+_MAX_CONCURRENT_MEMBER_DIALS = 64
+_MEMBER_DIALS_PER_S = 16.0
+_MEMBER_DIAL_BURST = 64
 # Dial budget for unknown peers in a large network, where gossip soon identifies nearly all discovered addresses.
-_LARGE_NETWORK_DIAL_BURST, _WELL_LINKED_DIALS_PER_S = 2, 0.5
+_LARGE_NETWORK_DIAL_BURST = 2
+_WELL_LINKED_DIALS_PER_S = 0.5
 
 
 @dataclass
@@ -289,7 +292,8 @@ class LinkTable:
         target.next_dial_at = (
             now + min(_max_backoff_s(target), INITIAL_BACKOFF_S * 2.0 ** min(target.failures, 12)) * jitter
         )
-        target.next_dial_at += _SPARE_BRIDGE_DELAY_S * (target.is_spare_bridge and not target.is_member)
+        if target.is_spare_bridge and not target.is_member:
+            target.next_dial_at += _SPARE_BRIDGE_DELAY_S
         target.failures += 1
         self._schedule_scan(max(target.next_dial_at, self._budget_for(target).next_available_at(now)))
 
@@ -390,7 +394,10 @@ class LinkTable:
             self.add_target(peer, all_addresses, 0.0, is_member=True, is_user_specified=is_user_specified)
         target = self._targets.get(peer)
         if target is not None:
-            target.is_member, target.dial_once, target.is_dead, target.failing_since = True, False, False, None
+            target.is_member = True
+            target.dial_once = False
+            target.is_dead = False
+            target.failing_since = None
             if key is not None:
                 target.confirmed_addresses = frozenset(target.addresses)
             if (

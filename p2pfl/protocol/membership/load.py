@@ -17,8 +17,14 @@ from p2pfl.types import PeerId
 
 _MEMORY_S = 8.0  # time for which a sign of load counts
 _USUAL_S = 0.5  # load that the configured timeout already allows for, such as the start of 16 members
-_PER_CHANGE_S, _PER_REFUTATION_S, _MAX_PER_DELAY_S, _MAX_EXTRA_S = 0.03, 0.25, 1.0, 4.0
-_BACKOFF_PER_DELAY_S, _BACKOFF_PER_SIGN_S, _MAX_BACKOFF_S, _BACKOFF_HALF_LIFE_S = 3.0, 1.0, 30.0, 15.0
+_PER_CHANGE_S = 0.03
+_PER_REFUTATION_S = 0.25
+_MAX_PER_DELAY_S = 1.0
+_MAX_EXTRA_S = 4.0
+_BACKOFF_PER_DELAY_S = 3.0
+_BACKOFF_PER_SIGN_S = 1.0
+_MAX_BACKOFF_S = 30.0
+_BACKOFF_HALF_LIFE_S = 15.0
 
 
 class LoadEstimate:

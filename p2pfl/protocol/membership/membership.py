@@ -91,7 +91,9 @@ class MembershipLayer:
         Args:
             gossips: Whether this peer takes part in gossip. Otherwise all members stay linked to it.
         """
-        me, network, key_network = config.me, config.network, config.key_network or config.network
+        me = config.me
+        network = config.network
+        key_network = config.key_network or config.network
         if me.peer != config.identity.peer:
             raise ValueError("the peer ID in the member record does not match the ID of the signing identity")
         self._fail = fail

@@ -98,10 +98,13 @@ class VerificationBudget:
         """
         tokens, updated_at = self._buckets.pop(sender, (float(VERIFICATION_BURST), now))
         tokens = min(float(VERIFICATION_BURST), tokens + (now - updated_at) * VERIFICATIONS_PER_S)
-        self._buckets[sender] = (tokens - (tokens >= 1), now)
+        has_token = tokens >= 1
+        if has_token:
+            tokens -= 1
+        self._buckets[sender] = (tokens, now)
         if len(self._buckets) > _MAX_TRACKED_SENDERS:
             self._buckets.popitem(last=False)
-        return tokens >= 1
+        return has_token
 
 
 def _cache_key(data: bytes, signature: bytes) -> bytes:

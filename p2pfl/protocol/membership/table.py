@@ -334,7 +334,8 @@ class MemberTable:
         for record, sign in ((old, -1), (new, 1)):
             if record is None:
                 continue
-            self.active_count += sign * (record.state not in DEPARTED_STATES)
+            if record.state not in DEPARTED_STATES:
+                self.active_count += sign
             _count(self._name_counts, record.name, sign)
             if record.since is not None:
                 _count(self._change_rounds, record.since, sign)

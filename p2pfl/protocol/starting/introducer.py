@@ -38,7 +38,10 @@ from p2pfl.types import PeerId
 _T = TypeVar("_T")
 
 # Kinds of `Extension` message.
-UNREACHABLE_PEERS, INTRODUCTION_REQUEST, INTRODUCTION, RUN_QUERY = "apart", "introduce", "introduced", "which run"
+UNREACHABLE_PEERS = "apart"
+INTRODUCTION_REQUEST = "introduce"
+INTRODUCTION = "introduced"
+RUN_QUERY = "which run"
 
 _RUN_QUERY_INTERVAL_S = 1.0  # the announcement that a run has started is often already in transit
 

@@ -141,7 +141,9 @@ class Lobby:
             has_legacy_peer: Whether any waiting peer runs release 0.1.0.
             is_delayed: Whether an extension delays the start.
         """
-        startable_since, self._startable_since, self.next_check_time = self._startable_since, None, None
+        startable_since = self._startable_since
+        self._startable_since = None
+        self.next_check_time = None
         accepted = self._exclude_peers_with_unknown_code(present)
         if (order := [member.peer for member, _ in accepted]) != self._present:
             self._present, self._last_change_time = order, now
@@ -265,7 +267,8 @@ class Lobby:
         query_at = min(start_at, self._last_change_time + QUIET_PERIOD_S / 3)  # one query if many peers join together
         if now < query_at:
             return query_at
-        timeout_at = min(startable_since + CONNECTIVITY_TIMEOUT_S, (self._config.wait_until or inf) - QUIET_PERIOD_S)
+        wait_until = self._config.wait_until or inf
+        timeout_at = min(startable_since + CONNECTIVITY_TIMEOUT_S, wait_until - QUIET_PERIOD_S)
         return start_at if is_checked() else max(start_at, timeout_at)
 
     def _start(
@@ -476,8 +479,11 @@ class Lobby:
         if self.prepared is not None and self._model_matches_run(self.prepared, running):
             return None
         self._discard_data_statistics(running.settings)
-        self.target_settings, self._common_schema, self.prepared = running.settings, running.meaning, None
-        self._summed_columns, self._shares_frozen_parameters = (), not running.frozen
+        self.target_settings = running.settings
+        self._common_schema = running.meaning
+        self.prepared = None
+        self._summed_columns = ()
+        self._shares_frozen_parameters = not running.frozen
         return self._build_request(running.settings, is_final=True)
 
     def code_mismatch_error(self) -> str:
