@@ -17,19 +17,24 @@ class AgreementReport(CommandExtension):
     """The command part of the agreement."""
 
     def print_last(self, summary: PeerSummary, result: "Result") -> None:
-        if discarded := summary.get("discarded_rounds"):
+        """Print the discarded rounds, the members that have not confirmed the model, and the outcome."""
+        discarded = summary.get("discarded_rounds")
+        if discarded:
             print_line(self.console, _describe_discarded_rounds(discarded, summary), style="bold red")
-        if outcome := summary.get("common_model"):
-            if outcome["agreed"] and not result.history:
-                print_line(self.console, f"model: {summary['model']}")
-            if names := format_names(outcome.get("unconfirmed", ()), _MAX_NAMES):
-                print_line(
-                    self.console,
-                    f"not confirmed by {names}. They can download the model while this peer runs again.",
-                )
-            print_line(self.console, outcome["text"], style="bold red" if self.is_incomplete(summary) else "")
+        outcome = summary.get("common_model")
+        if not outcome:
+            return
+        if outcome["agreed"] and not result.history:
+            print_line(self.console, f"model: {summary['model']}")
+        names = format_names(outcome.get("unconfirmed", ()), _MAX_NAMES)
+        if names:
+            print_line(
+                self.console, f"not confirmed by {names}. They can download the model while this peer runs again."
+            )
+        print_line(self.console, outcome["text"], style="bold red" if self.is_incomplete(summary) else "")
 
     def is_incomplete(self, summary: PeerSummary) -> bool:
+        """Return whether the run required a common model, but this peer has not saved it."""
         outcome = summary.get("common_model")
         return bool(outcome and outcome["required"] and not outcome["agreed"])
 

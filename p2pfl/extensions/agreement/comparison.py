@@ -19,7 +19,7 @@ _WAIT_S = 1.0  # for the hashes of members that have finished; earlier releases 
 _SAVE_WAIT_S = 30.0  # the same for a member that is known to send one, which it does after saving its model
 
 
-class Comparison:
+class HashComparison:
     """The exchange of the hashes of the final models.
 
     Attributes:
@@ -40,7 +40,8 @@ class Comparison:
         self._is_saved: bool | None = None
         self._waiting_since = inf
         self._members = {tag_of(peer) for peer in context.view(components.lifecycle.round - 1).positions}
-        self.is_over, self.deadline = False, inf
+        self.is_over = False
+        self.deadline = inf
 
     @property
     def hashes(self) -> dict[Tag, bytes]:
@@ -48,14 +49,17 @@ class Comparison:
         known = {
             tag: status.model.hash for tag, status in self._board.statuses.items() if status.model and not status.run
         }
-        return known | ({tag_of(self._context.me): self.own_hash} if self.own_hash else {})
+        if self.own_hash:
+            known[tag_of(self._context.me)] = self.own_hash
+        return known
 
     @property
     def own_hash(self) -> bytes:
         """The hash of the model that this peer saves, unless it may not send that model."""
-        own, local = self._models.own, self._components.lifecycle.final_model
-        is_saved = own is not None and local is not None and own.vector is local.vector
-        return self._models.own_hash if is_saved else b""
+        own = self._models.own
+        local = self._components.lifecycle.final_model
+        offers_saved_model = own is not None and local is not None and own.vector is local.vector
+        return self._models.own_hash if offers_saved_model else b""
 
     @property
     def closeness(self) -> dict[Tag, bool]:
@@ -69,30 +73,45 @@ class Comparison:
         return known
 
     def update(self, now: float) -> list[Effect]:
-        lifecycle, context = self._components.lifecycle, self._context
-        assert lifecycle.final_model is not None  # the peer has finished
-        effects = self._models.finish(lifecycle.final_model)
+        """Save and hash the final model, then publish its hashes and wait for those of the other members."""
+        final_model = self._components.lifecycle.final_model
+        assert final_model is not None  # the peer has finished
+        effects = self._models.choose_offer(final_model)
         if not self._is_saving:
             self._is_saving = True
-            effects.append(Compute(partial(self._save_and_hash, lifecycle.final_model), self._on_saved))
-        if not self._models.is_ready or self._is_saved is None:
-            return effects
-        may_send = self._is_saved and self.own_hash and not any(map(context.withholds, context.active_peers()))
-        status = Status("", "finished")
-        if may_send:
-            status = Status("", "finished", self._models.record(""), tolerant_hash=self._tolerant_hash)
-        self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(status))
-        self._waiting_since = min(self._waiting_since, now) if lifecycle.is_end_delayed else inf
-        peers, progress = self._components.links.peers, self._components.progress
-        linked = {tag_of(peer) for peer in peers if not lifecycle.is_end_delayed or progress.all_done([peer])}
-        awaited = (self._members & linked) - self._board.statuses.keys()
-        contacts = self._components.separation.contacts.values()
-        is_saving = any(tag_of(each.member.peer) in awaited and not each.is_bridge for each in contacts)
-        self.deadline = self._waiting_since + (_SAVE_WAIT_S if is_saving else _WAIT_S)
-        self.is_over = now >= self.deadline or not awaited
+            effects.append(Compute(partial(self._save_and_hash, final_model), self._on_saved))
+        if self._models.is_ready and self._is_saved is not None:
+            self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._own_status()))
+            self._update_wait(now)
         return effects
 
+    def _own_status(self) -> Status:
+        """Return this peer's status, which has the hashes only if the model is saved and every member may see it."""
+        context = self._context
+        has_saved_offer = self._is_saved and self.own_hash
+        if not has_saved_offer or any(context.withholds(peer) for peer in context.active_peers()):
+            return Status(run="", phase="finished")
+        offer = self._models.describe_offer(run="")
+        return Status(run="", phase="finished", model=offer, tolerant_hash=self._tolerant_hash)
+
+    def _update_wait(self, now: float) -> None:
+        """Set `deadline` and `is_over`, depending on which linked members have not published a status yet."""
+        components = self._components
+        linked = list(components.links.peers)
+        if components.lifecycle.is_end_delayed:  # only extensions still keep this peer from leaving
+            self._waiting_since = min(self._waiting_since, now)
+            linked = [peer for peer in linked if components.progress.all_done([peer])]
+        else:
+            self._waiting_since = inf
+        linked_members = self._members & {tag_of(peer) for peer in linked}
+        awaited = linked_members - self._board.statuses.keys()
+        contacts = components.separation.contacts.values()
+        is_hash_expected = any(tag_of(contact.member.peer) in awaited and not contact.is_bridge for contact in contacts)
+        self.deadline = self._waiting_since + (_SAVE_WAIT_S if is_hash_expected else _WAIT_S)
+        self.is_over = now >= self.deadline or not awaited
+
     def _save_and_hash(self, model: RoundModel) -> tuple[bool, bytes]:
+        """Save the final model. Return whether that succeeded, and a hash that ignores rounding errors."""
         return self._config.save_result(model, None), tolerant_hash(self._config.weights.extract(model.vector))
 
     def _on_saved(self, result: tuple[bool, bytes]) -> None:

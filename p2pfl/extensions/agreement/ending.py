@@ -49,7 +49,7 @@ class Ending:
 
     Attributes:
         problem: Why the peer has given up, in the stage `FAILED`.
-        links: The members to which this peer needs a link.
+        needed_links: The members to which this peer needs a link.
     """
 
     def __init__(
@@ -69,23 +69,30 @@ class Ending:
         self._quorum = quorum
         self._identity = identity
         self._me = tag_of(context.me)
+
+        # Consensus on the result
         saved = config.memory.votes.get(state.run)
         self.voter = Voter(self._me, state, saved, self._save_vote, board.post)
-        self.transfers = Transfers(components, context)
-        self._models = FinalModels(context, config.weights, None if saved is None else saved.record)
+        self._models = FinalModels(context, config.weights, accepted=None if saved is None else saved.record)
         self._election = Election(self._me, context.rules, board, quorum, self.voter, self._models)
+
+        # Exchange of models
+        self.transfers = Transfers(components, context)
         self._download = ResultDownload(components, context, quorum, self._models, self.transfers, identity.receiver)
-        self._closing: ClosingRounds | None = None
         self._prefers_pairs = prefers_pairs(context.prepared.bytes)
-        self._confirmation: Confirmation | None = None
-        self._unadmitted = ConditionTimer()
-        self._entered_at = inf
+        self.needed_links: list[PeerId] = []
+
+        # Progress through the stages
         self.stage = Stage.TRAINING
+        self._closing: ClosingRounds | None = None  # set when this peer starts its closing rounds
+        self._confirmation: Confirmation | None = None  # set when the result is agreed
+        self._join_timer = ConditionTimer()  # runs while no member can admit this peer
+        self._entered_at = inf  # the time of the first update
         self.problem = ""
-        self.links: list[PeerId] = []
 
     @property
     def is_over(self) -> bool:
+        """Whether the agreement has reached a final stage: done or failed."""
         return not TRANSITIONS[self.stage]
 
     @property
@@ -102,18 +109,18 @@ class Ending:
         return RoundModel(self._models.by_hash[record.hash].vector, record.round)
 
     def update(self, now: float) -> list[Effect]:
-        """Act on everything that has changed since the last call."""
+        """Run the current stage and any that follow from it, publish this peer's status, and answer requests."""
         self._entered_at = min(self._entered_at, now)
         others = self._present_members(now)
         for tag, status in others.items():  # members without a link learn of each other's end only here
             self.retire(self._quorum.members[tag].peer, status.finished_in)
-        self.links = []
+        self.needed_links = []
         effects = self._models.restore(self._config.kept_weights)
-        self._advance()
-        effects += self._work(others, now)
-        while self._advance():
-            effects += self._work(others, now)
-        self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._status(others)))
+        self._enter_next_stage()
+        effects += self._run_stage(others, now)
+        while self._enter_next_stage():
+            effects += self._run_stage(others, now)
+        self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._own_status(others)))
         return effects + self.serve()
 
     def serve(self) -> list[Effect]:
@@ -133,8 +140,8 @@ class Ending:
             names = self._quorum.names(self._confirmation.awaited) or "the other members"
             text = f"this peer has the common model, and is waiting for {names} to confirm it. {_SLOW_ADVICE}"
             return text if self.stage is Stage.CONFIRMING else ""
-        if self._quorum.pause:
-            return f"{self._quorum.pause}. Check that they are running and connected."
+        if self._quorum.pause_reason:
+            return f"{self._quorum.pause_reason}. Check that they are running and connected."
         if self.stage is Stage.TRAINING:
             return ""
         present = self._present_members(now)
@@ -148,7 +155,7 @@ class Ending:
 
     # Transitions
 
-    def _advance(self) -> bool:
+    def _enter_next_stage(self) -> bool:
         """Make the transition that applies, and return whether there was one."""
         confirmation = self._confirmation
         reached = {
@@ -166,16 +173,17 @@ class Ending:
                 return True
         return False
 
-    def _work(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+    def _run_stage(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+        """Do the work of the current stage. `others` has the statuses of the other present members."""
         match self.stage:
             case Stage.TRAINING:
                 return self._stop_joining_if_due(others, now) + self._vote(others, now)
             case Stage.VOTING:
                 return self._finish_training(now) + self._vote(others, now)
             case Stage.CLOSING:
-                return self._finish_training(now) + self._close(others, now) + self._vote(others, now)
+                return self._finish_training(now) + self._run_closing_rounds(others, now) + self._vote(others, now)
             case Stage.FETCHING:
-                return self._finish_training(now) + self._fetch(others, now)
+                return self._finish_training(now) + self._fetch_result(others, now)
             case Stage.SAVING:
                 assert self.result is not None  # see `Milestone.HAS_WEIGHTS`
                 return self._collect_signatures(others).save(self.result.vector, self._config)
@@ -186,66 +194,88 @@ class Ending:
     # The work of the stages
 
     def _stop_joining_if_due(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
-        """Stop joining once no member trains, and so none admits a peer."""
-        lifecycle, phases = self._components.lifecycle, {status.phase for status in others.values()}
-        is_idle = lifecycle.state == "joining" and "training" not in phases and self._quorum.lost_at == inf
-        is_due = self._unadmitted.has_held(is_idle, 0.0 if "finished" in phases else LINGER_S, now)
-        return lifecycle.finish(now) if is_due else []
+        """Finish without training if this peer is still joining, but no training member is left to admit it."""
+        lifecycle = self._components.lifecycle
+        phases = {status.phase for status in others.values()}
+        is_stuck = lifecycle.state == "joining" and "training" not in phases and self._quorum.has_majority
+        timeout_s = 0.0 if "finished" in phases else LINGER_S
+        if self._join_timer.has_held(is_stuck, timeout_s, now):
+            return lifecycle.finish(now)
+        return []
 
     def _finish_training(self, now: float) -> list[Effect]:
+        """Stop training, and offer this peer's final model as the result."""
         lifecycle = self._components.lifecycle
         effects = lifecycle.finish(now)
         if (local := lifecycle.final_model) is not None:
-            effects += self._models.finish(local)
+            effects += self._models.choose_offer(local)
         return effects
 
     def _vote(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
-        statuses, limit_s = self._with_own_status(others), self._config.quorum_wait_s
-        needs_quorum = not (self._context.rules.is_open_ended and self._components.lifecycle.state == "running")
+        """Check the quorum, cast the next vote, and download the proposed model. Set `problem` to give up."""
+        statuses = self._with_own_status(others)
+        limit_s = self._config.quorum_wait_s
+        is_loop_training = self._context.rules.is_open_ended and self._components.lifecycle.state == "running"
+        needs_quorum = not is_loop_training  # a user's loop keeps training without a majority
         effects = self._quorum.update(self.voter.state, limit_s, now) if needs_quorum else []
         effects += self._election.vote(statuses, now)
-        effects += self._download.advance((self.voter.pending or self.voter.state).record, statuses, now)
-        self.links += self._download.links
+        latest_state = self.voter.pending or self.voter.state
+        effects += self._download.advance(latest_state.record, statuses, now)
+        self.needed_links += self._download.needed_links
         if needs_quorum:
             self.problem = self._election.find_problem(statuses, limit_s, self.transfers.is_busy, now)
         return effects
 
     def _save_vote(self, saved: SavedVote) -> bool:
-        """Store a vote, and first the weights that it accepts. A loop cannot resume, and so needs none."""
+        """Store a vote, and first the weights that it accepts. An open-ended run cannot resume, and stores none."""
         record = saved.record
         if record is not None and record.hash in self._models.by_hash and not self._context.rules.is_open_ended:
             self._config.keep_weights(record, self._models.by_hash[record.hash].vector)
         return self._config.memory.save_vote(saved)
 
-    def _close(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
-        state = self.voter.state
+    def _run_closing_rounds(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+        """Advance the closing rounds if this peer takes part in them, and finally offer their average."""
+        is_closer = self._me in split_tags(self.voter.state.closers)
+        if not is_closer or self._context.rules.secure:
+            return []
         own = self._models.own
-        rules = self._context.rules
-        if self._me not in split_tags(state.closers) or own is None or not self._models.is_ready or rules.secure:
+        if own is None or not self._models.is_ready:
             return []
         if self._closing is None:
-            closers = filter(None, map(self._board.statuses.get, split_tags(state.closers)))
-            in_pairs = self._prefers_pairs and all(status.closes_in_pairs for status in closers)
-            self._closing = ClosingRounds(
-                state, self._me, own, self._config.weights, is_robust=rules.is_robust, in_pairs=in_pairs
-            )
-        present = {}
-        for tag in self._closing.neighbors:
-            if tag in others and others[tag].model:
-                peer = self._quorum.members[tag].peer
-                present[tag] = ClosingNeighbor(peer, others[tag], self._components.links.is_connected(peer))
-                self.links.append(peer)
-        self._closing.discard_delivered(self.transfers, present)
+            self._closing = self._create_closing_rounds(own)
+        neighbors = self._present_neighbors(self._closing, others)
+        self.needed_links += [neighbor.peer for neighbor in neighbors.values()]
+        self._closing.discard_delivered(self.transfers, neighbors)
         if self._closing.result is not None:
             return self._models.offer(self._closing.result)
-        return self._closing.advance(self.transfers, present, now)
+        return self._closing.advance(self.transfers, neighbors, now)
 
-    def _fetch(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+    def _create_closing_rounds(self, own: NamedModel) -> ClosingRounds:
+        """Set up the closing rounds. They run in pairs only if all known closers prefer that."""
+        state = self.voter.state
+        statuses = self._board.statuses
+        closers = [statuses[tag] for tag in split_tags(state.closers) if tag in statuses]
+        in_pairs = self._prefers_pairs and all(status.closes_in_pairs for status in closers)
+        is_robust = self._context.rules.is_robust
+        return ClosingRounds(state, self._me, own, self._config.weights, is_robust=is_robust, in_pairs=in_pairs)
+
+    def _present_neighbors(self, closing: ClosingRounds, others: Mapping[Tag, Status]) -> dict[Tag, ClosingNeighbor]:
+        """Return this peer's neighbors in the closing rounds that are present and offer a model."""
+        neighbors = {}
+        for tag in closing.neighbors:
+            if tag in others and others[tag].model:
+                peer = self._quorum.members[tag].peer
+                neighbors[tag] = ClosingNeighbor(peer, others[tag], self._components.links.is_connected(peer))
+        return neighbors
+
+    def _fetch_result(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+        """Download the agreed model. Set `problem` if it will not arrive."""
         if self._closing is not None:
             self._closing.discard_delivered(self.transfers, {})  # the result is agreed
-        end, statuses = self._collect_signatures(others).end, self._with_own_status(others)
+        end = self._collect_signatures(others).end
+        statuses = self._with_own_status(others)
         effects = self._download.advance(end.record, statuses, now)
-        self.links += self._download.links
+        self.needed_links += self._download.needed_links
         if self.result is None:
             self.problem = self._download.find_problem(
                 end.record, end.members, statuses, self._config.quorum_wait_s, now
@@ -253,20 +283,10 @@ class Ending:
         return effects
 
     def _collect_signatures(self, others: Mapping[Tag, Status]) -> Confirmation:
-        state, identity = self.voter.state, self._identity
-        assert state.record is not None  # see `Milestone.RESULT_AGREED`
+        """Return the confirmation, updated with the signatures from the members and from peers of other runs."""
+        identity = self._identity
         if self._confirmation is None:
-            rounds = max(state.record.round, self._components.lifecycle.rounds_done)
-            voters = frozenset(split_tags(state.voters))
-            end = RunEnd(
-                identity.tracker.lineage,
-                state,
-                rounds,
-                identity.participants(),
-                voters,
-                planned_rounds=self._context.rules.rounds,
-            )
-            self._confirmation = Confirmation(end, self._components, self._board, self._quorum)
+            self._confirmation = Confirmation(self._create_end(), self._components, self._board, self._quorum)
         confirmation = self._confirmation
         confirmation.collect(others)
         if identity.receiver.end is not None:
@@ -275,8 +295,22 @@ class Ending:
             confirmation.end = identity.sender.add(confirmation.end, self.result.vector)
         return confirmation
 
+    def _create_end(self) -> RunEnd:
+        """Describe the end of the run from the agreed state, as yet without signatures."""
+        state = self.voter.state
+        assert state.record is not None  # see `Milestone.RESULT_AGREED`
+        return RunEnd(
+            lineage=self._identity.tracker.lineage,
+            state=state,
+            rounds=max(state.record.round, self._components.lifecycle.rounds_done),
+            names=self._identity.participants(),
+            members=frozenset(split_tags(state.voters)),
+            planned_rounds=self._context.rules.rounds,
+        )
+
     def _model_for(self, name: str, receiver: PeerId) -> NamedModel | None:
-        for digest in self._models.released:
+        """Return the proposed result or the closing round's model that a peer requests, or None if unavailable."""
+        for digest in self._models.downloadable:
             if name == result_name(digest):
                 return self._models.by_hash.get(digest)
         return None if self._closing is None else self._closing.model_for(name, tag_of(receiver))
@@ -284,6 +318,7 @@ class Ending:
     # Statuses
 
     def _present_members(self, now: float) -> dict[Tag, Status]:
+        """Return the statuses of the other members of this run that show no sign of failure."""
         return {
             tag: status
             for tag, status in self._board.current_statuses().items()
@@ -292,18 +327,20 @@ class Ending:
 
     def _with_own_status(self, others: Mapping[Tag, Status]) -> dict[Tag, Status]:
         """Return the statuses of all present members, in seat order."""
-        statuses = {**others, self._me: self._status(others)}
+        statuses = {**others, self._me: self._own_status(others)}
         order = sorted(statuses, key=lambda tag: (seat_order(self._quorum.members[tag].seat), tag))
         return {tag: statuses[tag] for tag in order}
 
     def _phase(self) -> Phase:
+        """Return the phase for this peer's status. It is "closed" once the peer offers the closing rounds' average."""
         if self._components.lifecycle.state == "joining":
             return "joining"
         if not self._models.is_ready:
             return "training"
         return "closed" if self._closing is not None and self._models.own is self._closing.result else "finished"
 
-    def _status(self, others: Mapping[Tag, Status]) -> Status:
+    def _own_status(self, others: Mapping[Tag, Status]) -> Status:
+        """Build the status that this peer publishes: its phase, its offer, and the models that it holds or refuses."""
         models = self._models
         history = self._context.history
         lifecycle = self._components.lifecycle
@@ -311,16 +348,16 @@ class Ending:
         status = Status(
             self.voter.state.run,
             self._phase(),
-            models.record(self.voter.state.run),
-            holds=tuple(sorted(models.released & models.by_hash.keys()))[:MAX_LISTED],
+            models.describe_offer(self.voter.state.run),
+            holds=tuple(sorted(models.downloadable & models.by_hash.keys()))[:MAX_LISTED],
             refuses=tuple(sorted(models.refused | withheld))[:MAX_LISTED],
-            partial_sums=(*history.partial_sums[:1], *history.partial_sums[1:][1 - MAX_LISTED :]),
+            partial_sums=_first_and_latest(history.partial_sums),
             closes_by_seat=True,
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,
         )
         if self._confirmation is not None:
-            status = self._confirmation.describe(status)
+            status = self._confirmation.add_to_status(status)
         if self._context.rules.is_open_ended and lifecycle.state == "finished":
             status = replace(
                 status,
@@ -329,3 +366,11 @@ class Ending:
                 is_indispensable=history.is_indispensable,
             )
         return status
+
+
+def _first_and_latest(rounds: list[int]) -> tuple[int, ...]:
+    """Shorten a list of rounds to `MAX_LISTED` entries: the first one, and the latest ones."""
+    if len(rounds) <= MAX_LISTED:
+        return tuple(rounds)
+    latest_count = MAX_LISTED - 1
+    return (rounds[0], *rounds[-latest_count:])

@@ -13,7 +13,7 @@ from p2pfl.extensions.agreement.outcome import Outcome, describe_outcome
 from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.run_folder import checkpoint_with_run, model_with_end, read_folder
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
-from p2pfl.extensions.agreement.runs.records import RunEnd, RunMemory
+from p2pfl.extensions.agreement.runs.records import ResumedFolder, RunEnd, RunMemory
 from p2pfl.extensions.agreement.runs.setup import SETTING
 from p2pfl.extensions.agreement.runs.weights import SharedWeights
 from p2pfl.extensions.agreement.saved_votes import ReleaseTerms, SavedVotes
@@ -56,44 +56,63 @@ class LiveAgreement(LiveExtension):
 
     @property
     def _requested(self) -> bool | None:
+        """The value of `common_model` that this peer proposes, or None if it leaves the choice to the others."""
         return None if SETTING not in self.run.proposed_settings else bool(self.run.proposed_settings[SETTING])
 
     def attach(self, core: PeerCore) -> None:
-        run, files = self.run, self.run.config.output.files
-        folder = None
-        if run.config.checkpoint is not None and files is not None:
-            rounds = run.required_settings.get("rounds")
-            rounds = rounds if isinstance(rounds, int) else None
-            folder = read_folder(run.config.checkpoint, files.saved_metadata(), rounds)
-            folder = replace(folder, opens_run=self.options["hold"])
-        memory = RunMemory()
-        if run.access.is_persistent or files or run.config.connection.identity:  # the peer can restart
-            memory = SavedVotes(home() / "votes", run.access.peer, run.warn, self._release_terms)
+        """Attach the protocol part, and give it access to this peer's weights, files and release gate."""
+        resumed = self._read_resumed_folder()
+        memory = self._open_memory()
+        weights = SharedWeights(
+            digest=self._digest,
+            serialize=self._serialize,
+            deserialize=self._deserialize,
+            copy_private=self._copy_private,
+            round_to_dtypes=self._round_to_dtypes,
+            extract=self._extract,
+        )
         config = AgreementConfig(
-            SharedWeights(
-                self._digest, self._serialize, self._deserialize, self._copy_private, self._round, self._extract
-            ),
-            self._requested,
-            self.options["quorum_wait"],
-            memory,
-            folder,
-            self._save_result,
-            self._load_result,
-            partial(self._release, memory),
-            partial(self._provenance, memory),
+            weights=weights,
+            requested=self._requested,
+            quorum_wait_s=self.options["quorum_wait"],
+            memory=memory,
+            resumed=resumed,
+            save_result=self._save_result,
+            load_result=self._load_result,
+            release=partial(self._release, memory),
+            provenance=partial(self._provenance, memory),
         )
         self._protocol = core.attach(partial(Agreement, config))
 
+    def _read_resumed_folder(self) -> ResumedFolder | None:
+        """Return what the run folder records about its run, or None if this peer does not resume one."""
+        checkpoint = self.run.config.checkpoint
+        files = self.run.config.output.files
+        if checkpoint is None or files is None:
+            return None
+        rounds = self.run.required_settings.get("rounds")
+        folder = read_folder(checkpoint, files.saved_metadata(), rounds if isinstance(rounds, int) else None)
+        return replace(folder, opens_run=self.options["hold"])
+
+    def _open_memory(self) -> RunMemory:
+        """Return the store for votes and ends, which is on disk if the peer can restart with the same identity."""
+        run = self.run
+        can_restart = run.access.is_persistent or run.config.output.files or run.config.connection.identity
+        if can_restart:
+            return SavedVotes(home() / "votes", run.access.peer, run.warn, self._release_terms)
+        return RunMemory()
+
     def _release_terms(self) -> ReleaseTerms:
+        """Return the conditions under which a later process may send the result of this run."""
         run = self.run
         source = None if run.gate is None else run.gate.source
         provenance = UNKNOWN_ORIGIN if run.gate is None else run.provenance.current
         is_gate_missing = run.config.release.uses_gate and run.gate is None
-        return ReleaseTerms(
-            source, run.access.encrypted, is_gate_missing or run.config.release.gate is not None, provenance
-        )
+        needs_resume = is_gate_missing or run.config.release.gate is not None
+        return ReleaseTerms(source, run.access.encrypted, needs_resume, provenance)
 
     def _provenance(self, memory: RunMemory, end: RunEnd) -> Provenance:
+        """Return the runs that a result's weights come from, for the receiver's privacy accounting."""
         if self._is_own(end) and self.run.gate is not None:
             return self.run.provenance.current
         return memory.provenance(end) if isinstance(memory, SavedVotes) else UNKNOWN_ORIGIN
@@ -106,7 +125,7 @@ class LiveAgreement(LiveExtension):
         return is_resumed or end.lineage.id == self._protocol.lineage.id
 
     def _release(self, memory: RunMemory, end: RunEnd, peer: PeerId) -> bool:
-        """Ask this process's gate for the result of its own or its resumed run, and otherwise the stored run's gate."""
+        """Return whether the release gate of a result's run allows sending it to a peer. Warn if it does not."""
         run = self.run
         try:
             if self._is_own(end) and run.gate is not None:
@@ -121,6 +140,7 @@ class LiveAgreement(LiveExtension):
         return True
 
     def _save_result(self, model: RoundModel, end: RunEnd | None) -> bool:
+        """Save the final model, with its signed `end` if it is agreed. Return False if the write has failed."""
         run = self.run
         assert run.core is not None  # the protocol calls this method
         if end is None and (self._is_tuned or not run.history):
@@ -131,7 +151,9 @@ class LiveAgreement(LiveExtension):
         return save_before_leaving(run, model.vector, metadata)
 
     def _load_result(self) -> Vector | None:
-        files, learner = self.run.config.output.files, self.run.driver.learner
+        """Read the model in the run folder. Return None if there is no folder, or if the file is unreadable."""
+        files = self.run.config.output.files
+        learner = self.run.driver.learner
         try:
             return None if files is None or learner is None else read_vector(files.model_path, learner.layout)
         except ModelError as error:
@@ -143,6 +165,7 @@ class LiveAgreement(LiveExtension):
         return list(wire_body(shared.layout, shared.extract(vector)).pieces())
 
     def _deserialize(self, data: bytearray) -> Vector:
+        """Build a model from stored shared tensors and this peer's local ones, and mark its origin as unknown."""
         self.run.provenance.adopt(UNKNOWN_ORIGIN)  # weights that were kept with a vote may be newer than the checkpoint
         averaging = self.run.driver.averaging
         return averaging.merge_with_private(decode_vector(averaging.shared.layout, memoryview(data)))
@@ -154,18 +177,20 @@ class LiveAgreement(LiveExtension):
     def _copy_private(self, source: Vector, target: Vector) -> None:
         self.run.driver.averaging.shared.copy_private(source, target)
 
-    def _round(self, vector: Vector) -> None:
+    def _round_to_dtypes(self, vector: Vector) -> None:
         round_to_dtypes(self.run.driver.averaging.layout, vector)
 
     def _extract(self, vector: Vector) -> Vector:
         return self.run.driver.averaging.shared.extract(vector)
 
     def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
+        """Raise `UsageError` if the requested common model is incompatible with the members' settings."""
         if self._requested:  # the members have merged their settings without this one
             build_network_recipe({**(prepared.effective_settings or prepared.settings), SETTING: True})
         return prepared
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:
+        """Add the run's identity, its `common_model` and the last secure average to a checkpoint."""
         settings = {name: value for name, value in saved.metadata.settings.items() if name != SETTING}
         if self._protocol is None:
             return saved
@@ -176,8 +201,11 @@ class LiveAgreement(LiveExtension):
         return replace(saved, metadata=checkpoint_with_run(metadata, run), secure_average=average)
 
     def describe_model(self, metadata: ModelMetadata) -> ModelMetadata:
+        """Add the end of the run to the final model's metadata, if that model is the agreed one."""
         outcome = self._describe_outcome(is_saved=True)  # the metadata exists only if the model is saved
-        if self._protocol is None or self._protocol.end is None or outcome is None or not outcome["agreed"]:
+        if outcome is None or not outcome["agreed"]:
+            return metadata
+        if self._protocol is None or self._protocol.end is None:
             return metadata
         return structs.replace(model_with_end(metadata, self._protocol.end), common_model=outcome["text"])
 
@@ -188,9 +216,11 @@ class LiveAgreement(LiveExtension):
 
     @property
     def _is_saved(self) -> bool:
+        """Whether the final model has been saved, or the peer has no folder to save it in."""
         return self.run.config.output.files is None or self.run.model_file is not None
 
     def _describe_outcome(self, *, is_saved: bool) -> Outcome | None:
+        """Return whether the members have the same model, with a note if only the shared layers are the same."""
         run = self.run
         if self._protocol is None or self._is_tuned:
             return None
@@ -203,6 +233,7 @@ class LiveAgreement(LiveExtension):
         return outcome
 
     def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
+        """Store the end of the run, and record whether this peer has a model to which several members contributed."""
         if self._protocol is None:
             return
         self._protocol.record_ends()
@@ -211,6 +242,7 @@ class LiveAgreement(LiveExtension):
             self.run.isolation.record_common_model()  # even after missing all exchanges, it has not trained alone
 
     def on_result(self, result: Result) -> Result:
+        """Add the outcome of the agreement and the run's IDs to the result."""
         protocol = self._protocol
         extras: dict[str, Any] = {**result.extras, "common_model": self._describe_outcome(is_saved=self._is_saved)}
         if protocol is None:
@@ -223,7 +255,9 @@ class LiveAgreement(LiveExtension):
         if protocol.problem:
             extras["stopped_by"] = _STOPPED_BY
         settings = {**result.settings, SETTING: True} if protocol.ending or end else result.settings
-        members = result.members if end is None or protocol.ending else tuple(sorted(end.names.values()))
+        members = result.members
+        if end is not None and protocol.ending is None:  # the peer has resumed a finished run, and entered none
+            members = tuple(sorted(end.names.values()))
         return replace(result, extras=extras, settings=settings, members=members)
 
 

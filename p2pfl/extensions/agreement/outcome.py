@@ -48,9 +48,17 @@ def describe_outcome(
     end = agreement.end
     if end is not None and agreement.has_result and is_saved:
         return describe_end(end.signed_by(agreement.signer))
-    state = agreement.identity.resumed_state() if agreement.ending is None else agreement.ending.voter.state
     if agreement.ending is None and agreement.identity.resumption is None:
         return _describe_comparison(agreement, members) if is_saved else None
+    return _describe_failure(agreement, members, file_of, is_saved=is_saved)
+
+
+def _describe_failure(
+    agreement: Agreement, members: Sequence[MemberRecord], file_of: Callable[[str], str], *, is_saved: bool
+) -> Outcome:
+    """Return the outcome for a peer that has not saved its run's common model, with the cause and advice."""
+    end = agreement.end
+    state = agreement.identity.resumed_state() if agreement.ending is None else agreement.ending.voter.state
     voters = () if state is None else split_tags(state.voters)
     cause = agreement.problem or "it was stopped before the end of the run"
     situation = "has no common model"
@@ -61,8 +69,9 @@ def describe_outcome(
     elif agreement.saved_round and is_saved:
         situation = f"has saved its own model of round {agreement.saved_round}, not a common one"
         holders = voters if end is None else end.signatures
-        others = [m for m in members if tag_of(m.peer) in holders and m.peer != agreement.me][:_MAX_NAMES]
-        if files := [f"{member.name} for {file_of(member.name)}" for member in others]:
+        others = [member for member in members if tag_of(member.peer) in holders and member.peer != agreement.me]
+        files = [f"{member.name} for {file_of(member.name)}" for member in others[:_MAX_NAMES]]
+        if files:
             advice = f"If the others have finished, resume while one of them is running, or ask {', or '.join(files)}."
     text = f"This peer {situation}: {cause}. {advice}"
     return Outcome(required=True, agreed=False, text=text, cause=cause, hash="", same_at=1, members=max(1, len(voters)))
@@ -70,11 +79,12 @@ def describe_outcome(
 
 def describe_end(end: RunEnd) -> Outcome:
     """Return the outcome for a peer that has saved and signed the agreed model."""
-    record, names = end.record, end.names
+    record = end.record
+    names = end.names
     return Outcome(
         required=True,
         agreed=True,
-        text=_sameness(record.hash, len(end.signatures), len(end.members)),
+        text=_describe_identical_models(record.hash, len(end.signatures), len(end.members)),
         hash=record.hash.hex(),
         same_at=len(end.signatures),
         members=len(end.members),
@@ -91,21 +101,26 @@ def describe_end(end: RunEnd) -> Outcome:
 
 
 def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) -> Outcome | None:
-    """Members that have failed are counted, because they may have gone on without this peer."""
-    comparison, round = agreement.comparison, agreement.saved_round
-    own, hashes = (comparison.own_hash, comparison.hashes) if comparison else (b"", {})
-    tags = {tag_of(m.peer) for m in members if m.since is not None and (m.state != "left" or (m.until or 0) >= round)}
-    count, total = max(1, [*hashes.values()].count(own)), len(tags | hashes.keys())
+    """Return how the final models of a run without a common model compare, or None if there is at most one."""
+    comparison = agreement.comparison
+    round = agreement.saved_round
+    own = comparison.own_hash if comparison else b""
+    hashes = comparison.hashes if comparison else {}
+    expected = {tag_of(member.peer) for member in members if _may_have_reached(member, round)}
+    total = len(expected | hashes.keys())
+    identical = max(1, list(hashes.values()).count(own))
     if total < 2 or not round:
         return None
     closeness = comparison.closeness if comparison else {}
-    if count == total:
-        text = _sameness(own, count, total)
+    hashes_differ = len(set(hashes.values())) > 1
+    is_distance_unknown = any(tag not in closeness for tag in hashes)  # earlier releases send only exact hashes
+    if identical == total:
+        text = _describe_identical_models(own, identical, total)
     elif not all(closeness.values()):
         text = f"The members' models differ. This peer's is from round {round}. {_ADVICE}"
     elif len(closeness) == total:
         text = f"The members' shared weights are equal up to rounding. This peer's are from round {round}."
-    elif hashes.keys() - closeness.keys() and len(set(hashes.values())) > 1:  # earlier releases send only exact hashes
+    elif hashes_differ and is_distance_unknown:
         text = (
             "The members' models are not identical, but the size of the difference is unknown. "
             f"This peer's is from round {round}. {_ADVICE}"
@@ -118,8 +133,14 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
             )
             + f" This peer's is from round {round}. {_ADVICE}"
         )
-    return Outcome(required=False, agreed=False, text=text, hash=own.hex(), same_at=count, members=total)
+    return Outcome(required=False, agreed=False, text=text, hash=own.hex(), same_at=identical, members=total)
 
 
-def _sameness(digest: bytes, count: int, total: int) -> str:
+def _may_have_reached(member: MemberRecord, round: int) -> bool:
+    """Return whether a member may have trained up to a round. A failed one may have continued without this peer."""
+    has_left_earlier = member.state == "left" and (member.until or 0) < round
+    return member.since is not None and not has_left_earlier
+
+
+def _describe_identical_models(digest: bytes, count: int, total: int) -> str:
     return f"model {digest.hex()[:_HASH_CHARS]}, the same at {count} of {total} members"

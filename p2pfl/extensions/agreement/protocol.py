@@ -1,14 +1,14 @@
 """Attaches the agreement on a common model to a peer: sets it up at the start, pauses the run, and delays the end."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfl.events import Started
-from p2pfl.extensions.agreement.comparison import Comparison
+from p2pfl.extensions.agreement.comparison import HashComparison
 from p2pfl.extensions.agreement.consensus.board import Board
 from p2pfl.extensions.agreement.consensus.notices import (
     STATUS_TOPIC,
@@ -43,6 +43,15 @@ _LARGE_NETWORK_INTERVAL_S = 0.05  # minimum time between two updates, each of wh
 _MAX_ROUNDS_ALONE = 2  # after these, a peer waits to learn whether it or its neighbors are cut off
 
 
+@dataclass
+class _StandingInputs:
+    """The values from which a peer's standing was derived."""
+
+    peer_state: str
+    running: RunDescriptor | None
+    agreed_state: State | None
+
+
 class Agreement(ProtocolExtension):
     """An extension that ends a run with a common model, or else compares the members' models.
 
@@ -56,24 +65,28 @@ class Agreement(ProtocolExtension):
         self._config = config
         self._components = components
         self._lifecycle = components.lifecycle
-        self._board = Board(components, self._wake)
+        self._board = Board(components, self._schedule_update)
         self._context: RoundContext | None = None
-        self._updated_at = self._polled_at = -inf
-        self._update_at = inf
-        self._published: object = None  # the facts from which the standing was last derived
-        self._links: list[PeerId] = []
+        self._last_update_at = -inf
+        self._last_poll_at = -inf
+        self._next_update_at = inf
+        self._standing_inputs: _StandingInputs | None = None
+        self._needed_links: list[PeerId] = []
         self.identity = RunIdentity(config, components)
         self._setup = RunSetup(config, components, self.identity)
         self.me = components.table.me.peer
         self.signer = components.config.member.identity
         self.quorum: Quorum | None = None
         self.ending: Ending | None = None
-        self.comparison: Comparison | None = None
+        self.comparison: HashComparison | None = None
 
     @property
     def saved_round(self) -> int:
         """The round that the weights of this peer's final model are from."""
-        return final.round if self._context and (final := self._lifecycle.final_model) else 0
+        if self._context is None:
+            return 0
+        final = self._lifecycle.final_model
+        return 0 if final is None else final.round
 
     @property
     def end(self) -> RunEnd | None:
@@ -85,7 +98,7 @@ class Agreement(ProtocolExtension):
     def has_result(self) -> bool:
         """Whether the peer has the agreed model, in memory or in the folder that it has resumed."""
         resumption = self.identity.resumption
-        return self.final_model() is not None or (resumption is not None and not resumption.is_bound)
+        return self.final_model() is not None or (resumption is not None and not resumption.lacks_result)
 
     @property
     def problem(self) -> str:
@@ -103,7 +116,8 @@ class Agreement(ProtocolExtension):
         """The number of rounds that this peer has trained in vain. The choice of a best round discards none."""
         if self._context is None:
             return 0
-        history, result = self._context.history, self.final_model()
+        history = self._context.history
+        result = self.final_model()
         if result is None or self._context.rules.is_open_ended:  # a loop reports its last rounds itself
             return history.discarded_rounds
         unused = history.count_rounds_after(result.round)
@@ -113,12 +127,12 @@ class Agreement(ProtocolExtension):
 
     def describe_for_checkpoint(self) -> tuple[CheckpointedRun, Vector | None]:
         """Return the run's part of a checkpoint, and the average of the last secure sum if there is one."""
-        if self._state is None or self._context is None:
+        if self._agreed_state is None or self._context is None:
             return CheckpointedRun(self.lineage), None
         history = self._context.history
         run = CheckpointedRun(
             self.lineage,
-            self._state,
+            self._agreed_state,
             self.identity.participants(),
             partial_sums=tuple(history.partial_sums),
             planned_rounds=self._context.rules.rounds,
@@ -131,7 +145,8 @@ class Agreement(ProtocolExtension):
 
     def _restore_sums(self, history: ModelHistory) -> None:
         """Recall the secure sums from before a restart, which decide whether a model may become the result."""
-        folder, prepared = self._config.resumed, self._components.lobby.prepared
+        folder = self._config.resumed
+        prepared = self._components.lobby.prepared
         if folder is None or prepared is None or not self.lineage.includes(folder.run.lineage.id):
             return
         history.partial_sums += folder.run.partial_sums
@@ -151,9 +166,10 @@ class Agreement(ProtocolExtension):
                 memory.save_end(self.lineage.id, None)
         sender.store()
 
-    def _wake(self) -> None:
+    def _schedule_update(self) -> None:
+        """Schedule an update of the agreement as soon as the minimum interval between updates allows."""
         if self._context is not None:
-            self._update_at = max(self._updated_at + _LARGE_NETWORK_INTERVAL_S, self._polled_at)
+            self._next_update_at = max(self._last_update_at + _LARGE_NETWORK_INTERVAL_S, self._last_poll_at)
 
     # The start
 
@@ -162,10 +178,12 @@ class Agreement(ProtocolExtension):
         return self.identity.delays_start
 
     def on_model_built(self, prepared: Prepared) -> Prepared | None:
+        """Note whether the recipe implies a common model, and start from a result that this peer has fetched."""
         self._setup.is_implied |= prepared.rules.common_model
         return self.identity.with_result(prepared)
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
+        """Add to the lobby announcement that this peer can vote, its `common_model`, and the run that it resumes."""
         ready = msgspec.structs.replace(ready, votes=True, common_model=self._config.requested)
         return self.identity.describe_model(ready)
 
@@ -173,11 +191,13 @@ class Agreement(ProtocolExtension):
         return self._setup.describe_run(running, members)
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
+        """Fail instead of entering a run that contradicts this peer's `common_model`."""
         if error := self._setup.find_conflict():
             return self._lifecycle.fail(error, "run differs"), False
         return [], True
 
     def on_run_entered(self, context: RoundContext) -> None:
+        """On the first entry, adopt the run's ID, and start the agreement if the run has a common model."""
         running = self._components.lobby.running
         if self._context is not None or running is None or context.rules.totals:
             return
@@ -185,9 +205,9 @@ class Agreement(ProtocolExtension):
         self.identity.enter(running)
         self._restore_sums(context.history)
         if (state := self._setup.initial_state(running)) is not None:
-            self._begin(state)
+            self._join_agreement(state)
 
-    def _begin(self, state: State) -> None:
+    def _join_agreement(self, state: State) -> None:
         """Take part in the agreement of a run. Leaving another run's agreement is as safe as a crash."""
         # Imported here, so that only runs with a common model load the agreement.
         from p2pfl.extensions.agreement.consensus.quorum import Quorum
@@ -203,48 +223,62 @@ class Agreement(ProtocolExtension):
         self.identity.tracker.merge_into(state.run, state.size)
         self.ending = Ending(state, config, components, context, self._board, self.quorum, self.identity)
         self.reviews_rounds = True
-        self._wake()
+        self._schedule_update()
 
     def _merge_runs(self, running: RunDescriptor) -> None:
         """Continue in the larger run if two with the same recipe have met, unless this one has its result."""
-        tracker, states = self.identity.tracker, self._board.states
-        own = None if self.ending is None else self.ending.voter.state
-        if own is not None and own.record is not None:
+        own = self._agreed_state
+        if own is None:
+            # Only a run that an earlier release has started lacks a size, and may have an agreement that it omits.
+            if running.size or self._config.requested is False:
+                return
+        elif own.record is not None:
             return
-        if own is not None and (end := self.identity.receiver.end) is not None:
+        elif (end := self.identity.receiver.end) is not None:
             if end.state.run != own.run:  # the merge has happened without this peer
-                self._begin(end.state)
+                self._join_agreement(end.state)
             return
-        others = {tag: state for tag, state in states.items() if own is None or state.run != own.run}
-        if not others or (own is None and (running.size or self._config.requested is False)):  # see `initial_state`
+        largest = max(self._merge_candidates(own, running), key=_merge_rank, default=None)
+        if largest is None:
             return
-        larger = tracker.larger_run()
-        stating = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
-        earlier_releases = {*map(tag_of, self._components.links.peers)} - stating
+        if own is None or _merge_rank(largest) > _merge_rank(own):
+            self._join_agreement(largest)
+
+    def _merge_candidates(self, own: State | None, running: RunDescriptor) -> list[State]:
+        """Return the published states of other runs that this peer's run could merge into."""
+        others = {tag: state for tag, state in self._board.states.items() if own is None or state.run != own.run}
+        if not others:
+            return []
+        larger = self.identity.tracker.larger_run()
         candidates = [state for state in others.values() if larger is not None and state.run == larger.id]
+        # Peers of earlier releases publish no standing, so only the recipe in their state can be compared.
+        with_standing = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
+        without_standing = {tag_of(peer) for peer in self._components.links.peers} - with_standing
         for tag, state in others.items():
-            if (own is None or tag in earlier_releases) and state.recipe == recipe_digest(running):
+            is_matched_by_recipe = own is None or tag in without_standing
+            if is_matched_by_recipe and state.recipe == recipe_digest(running):
                 candidates.append(state)
-        largest = max(candidates, key=lambda state: (state.size, state.run), default=None)
-        if largest is not None and (own is None or (largest.size, largest.run) > (own.size, own.run)):
-            self._begin(largest)
+        return candidates
 
     # During the run
 
     def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
+        """Pause this peer after a round while too few members are present, or while it may be cut off from them."""
         assert self.ending is not None  # see `reviews_rounds`
         assert self.quorum is not None
         assert self._context is not None
         if self._context.rules.is_open_ended:
             return [], "continue"
         state = self.ending.voter.state
-        is_uncertain = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE and self.quorum.is_in_doubt(state, now)
+        is_alone = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE
+        may_be_cut_off = is_alone and self.quorum.suspects_any_voter(state, now)
         lacks_members = self.quorum.absent_voters(state, now) or self.quorum.lacks_senders(now)
-        return [], "wait" if is_uncertain or lacks_members else "continue"
+        return [], "wait" if may_be_cut_off or lacks_members else "continue"
 
     def on_woken(self, suspended_s: float, now: float) -> None:
+        """Publish a new standing after a suspension, during which the run may have ended."""
         self.identity.tracker.record_sleep(suspended_s, now)
-        self.identity.publish_membership(self._state, self._has_majority(now), now)
+        self.identity.publish_membership(self._agreed_state, self._has_majority(now), now)
 
     def on_member_finished(self, peer: PeerId, rounds: int) -> None:
         if self.ending is not None:
@@ -255,6 +289,7 @@ class Agreement(ProtocolExtension):
             self.quorum.on_disconnected(peer)
 
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
+        """Pass the announcement of a run's end to the handover, and messages about final models to the transfers."""
         link = self._components.links.active_link(peer)
         if kind == END and link is not None and link in self._components.separation.contacts:
             self.identity.on_message(link, Extension(kind, body))
@@ -267,46 +302,52 @@ class Agreement(ProtocolExtension):
             self.ending.transfers.on_transfer(peer, step)
 
     def needed_links(self) -> Iterable[PeerId]:
-        return self._links
+        return self._needed_links
 
     def final_model(self) -> RoundModel | None:
+        """Return the agreed model, if this peer has it."""
         current = self.ending or self.identity.resumption
         return None if current is None else current.result
 
     def delays_end(self) -> bool:
+        """Return whether the agreement, or the comparison that follows a run without one, is still in progress."""
         if self.ending is not None:
             return not self.ending.is_over
-        return (
-            self._lifecycle.state == "finished"
-            and self._context is not None
-            and not (self.comparison and self.comparison.is_over)
-        )
+        if self._lifecycle.state != "finished" or self._context is None:
+            return False
+        return self.comparison is None or not self.comparison.is_over
 
     @property
-    def _state(self) -> State | None:
+    def _agreed_state(self) -> State | None:
         return None if self.ending is None else self.ending.voter.state
 
     def _has_majority(self, now: float) -> bool:
-        return self._state is None or self.quorum is None or not self.quorum.absent_voters(self._state, now)
+        """Return whether a majority of the voters is present. True for a run without voters."""
+        return (
+            self._agreed_state is None or self.quorum is None or not self.quorum.absent_voters(self._agreed_state, now)
+        )
 
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Advance the agreement and the handover after an event. Once the result is agreed, no round is trained."""
         if self._lifecycle.state == "left":
             return effects
-        self._polled_at = now
-        was_delaying, identity = self.delays_end(), self.identity
+        self._last_poll_at = now
+        was_delaying = self.delays_end()
+        identity = self.identity
         effects = effects + self._update_agreement(now)
         effects += self._update_identity(now)
         if identity.needs_timer or identity.sender.is_busy:
             effects += identity.sender.poll() + identity.receiver.poll()
         if self.ending is not None:
-            effects = [*map(_with_setting, effects)]
+            effects = [_with_setting(effect) for effect in effects]
         if self.end is not None:
             effects = [effect for effect in effects if not isinstance(effect, TrainRound)]
-        deadline = min(self._update_at, identity.update_at if identity.needs_timer else inf)
+        deadline = min(self._next_update_at, identity.update_at if identity.needs_timer else inf)
         self.deadline = max(now, deadline) if deadline < inf else None
         return effects + self._leave_if_over(was_delaying, now)
 
     def _leave_if_over(self, was_delaying: bool, now: float) -> list[Effect]:
+        """Leave if this peer has given up or finished serving, or finish the run if this extension has just ended."""
         resumption = self.identity.resumption
         if self._lifecycle.state == "left":
             return []
@@ -317,15 +358,20 @@ class Agreement(ProtocolExtension):
         return self._lifecycle.finish(now) if was_delaying and not self.delays_end() else []
 
     def _update_identity(self, now: float) -> list[Effect]:
-        identity, running = self.identity, self._components.lobby.running
-        facts = self._lifecycle.state, running, self._state
-        if facts == self._published and now < identity.update_at and identity.resumption is None:
+        """Update this peer's standing and `waiting_reason` if their inputs have changed or an update is due."""
+        identity = self.identity
+        running = self._components.lobby.running
+        inputs = _StandingInputs(self._lifecycle.state, running, self._agreed_state)
+        is_due = now >= identity.update_at or identity.resumption is not None
+        if inputs == self._standing_inputs and not is_due:
             return []
-        self._published = facts
-        is_plain = running is not None and not running.agreement and self.ending is None
-        if is_plain and (larger := identity.tracker.larger_run()) is not None:
-            identity.tracker.merge_into(larger.id, larger.size)
-        effects = identity.update(self._state, self._has_majority(now), now)
+        self._standing_inputs = inputs
+        has_no_agreement = running is not None and not running.agreement and self.ending is None
+        if has_no_agreement:  # otherwise, `_merge_runs` decides
+            larger = identity.tracker.larger_run()
+            if larger is not None:
+                identity.tracker.merge_into(larger.id, larger.size)
+        effects = identity.update(self._agreed_state, self._has_majority(now), now)
         if self.ending is not None:
             self.waiting_reason = self.ending.describe_wait(now)
         else:
@@ -333,33 +379,44 @@ class Agreement(ProtocolExtension):
         return effects
 
     def _update_agreement(self, now: float) -> list[Effect]:
-        running, state = self._components.lobby.running, self._lifecycle.state
-        if running is None or state == "observer":
+        """Advance the agreement or the comparison if an update is due, and schedule the next one."""
+        running = self._components.lobby.running
+        if running is None or self._lifecycle.state == "observer":
             return []
         if self._context is None:
-            if state == "lobby" and running.agreement and (first := decode(running.agreement, State)):
-                self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(Status(first.run, "lobby")))  # so the others wait
+            self._post_lobby_status(running)
             return []
-        is_urgent = state == "finished" and not self._components.table.is_large
-        if not is_urgent and now < self._update_at:
-            if state == "finished":
-                self._wake()
+        has_finished = self._lifecycle.state == "finished"
+        is_urgent = has_finished and not self._components.table.is_large
+        if not is_urgent and now < self._next_update_at:
+            if has_finished:
+                self._schedule_update()
             return []
-        self._updated_at = now
+        self._last_update_at = now
         self._merge_runs(running)
-        self._update_at = inf
+        self._next_update_at = inf
         effects: list[Effect] = []
         if self.ending is not None:
             effects = self._update_ending(self.ending, now)
         elif self.delays_end():
-            self.comparison = self.comparison or Comparison(self._components, self._context, self._board, self._config)
+            if self.comparison is None:
+                self.comparison = HashComparison(self._components, self._context, self._board, self._config)
             effects = self.comparison.update(now)
-            self._update_at = min(now + _POLL_S, self.comparison.deadline)
+            self._next_update_at = min(now + _POLL_S, self.comparison.deadline)
         if not self.delays_end():
-            self._update_at = inf
+            self._next_update_at = inf
         return effects + self._board.flush()
 
+    def _post_lobby_status(self, running: RunDescriptor) -> None:
+        """Report that this peer is still in the lobby of a run with a common model, so that the members wait for it."""
+        if self._lifecycle.state != "lobby" or not running.agreement:
+            return
+        first_state = decode(running.agreement, State)
+        if first_state is not None:
+            self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(Status(first_state.run, "lobby")))
+
     def _update_ending(self, ending: "Ending", now: float) -> list[Effect]:
+        """Learn the latest agreed state, run the stages, and ask for the links that they need."""
         if ending.is_over:
             return ending.serve()
         states = list(self._board.states.values())
@@ -367,15 +424,20 @@ class Agreement(ProtocolExtension):
             states.append(end.state)
         ending.voter.learn(states, self._board.votes)
         effects = ending.update(now)
-        self._update_at = min(now + _POLL_S, ending.voter.deadline)
-        if ending.links != self._links:
-            self._links = ending.links
+        self._next_update_at = min(now + _POLL_S, ending.voter.deadline)
+        if ending.needed_links != self._needed_links:
+            self._needed_links = ending.needed_links
             self._components.overlay.invalidate(is_urgent=True)
         return effects
 
 
+def _merge_rank(state: State) -> tuple[int, str]:
+    """Return the key that decides which of two runs continues: the larger one, or the one with the higher ID."""
+    return state.size, state.run
+
+
 def _with_setting(effect: Effect) -> Effect:
-    """Add the setting to the run's recipe as the user sees it."""
+    """Add `common_model` to the settings that a `Started` event reports. Other effects are returned unchanged."""
     if isinstance(effect, Emit) and isinstance(event := effect.event, Started):
         return replace(effect, event=msgspec.structs.replace(event, settings={**event.settings, SETTING: True}))
     return effect

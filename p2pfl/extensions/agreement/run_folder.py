@@ -13,6 +13,7 @@ from p2pfl.storage.models.model_metadata import ModelMetadata
 
 
 def checkpoint_with_run(checkpoint: CheckpointMetadata, run: CheckpointedRun) -> CheckpointMetadata:
+    """Add a run's identity to a checkpoint, including the two fields that earlier releases read."""
     checkpoint = replace(checkpoint, run_id=run.lineage.id, run_state=msgspec.to_builtins(run))
     if run.state is None:
         return checkpoint

@@ -78,11 +78,15 @@ class SavedVotes(RunMemory):
         self._set_ends(self._read("ends.msgpack", dict[str, _StoredEnd | None]))
 
     def _set_ends(self, stored: dict[str, _StoredEnd | None]) -> None:
-        with_result = [run for run, each in stored.items() if each is not None]
-        self._stored = stored | dict.fromkeys(with_result[:-KEPT_RESULTS])
-        self.ends = {run: None if each is None else each.end for run, each in self._stored.items()}
+        """Replace the known ends. Of all but the latest `KEPT_RESULTS` runs with a result, only the ID is kept."""
+        runs_with_result = [run for run, entry in stored.items() if entry is not None]
+        self._stored = dict(stored)
+        for run in runs_with_result[:-KEPT_RESULTS]:
+            self._stored[run] = None
+        self.ends = {run: None if entry is None else entry.end for run, entry in self._stored.items()}
 
     def _read(self, suffix: str, kind: type[dict[str, _Value]]) -> dict[str, _Value]:
+        """Decode one of this peer's files. A missing file is empty, and a damaged one raises `UsageError`."""
         path = self._path(suffix)
         try:
             return msgspec.msgpack.decode(path.read_bytes(), type=kind)
@@ -91,8 +95,11 @@ class SavedVotes(RunMemory):
         except (OSError, ValueError, msgspec.DecodeError) as error:  # voting without them could break a promise
             raise UsageError(f"cannot read {path}: {error}. Delete the file once no run is in progress.") from error
 
-    def _change(self, write: Callable[[], None], consequence: str) -> bool:
-        """Call `write` with the files locked and freshly read, because the jobs of a grid node share an identity."""
+    def _write_locked(self, write: Callable[[], None], consequence: str) -> bool:
+        """Call `write` with the files locked and freshly read, because the jobs of a grid node share an identity.
+
+        Returns whether that succeeded. A failure is reported as a warning that begins with `consequence`.
+        """
         file_lock = FileLock(self._folder / f".{self._peer}.lock")
         try:
             with self._lock:
@@ -111,7 +118,8 @@ class SavedVotes(RunMemory):
         return True
 
     def save_vote(self, saved: SavedVote) -> bool:
-        is_written = self._change(partial(self._write_vote, saved), "this peer does not vote on the common model")
+        """Store a vote durably. Return False if the write has failed, or if the vote's run has already ended."""
+        is_written = self._write_locked(partial(self._write_vote, saved), "this peer does not vote on the common model")
         return is_written and saved.state.run not in self.ends
 
     def _write_vote(self, saved: SavedVote) -> None:
@@ -121,20 +129,25 @@ class SavedVotes(RunMemory):
             self.votes = votes
 
     def save_end(self, run: str, end: RunEnd | None) -> None:
-        self._change(partial(self._write_end, run, end), "this peer will not remember that the run has ended")
+        self._write_locked(partial(self._write_end, run, end), "this peer will not remember that the run has ended")
 
     def _write_end(self, run: str, end: RunEnd | None) -> None:
-        if end is not None:  # the last state outlasts the rest of the end
-            self._write_vote(SavedVote(end.state, Vote(run, end.state.slot)))
-        self._set_ends({**self._stored, run: None if end is None else _StoredEnd(end, self._terms(run))})
+        """Store that a run has ended, with its result if it has one, and delete the weights that nobody needs."""
+        entry = None
+        if end is not None:
+            self._write_vote(SavedVote(end.state, Vote(run, end.state.slot)))  # votes are kept longer than ends
+            entry = _StoredEnd(end, self._terms(run))
+        self._set_ends({**self._stored, run: entry})
         atomic_files.write(self._path("ends.msgpack"), msgspec.msgpack.encode(self._stored), mode=0o600)
         self._delete_unneeded_weights()
 
     def _terms(self, run: str) -> ReleaseTerms:
+        """Return the release terms that are stored for a run, or else those of the current process."""
         stored = self._stored.get(run)
         return self._current_terms() if stored is None else stored.terms
 
     def _delete_unneeded_weights(self) -> None:
+        """Delete all weights except those accepted in an unfinished run, and results that a member may still lack."""
         accepted = [vote.record for run, vote in self.votes.items() if vote.record and run not in self.ends]
         agreed = [end.record for end in self.ends.values() if end is not None and end.unsigned]
         needed = {self._weights_path(record) for record in (*accepted, *agreed)}
@@ -146,9 +159,10 @@ class SavedVotes(RunMemory):
         path = self._weights_path(record)
         if not path.exists():
             write = partial(atomic_files.write, path, *blocks, mode=0o600)
-            self._change(write, "this peer keeps no copy of the common model for absent members")
+            self._write_locked(write, "this peer keeps no copy of the common model for absent members")
 
     def load_weights(self, record: Record) -> bytearray | None:
+        """Return a result's stored weights, or None if the file is unreadable or has another hash."""
         with suppress(OSError):
             data = bytearray(self._weights_path(record).read_bytes())
             if hashlib.sha256(data).digest() == record.hash:

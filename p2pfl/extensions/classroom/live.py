@@ -51,7 +51,9 @@ class Classroom(LiveExtension):
         core.attach(SharedScores)
 
     async def run_beside(self) -> None:
-        core, driver, me = self.run.core, self.run.driver, self.run.access.peer
+        core = self.run.core
+        driver = self.run.driver
+        me = self.run.access.peer
         assert core is not None
         async with asyncio.TaskGroup() as group:
             group.create_task(scores.receive_scores(core, driver, me))
@@ -70,7 +72,9 @@ class Classroom(LiveExtension):
     def _release_scores(self, members: Sequence[PeerId]) -> None:
         """Pass the test scores through the release gate, with the members that are not logged as recipients yet."""
         run, gate = self.run, self.run.gate
-        if (run.recipe and run.recipe.privacy) or run.config.release.gate or (gate and gate.refusal()):
+        is_private = run.recipe is not None and bool(run.recipe.privacy)
+        is_restricted = is_private or bool(run.config.release.gate)
+        if is_restricted or (gate and gate.refusal()):
             raise BudgetError("they would bypass the privacy budget or policy of its data. Remove --share-scores.")
         if gate is not None and (recipients := {peer: "" for peer in members if peer != run.access.peer}):
             gate.release("scores", recipients, public=True)

@@ -144,7 +144,9 @@ class RunControl(ProtocolExtension):
 
     def _follow_opener(self, notices: dict[PeerId, _RunNotice], now: float) -> list[str]:
         """Determine the opener and its last order, and return messages about what has changed."""
-        own, before, running = self._own, self._own.heard, self._lobby.running
+        own = self._own
+        before = self._own.heard
+        running = self._lobby.running
         if running is not None:  # it names no opener if a peer of an earlier release has started it
             own.opener = running.opener or (own.opener if self._components.table.me.since == running.start else "")
             own.heard = "started" if own.opener else ""
@@ -167,7 +169,10 @@ class RunControl(ProtocolExtension):
         # A resumed peer needs its model even while it is alone, to fetch or serve the result of its run.
         is_waiting = not (own.is_settled or has_company or own.is_resumed) if parts else self._lobby.running is None
         if is_waiting or (part, parts) != (own.part, own.parts):
-            own.part, own.parts, own.is_settled, self._claimed_at = part, parts, False, inf
+            own.part = part
+            own.parts = parts
+            own.is_settled = False
+            self._claimed_at = inf
         self._claimed_at = inf if is_waiting else min(self._claimed_at, now)
         is_unheard = any(peer not in notices and not is_index(member.seat) for peer, member in members.items())
         if now < self._claimed_at + (_MAX_SPREAD_S if is_unheard or not parts else _SPREAD_S):

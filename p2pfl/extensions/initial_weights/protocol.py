@@ -36,7 +36,9 @@ class WeightSelection(ProtocolExtension):
     """An extension that offers this peer's initial weights, selects those of the run, and has them loaded."""
 
     def __init__(self, components: PeerComponents) -> None:
-        self._components, self._lobby, self._me = components, components.lobby, components.table.me.peer
+        self._components = components
+        self._lobby = components.lobby
+        self._me = components.table.me.peer
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
         if (initial := prepared.initial) is None:

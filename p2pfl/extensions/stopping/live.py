@@ -50,7 +50,9 @@ class BestRoundKeeper(LiveExtension):
                 self.run.best = candidate
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:
-        rule, metadata, average = self._rule, saved.metadata, self.run.driver.moving_average
+        rule = self._rule
+        metadata = saved.metadata
+        average = self.run.driver.moving_average
         if rule is None or self.run.recipe is None:
             return saved
         if rule.best_model is not None and (rule.has_converged or metadata.round == self.run.recipe.rounds):
@@ -65,7 +67,9 @@ class BestRoundKeeper(LiveExtension):
         return replace(saved, selection=pack_selection(average, rule)) if average else saved
 
     def on_result(self, result: Result) -> Result:
-        rule, evaluation, best = self._rule, result.tuned, result.best
+        rule = self._rule
+        evaluation = result.tuned
+        best = result.best
         if rule is None:
             return result
         final = None if self.run.core is None else self.run.core.final_model

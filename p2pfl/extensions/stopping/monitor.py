@@ -47,7 +47,10 @@ class ConvergenceMonitor:
         self, context: RoundContext, network: str, exchange: KeyExchange | None, post: Callable[[str, bytes], None]
     ) -> None:
         """Create the monitor. `post` publishes a notice, given its topic and body."""
-        self._context, self._network, self._exchange, self._post = context, network, exchange, post
+        self._context = context
+        self._network = network
+        self._exchange = exchange
+        self._post = post
         self.rule: StoppingRule[Vector] = StoppingRule(context.rules.stop_after, context.rules.is_robust)
         if (saved := context.prepared.selection) is not None:
             self.rule.best_round, self.rule.best_losses = saved.facts["best_round"], saved.facts["best_losses"]
@@ -83,7 +86,10 @@ class ConvergenceMonitor:
 
     def drop_held_round(self) -> None:
         """Discard the held round, because this peer has fallen behind and rejoins the run."""
-        self._held, self.deadline, self._undecided, self.round_start = None, None, None, inf
+        self._held = None
+        self.deadline = None
+        self._undecided = None
+        self.round_start = inf
 
     def advance(self, now: float) -> tuple[list[Effect], Mixed | None]:
         """Decide on the previous round if its reports are complete or overdue, and then report the held round.
@@ -108,7 +114,9 @@ class ConvergenceMonitor:
             if is_last:
                 self.hold(replace(event, candidate=None), now)
                 return effects, self.advance(now)[1]
-        self._held, self.deadline, self.round_start = None, None, now
+        self._held = None
+        self.deadline = None
+        self.round_start = now
         return effects, event
 
     def _report(self, event: Mixed, view: RoundView, reporters: RoundView) -> list[Effect]:

@@ -188,7 +188,9 @@ class Comparison:
         if learner.validation_examples is None:
             with suppress(DataError):  # there are too few rows
                 learner = self._train_recipe(stopped, on_round, VALIDATION_FRACTION)
-        train, validation, labels = learner.training_examples, learner.validation_examples, data.labels
+        train = learner.training_examples
+        validation = learner.validation_examples
+        labels = data.labels
         if train is None or validation is None:
             return None
         if data.left_out is not None and len(labels) > 2:  # on its own, a site can also learn its secret classes

@@ -54,14 +54,18 @@ class VerdictExtension(LiveExtension):
         is_trained = bool(run.history) or has_fetched_result
         has_averaged = run.counters.totals(run.isolation.mixed_rounds).mixed > 0
         self.comparison = Comparison(run.config, run.settings, outcome.round, has_averaged, run.warn)
-        if vector is not None and is_trained and run.recipe and run.recipe.personalize and may_fine_tune(run, outcome):
+        if vector is None or not is_trained:
+            return
+        if run.recipe and run.recipe.personalize and may_fine_tune(run, outcome):
             self._personalized, self._outcome_text = self._personalize(vector, outcome.round)
-        if vector is not None and is_trained and outcome.exception is None and run.driver.is_idle:
+        if outcome.exception is None and run.driver.is_idle:
             self.comparison.score(run.driver.learner, vector, self._personalized, run.model_file)
 
     def _personalize(self, common: Vector, round: int) -> tuple[Vector | None, str]:
         """Personalize and save the final model, and return it (or None) and a sentence for the user."""
-        config, learner, files = self.run.config, self.run.driver.learner, self.run.config.output.files
+        config = self.run.config
+        learner = self.run.driver.learner
+        files = self.run.config.output.files
         metadata, own_weights = config.model_metadata(round), self.comparison.own_weights
         vector = personalize(learner, common, round) if isinstance(learner, TorchLearner) else None
         finding = "Personalizing lowered the validation loss."

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -29,23 +29,21 @@ class Board:
     """The latest valid notice of each other member. Unlike on the notice board, it stays when its author departs."""
 
     def __init__(self, components: PeerComponents, on_change: Callable[[], None]) -> None:
-        self._components, self._on_change = components, on_change
+        self._components = components
+        self._on_change = on_change
         self._posted: dict[str, bytes] = {}
-        self._has_news = False
+        self._has_unsent_notices = False
         self.states: dict[Tag, State] = {}
         self.votes: dict[Tag, Vote] = {}
         self.statuses: dict[Tag, Status] = {}
-        topics: Any = (
-            (STATE_TOPIC, State, self.states),
-            (VOTE_TOPIC, Vote, self.votes),
-            (STATUS_TOPIC, Status, self.statuses),
-        )
-        for topic, kind, latest in topics:
-            components.notices.subscribe(topic, partial(self._store, kind, latest))
+        components.notices.subscribe(STATE_TOPIC, partial(self._store, State, self.states))
+        components.notices.subscribe(VOTE_TOPIC, partial(self._store, Vote, self.votes))
+        components.notices.subscribe(STATUS_TOPIC, partial(self._store, Status, self.statuses))
 
     def _store(
         self, kind: type[_Notice], latest: dict[Tag, _Notice], author: PeerId, body: bytes, now: float
     ) -> list[Effect]:
+        """Keep a received notice as its author's latest, unless it is malformed."""
         if (notice := decode(body, kind)) is not None:
             latest[tag_of(author)] = notice
             self._on_change()
@@ -57,11 +55,14 @@ class Board:
         return {tag: self.statuses[tag] for tag in tags if tag in self.statuses}
 
     def post(self, topic: str, body: bytes) -> None:
+        """Publish this peer's notice on a topic, unless it is unchanged or too long."""
         if self._posted.get(topic) != body and len(body) <= MAX_NOTICE_BYTES:  # only a forged state is longer
-            self._posted[topic], self._has_news = body, True
+            self._posted[topic] = body
+            self._has_unsent_notices = True
             self._components.notices.post(topic, body)
 
     def flush(self) -> list[Effect]:
         """Send new notices at once in a small network. A large network needs the batches of gossip."""
-        has_news, self._has_news = self._has_news, False
-        return self._components.gossip.flush() if has_news and not self._components.table.is_large else []
+        should_send = self._has_unsent_notices and not self._components.table.is_large
+        self._has_unsent_notices = False
+        return self._components.gossip.flush() if should_send else []

@@ -2,6 +2,18 @@
 
 A member is named by its tag, the first characters of its ID. A list of members is the concatenation of their sorted
 tags, so that it fits into a notice.
+
+Terms that the whole extension uses:
+
+    voter        a member that takes part in Paxos
+    state        one entry in the log that the voters agree on
+    offer        the final model that a member puts forward as the result
+    closer       a member that averages its offer with the others' in closing rounds
+    result       the agreed model, which a `Record` describes
+    end          the record of a finished run, with its members and their signatures
+    standing     a peer's statement of which run it belongs to
+    bridge       a connection between peers of different runs
+    open-ended   a run of `p2pfl.gossip`, in which each member decides when it finishes
 """
 
 import hashlib
@@ -16,7 +28,9 @@ from p2pfl.protocol.messages.fields import ID_PREFIX_CHARS, Count, Digest, Short
 from p2pfl.types import PeerId
 from p2pfl.vectors.tolerant_hash import TOLERANT_HASH_BYTES
 
-STATE_TOPIC, VOTE_TOPIC, STATUS_TOPIC = "agreed state", "vote", "final model"
+STATE_TOPIC = "agreed state"
+VOTE_TOPIC = "vote"
+STATUS_TOPIC = "final model"
 MAX_VOTERS = 150  # two lists of this length fit into a notice
 MAX_LISTED = 16  # entries of each list in a status
 _DOMAIN = "p2pfl result"
@@ -46,6 +60,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     is_smoothed: bool = False
 
     def signed_bytes(self) -> bytes:
+        """Return the message that a member signs to confirm that it has saved this result."""
         return msgspec.msgpack.encode((_DOMAIN, self))
 
 
@@ -74,6 +89,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError("the record is from another run")
 
     def followed_by(self, **changes: object) -> "State":
+        """Return the next state in the log, which differs from this one by `changes`."""
         return msgspec.structs.replace(self, slot=self.slot + 1, **changes)
 
 
@@ -140,16 +156,35 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
 
 
 def tag_of(peer: PeerId) -> Tag:
+    """Return the prefix of a peer's ID that names the peer in notices."""
     return peer[:ID_PREFIX_CHARS]
 
 
 def join_tags(tags: Iterable[Tag]) -> Tags:
+    """Encode at most `MAX_VOTERS` distinct tags as one sorted string."""
     return "".join(sorted(set(tags))[:MAX_VOTERS])
 
 
 @lru_cache(maxsize=64)
 def split_tags(tags: Tags) -> tuple[Tag, ...]:
-    return tuple(dict.fromkeys(tags[start : start + ID_PREFIX_CHARS] for start in range(0, len(tags), ID_PREFIX_CHARS)))
+    """Decode a string of concatenated tags. The order is kept, and duplicates are dropped."""
+    pieces = [tags[start : start + ID_PREFIX_CHARS] for start in range(0, len(tags), ID_PREFIX_CHARS)]
+    return tuple(dict.fromkeys(pieces))
+
+
+def is_majority(count: int, total: int) -> bool:
+    """Return whether `count` is more than half of `total`."""
+    return 2 * count > total
+
+
+def blocks_majority(count: int, total: int) -> bool:
+    """Return whether no majority of `total` voters can be formed without `count` of them."""
+    return not is_majority(total - count, total)
+
+
+def majority_size(total: int) -> int:
+    """Return the smallest majority of `total` voters."""
+    return total // 2 + 1
 
 
 def short_digest(*fields: object) -> str:

@@ -11,18 +11,22 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import State, Tag, Vote
+from p2pfl.extensions.agreement.consensus.notices import State, Tag, Vote, blocks_majority, is_majority
 
 
 def decided_value(votes: Collection[Vote], voter_count: int) -> State | None:
     """Return the value that a majority has accepted in one ballot, if there is one."""
     counts = Counter((vote.accepted, vote.value) for vote in votes if vote.value is not None)
-    return next((value for (_, value), count in counts.items() if 2 * count > voter_count), None)
+    for (_ballot, value), count in counts.items():
+        if is_majority(count, voter_count):
+            return value
+    return None
 
 
 def start_ballot(me: Tag, own: Vote, votes: Collection[Vote]) -> Vote:
     """Return the vote with which a voter starts a ballot of its own."""
-    return replace(own, promised=(max(vote.promised[0] for vote in (own, *votes)) + 1, me))
+    highest_number, _leader = max(vote.promised for vote in (own, *votes))
+    return replace(own, promised=(highest_number + 1, me))
 
 
 def next_vote(
@@ -30,26 +34,38 @@ def next_vote(
     own: Vote,
     votes: Collection[Vote],
     voter_count: int,
-    wanted: State | None,
+    proposal: State | None,
     is_viable: Callable[[State], bool],
 ) -> tuple[Vote, Vote]:
     """Return a voter's vote with the highest promise, and its vote once it also accepts that ballot's value, if any.
 
     Args:
         votes: The known votes, including `own`.
-        wanted: The value to propose if the voter leads the ballot and is free to choose.
+        proposal: The value to propose if the voter leads the ballot and is free to choose.
         is_viable: Whether a value can still be accepted. An earlier value that cannot is dropped if that is safe.
     """
-    promise = replace(own, promised=max(vote.promised for vote in votes))
-    ballot = promise.promised
+    ballot = max(vote.promised for vote in votes)
+    _number, leader = ballot
+    promise = replace(own, promised=ballot)
     value = next((vote.value for vote in votes if vote.accepted == ballot), None)
     promises = [vote for vote in votes if vote.promised == ballot]
-    if value is None and ballot[1] == me and 2 * len(promises) > voter_count:
-        value = max(promises, key=lambda vote: vote.accepted).value
-        # Every voter of a decided value keeps it in all later ballots, so a majority without it rules it out.
-        is_ruled_out = 2 * sum(vote.value != value for vote in promises) >= voter_count
-        if value is None or (is_ruled_out and not is_viable(value)):
-            value = wanted
-    return promise, promise if value is None or own.accepted == ballot else replace(
-        promise, accepted=ballot, value=value
-    )
+    may_propose = leader == me and is_majority(len(promises), voter_count)
+    if value is None and may_propose:
+        value = _choose_value(promises, voter_count, proposal, is_viable)
+    if value is None or own.accepted == ballot:
+        return promise, promise
+    return promise, replace(promise, accepted=ballot, value=value)
+
+
+def _choose_value(
+    promises: Collection[Vote], voter_count: int, proposal: State | None, is_viable: Callable[[State], bool]
+) -> State | None:
+    """Return the value that a leader proposes: the latest one that a promising voter has accepted, or else its own."""
+    accepted = max(promises, key=lambda vote: vote.accepted).value
+    if accepted is None:
+        return proposal
+    # Every voter of a decided value keeps it in all later ballots. If half of the voters lack it, it was not decided.
+    dissenters = sum(vote.value != accepted for vote in promises)
+    if blocks_majority(dissenters, voter_count) and not is_viable(accepted):
+        return proposal
+    return accepted

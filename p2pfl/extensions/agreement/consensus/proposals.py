@@ -5,7 +5,17 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import MAX_VOTERS, Record, State, Status, Tag, join_tags, split_tags
+from p2pfl.extensions.agreement.consensus.notices import (
+    MAX_VOTERS,
+    Record,
+    State,
+    Status,
+    Tag,
+    blocks_majority,
+    is_majority,
+    join_tags,
+    split_tags,
+)
 from p2pfl.graphs.topology import Topology
 
 MIN_VOTERS = 3  # two voters tolerate no failure, so nothing is gained by removing a third
@@ -14,14 +24,16 @@ REVEALING_RESULT = "the agreed model and this peer's secure sum would together r
 
 
 def has_majority_finished(state: State, statuses: Mapping[Tag, Status]) -> bool:
+    """Return whether a majority of the voters has finished training."""
     voters = split_tags(state.voters)
-    return 2 * sum(statuses[tag].phase in ("finished", "closed") for tag in voters if tag in statuses) > len(voters)
+    finished = [tag for tag in voters if tag in statuses and statuses[tag].phase in ("finished", "closed")]
+    return is_majority(len(finished), len(voters))
 
 
 def is_anyone_busy(state: State, statuses: Mapping[Tag, Status]) -> bool:
     """Return whether a member is still working on the model that it will offer as the result."""
     if state.closers:
-        closers = filter(None, map(statuses.get, split_tags(state.closers)))
+        closers = [statuses[tag] for tag in split_tags(state.closers) if tag in statuses]
         return any(status.phase == "finished" and status.model is not None for status in closers)
     return any(status.phase in ("joining", "training") for status in statuses.values())
 
@@ -29,38 +41,63 @@ def is_anyone_busy(state: State, statuses: Mapping[Tag, Status]) -> bool:
 def propose_voters(state: State, statuses: Mapping[Tag, Status], active: Collection[Tag]) -> State | None:
     """Return the state in which new members vote and departed members do not, or None if nothing changes."""
     voters = split_tags(state.voters)
-    kept = [tag for tag in voters if tag in active]
-    kept += sorted(tag for tag, status in statuses.items() if tag not in voters and status.phase != "lobby")
-    kept += [tag for tag in voters if tag not in active][: max(0, MIN_VOTERS - len(kept))]
-    tags = join_tags(kept[:MAX_VOTERS])
+    remaining = [tag for tag in voters if tag in active]
+    departed = [tag for tag in voters if tag not in active]
+    newcomers = sorted(tag for tag, status in statuses.items() if tag not in voters and status.phase != "lobby")
+    next_voters = remaining + newcomers
+    if len(next_voters) < MIN_VOTERS:
+        next_voters += departed[: MIN_VOTERS - len(next_voters)]
+    tags = join_tags(next_voters[:MAX_VOTERS])
     return None if tags == state.voters else state.followed_by(voters=tags)
 
 
 def find_holders(digest: bytes, statuses: Mapping[Tag, Status]) -> list[Tag]:
     """Return the members that can send the model with a hash."""
-    return [tag for tag, s in statuses.items() if digest in s.holds or (s.model and s.model.hash == digest)]
+    holders = []
+    for tag, status in statuses.items():
+        is_own_offer = status.model is not None and status.model.hash == digest
+        if is_own_offer or digest in status.holds:
+            holders.append(tag)
+    return holders
 
 
 def is_refused(digest: bytes, state: State, statuses: Mapping[Tag, Status]) -> bool:
     """Return whether so many voters refuse a model that no majority can accept it."""
     voters = split_tags(state.voters)
-    return 2 * sum(digest in statuses[tag].refuses for tag in voters if tag in statuses) >= len(voters)
+    refusing = [tag for tag in voters if tag in statuses and digest in statuses[tag].refuses]
+    return blocks_majority(len(refusing), len(voters))
 
 
 def has_safe_model(topology: Topology) -> bool:
     """Return whether some member's average of secure sums passes `reveals_one_model` when all sums are complete."""
-    sums = [{node, *topology.sources(node)} for node in range(topology.nodes)]
-    return any(all(len((model ^ own) - {node}) != 1 for node, own in enumerate(sums)) for model in sums)
+    senders_by_node = [{node, *topology.sources(node)} for node in range(topology.nodes)]
+
+    def is_safe(contributors: set[int]) -> bool:
+        for node, senders in enumerate(senders_by_node):
+            exposed = contributors.symmetric_difference(senders) - {node}
+            if len(exposed) == 1:
+                return False
+        return True
+
+    return any(is_safe(contributors) for contributors in senders_by_node)
 
 
 def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
     """Return whether a member could subtract its own secure sum from a model and be left with one peer's model."""
-    senders = set(split_tags(model.contributors))
-    partial_sums = {round for status in statuses.values() for round in status.partial_sums}
-    if any(round <= model.round if model.is_smoothed else round == model.round for round in partial_sums):
+    partial_sum_rounds = {round for status in statuses.values() for round in status.partial_sums}
+    if model.round in partial_sum_rounds:
         return True
-    sums = ((tag, s.model.contributors) for tag, s in statuses.items() if s.model and s.model.round == model.round)
-    return any(len((senders ^ set(split_tags(others))) - {tag}) == 1 for tag, others in sums)
+    if model.is_smoothed and any(round < model.round for round in partial_sum_rounds):
+        return True
+    contributors = set(split_tags(model.contributors))
+    for tag, status in statuses.items():
+        if status.model is None or status.model.round != model.round:
+            continue
+        # The difference of two sums contains the models that are in only one of them. A member knows its own.
+        exposed = contributors.symmetric_difference(split_tags(status.model.contributors)) - {tag}
+        if len(exposed) == 1:
+            return True
+    return False
 
 
 def latest_offers(offers: Mapping[Tag, Status], *, is_secure: bool) -> dict[Tag, Status]:
@@ -73,16 +110,28 @@ def latest_offers(offers: Mapping[Tag, Status], *, is_secure: bool) -> dict[Tag,
     present members have contributed to it, and that it has at least a third of the rounds.
     """
     rounds = {tag: status.model.round for tag, status in offers.items() if status.model}
-    *_, shared, latest = sorted([0, 0, *rounds.values()])
-    alone = max((offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest), default=0)
-    chosen = shared if latest <= 2 * shared and latest - shared < 2 * alone else latest
+    shared_round, latest_round = sorted([0, 0, *rounds.values()])[-2:]  # 0 if there are too few offers
+    extra_rounds = latest_round - shared_round
+    rounds_alone = max((offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest_round), default=0)
+    are_most_of_run = extra_rounds > shared_round
+    were_mostly_alone = 2 * rounds_alone > extra_rounds
+    chosen_round = shared_round if were_mostly_alone and not are_most_of_run else latest_round
+    if is_secure:
+        chosen_round = min([chosen_round, *_indispensable_rounds(offers, latest_round)])
+    return {tag: offers[tag] for tag in rounds if rounds[tag] == chosen_round}
+
+
+def _indispensable_rounds(offers: Mapping[Tag, Status], latest_round: int) -> list[int]:
+    """Return the last round of each indispensable member whose secure sum qualifies as the result."""
+    rounds = []
     for status in offers.values():
-        model = status.model if is_secure and status.is_indispensable else None
-        if model is None or latest > 3 * model.round:
+        if status.model is None or not status.is_indispensable:
             continue
-        if offers.keys() <= set(split_tags(model.contributors)):
-            chosen = min(chosen, model.round)
-    return {tag: offers[tag] for tag in rounds if rounds[tag] == chosen}
+        has_third_of_rounds = 3 * status.model.round >= latest_round
+        includes_all_members = set(split_tags(status.model.contributors)).issuperset(offers)
+        if has_third_of_rounds and includes_all_members:
+            rounds.append(status.model.round)
+    return rounds
 
 
 def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average: bool) -> State | None:
@@ -91,28 +140,44 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     The result is from the round that most members have chosen, or from the later one in a tie. `statuses` is in seat
     order, which decides all other ties, so that the same seed gives the same result.
     """
-    closed = {tag: status for tag, status in statuses.items() if status.phase == "closed" and status.model}
-    models = {
-        tag: status.model
-        for tag, status in (closed if closed and state.closers else statuses).items()
-        if status.model and status.model.run == state.run
-    }
-    models = {tag: model for tag, model in models.items() if model.contributors} or models  # a copy adds nothing
-    if not models:
+    candidates = _candidate_models(state, statuses)
+    if not candidates:
         return None
-    rounds = Counter(model.round for model in models.values())
-    round = max(rounds, key=lambda round: (rounds[round], round))
-    models = {tag: model for tag, model in models.items() if model.round == round}
-    hashes = Counter(model.hash for model in models.values())
-    if may_average and not state.closers and len(hashes) > 1:
+    round_counts = Counter(model.round for model in candidates.values())
+    chosen_round = max(round_counts, key=lambda round: (round_counts[round], round))
+    models = {tag: model for tag, model in candidates.items() if model.round == chosen_round}
+    models_differ = len({model.hash for model in models.values()}) > 1
+    if models_differ and may_average and not state.closers:
         closers = list(models)[:MAX_VOTERS]
         if not all(statuses[tag].closes_by_seat for tag in closers):
             closers.sort()
         return state.followed_by(closers="".join(closers))
-    chosen = max(models.values(), key=lambda m: (2 * hashes[m.hash] > len(models), len(m.contributors), hashes[m.hash]))
+    chosen = _choose_model(models.values())
     return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))
 
 
+def _candidate_models(state: State, statuses: Mapping[Tag, Status]) -> dict[Tag, Record]:
+    """Return the offers to choose from. Averages from closing rounds take precedence, and mere copies come last."""
+    closed = {tag: status for tag, status in statuses.items() if status.phase == "closed" and status.model}
+    if state.closers and closed:
+        statuses = closed
+    models = {tag: status.model for tag, status in statuses.items() if status.model and status.model.run == state.run}
+    originals = {tag: model for tag, model in models.items() if model.contributors}  # a copy lists no contributors
+    return originals or models
+
+
+def _choose_model(models: Collection[Record]) -> Record:
+    """Return the model that a majority offers, or else the most frequent of those with the most contributors."""
+    offer_counts = Counter(model.hash for model in models)
+
+    def rank(model: Record) -> tuple[bool, int, int]:
+        count = offer_counts[model.hash]
+        return is_majority(count, len(models)), len(model.contributors), count
+
+    return max(models, key=rank)
+
+
 def _with_all_contributors(chosen: Record, models: Collection[Record]) -> Record:
+    """Return the chosen record with the contributors of all offers that have the same weights."""
     same = (model for model in models if model.hash == chosen.hash)
     return replace(chosen, contributors=join_tags(tag for model in same for tag in split_tags(model.contributors)))

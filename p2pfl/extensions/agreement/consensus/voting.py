@@ -5,6 +5,7 @@ and two majorities never exist at once.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 
@@ -13,6 +14,7 @@ import msgspec
 from p2pfl.extensions.agreement.consensus.notices import (
     STATE_TOPIC,
     VOTE_TOPIC,
+    Ballot,
     SavedVote,
     State,
     Tag,
@@ -25,6 +27,17 @@ from p2pfl.protocol.participant import Compute, Effect
 _STAGGER_S = 1.0  # time that each candidate for leader leaves to those before it
 _BALLOT_S = 2.0  # time without a new vote after which a ballot is given up; it grows with each ballot
 _MAX_BALLOT_S = 20.0
+_SAVE_RETRY_S = 2.0
+
+
+@dataclass(frozen=True)
+class _Progress:
+    """A snapshot of the voting. Any change restarts the timeout of the current ballot."""
+
+    wants_to_lead: bool
+    slot: int
+    promised: list[Ballot]
+    accepted: list[Ballot]
 
 
 class Voter:
@@ -45,12 +58,14 @@ class Voter:
         post: Callable[[str, bytes], None],
     ) -> None:
         """Create the voter. `save` blocks until the vote is on disk, and returns whether that succeeded."""
-        self._me, self._save, self._post = me, save, post
+        self._me = me
+        self._save = save
+        self._post = post
         self.state = state if saved is None or saved.state.slot < state.slot else saved.state
         self._vote = Vote(state.run, 0) if saved is None else saved.vote
         self._is_saving = False
-        self._saved_at = -inf  # of the last attempt, if it failed
-        self._progress: object = None
+        self._save_failed_at = -inf
+        self._progress: _Progress | None = None
         self._progress_at = inf
         self.pending: State | None = None
         self.deadline = inf
@@ -58,29 +73,39 @@ class Voter:
     def learn(self, states: Sequence[State], votes: Mapping[Tag, Vote]) -> None:
         """Adopt the latest state that a member reports or that the votes decide, and publish it."""
         if self.state.record is None:  # a result is final
-            self.state = max((self.state, *(s for s in states if s.run == self.state.run)), key=lambda s: s.slot)
-        while self.state.record is None and (value := self._decided(votes)):
-            self.state = value
-        self.deadline, self.pending = inf, None
+            reported = [state for state in states if state.run == self.state.run]
+            self.state = max([self.state, *reported], key=lambda state: state.slot)
+        while self.state.record is None:
+            decided = self._decided_state(votes)
+            if decided is None:
+                break
+            self.state = decided
+        self.deadline = inf
+        self.pending = None
         self._post(STATE_TOPIC, msgspec.msgpack.encode(self.state))
 
-    def _decided(self, votes: Mapping[Tag, Vote]) -> State | None:
-        return decided_value(self._current(votes).values(), len(split_tags(self.state.voters)))
+    def _decided_state(self, votes: Mapping[Tag, Vote]) -> State | None:
+        """Return the next state if a majority of the voters has accepted it, or else None."""
+        return decided_value(self._current_votes(votes).values(), len(split_tags(self.state.voters)))
 
-    def _current(self, votes: Mapping[Tag, Vote]) -> dict[Tag, Vote]:
+    def _current_votes(self, votes: Mapping[Tag, Vote]) -> dict[Tag, Vote]:
         """Return the voters' valid votes on the next state."""
-        run, slot, votes = self.state.run, self.state.slot, {**votes, self._me: self._vote}
-        return {
-            tag: vote
-            for tag in split_tags(self.state.voters)
-            if (vote := votes.get(tag)) is not None and (vote.run, vote.slot) == (run, slot)
-            if vote.value is None or (vote.value.run, vote.value.slot) == (run, slot + 1)
-        }
+        known = {**votes, self._me: self._vote}
+        voters = split_tags(self.state.voters)
+        return {tag: known[tag] for tag in voters if tag in known and self._is_on_next_state(known[tag])}
+
+    def _is_on_next_state(self, vote: Vote) -> bool:
+        """Return whether a vote, and its value if it has one, concern the successor of this member's state."""
+        if vote.run != self.state.run or vote.slot != self.state.slot:
+            return False
+        if vote.value is None:
+            return True
+        return vote.value.run == self.state.run and vote.value.slot == self.state.slot + 1
 
     def advance(
         self,
         votes: Mapping[Tag, Vote],
-        wanted: State | None,
+        proposal: State | None,
         leaders: Sequence[Tag],
         has_weights: Callable[[State], bool],
         is_viable: Callable[[State], bool],
@@ -89,43 +114,57 @@ class Voter:
         """Cast this member's next vote, if there is one.
 
         Args:
-            wanted: The state that this member would propose.
+            proposal: The state that this member would propose.
             leaders: The voters that may start a ballot, in the order in which they try.
+            has_weights: Whether this member has the model that a state names. Only then may it accept the state.
+            is_viable: See `next_vote`.
         """
         voters = split_tags(self.state.voters)
-        if self._me not in voters or self._is_saving or now < self._saved_at + _BALLOT_S:
+        if self._me not in voters or self._is_saving or now < self._save_failed_at + _SAVE_RETRY_S:
             return []
-        current = self._current(votes)
+        current = self._current_votes(votes)
         own = current.setdefault(self._me, Vote(self.state.run, self.state.slot))
-        if own.promised[0]:
+        ballot_number, _leader = own.promised
+        if ballot_number > 0:  # after a restart, the stored vote has not been published yet
             self._post(VOTE_TOPIC, msgspec.msgpack.encode(own))
-        promise, vote = next_vote(self._me, own, current.values(), len(voters), wanted, is_viable)
-        self.pending = vote.value if vote != promise and vote.value and not has_weights(vote.value) else None
-        vote = promise if self.pending else vote
-        if vote == own and now >= self._schedule_ballot(current, wanted, leaders, now):
-            vote, self.deadline = start_ballot(self._me, own, current.values()), inf
+        promise, vote = next_vote(self._me, own, current.values(), len(voters), proposal, is_viable)
+        self.pending = None
+        newly_accepted = vote.value if vote != promise else None
+        if newly_accepted is not None and not has_weights(newly_accepted):
+            self.pending = newly_accepted
+            vote = promise
+        if vote == own:
+            self._schedule_ballot(current, proposal, leaders, now)
+            if now >= self.deadline:
+                vote = start_ballot(self._me, own, current.values())
+                self.deadline = inf
         if vote == own:
             return []
         self._is_saving = True
         return [Compute(partial(self._save, SavedVote(self.state, vote)), partial(self._on_saved, vote, now))]
 
     def _schedule_ballot(
-        self, votes: Mapping[Tag, Vote], wanted: State | None, leaders: Sequence[Tag], now: float
-    ) -> float:
-        is_open = self._me in leaders and (wanted is not None or any(vote.value for vote in votes.values()))
-        progress = is_open, self.state.slot, [(vote.promised, vote.accepted) for vote in votes.values()]
+        self, votes: Mapping[Tag, Vote], proposal: State | None, leaders: Sequence[Tag], now: float
+    ) -> None:
+        """Set `deadline`, at which this member starts its own ballot unless a vote changes before then."""
+        has_value_to_decide = proposal is not None or any(vote.value for vote in votes.values())
+        wants_to_lead = self._me in leaders and has_value_to_decide
+        promised = [vote.promised for vote in votes.values()]
+        accepted = [vote.accepted for vote in votes.values()]
+        progress = _Progress(wants_to_lead, self.state.slot, promised, accepted)
         if progress != self._progress:
-            self._progress, self._progress_at = progress, now
-        if is_open:
+            self._progress = progress
+            self._progress_at = now
+        if wants_to_lead:
             number, leader = votes[self._me].promised
-            ballot_s = min(number * _BALLOT_S, _MAX_BALLOT_S) if leader in leaders else 0.0
-            self.deadline = self._progress_at + ballot_s + leaders.index(self._me) * _STAGGER_S
-        return self.deadline
+            timeout_s = min(number * _BALLOT_S, _MAX_BALLOT_S) if leader in leaders else 0.0
+            self.deadline = self._progress_at + timeout_s + leaders.index(self._me) * _STAGGER_S
 
     def _on_saved(self, vote: Vote, started_at: float, is_saved: bool) -> None:
+        """Publish a vote once it is on disk. If the write has failed, delay the next attempt."""
         self._is_saving = False
         if is_saved:
             self._vote = vote
             self._post(VOTE_TOPIC, msgspec.msgpack.encode(vote))
         else:
-            self._saved_at = started_at
+            self._save_failed_at = started_at

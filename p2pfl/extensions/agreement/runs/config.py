@@ -36,6 +36,7 @@ class AgreementConfig:
     provenance: Callable[[RunEnd], Provenance] = lambda end: UNKNOWN_ORIGIN  # of a result that this peer holds
 
     def keep_weights(self, record: Record, vector: Vector) -> None:
+        """Store a result's weights, so that this peer still has them after a restart."""
         self.memory.save_weights(record, self.weights.serialize(vector))
 
     def kept_weights(self, record: Record) -> Vector | None:

@@ -38,6 +38,7 @@ _TOKEN = f"{EXTENSION_TOKEN}result-"
 _RETRY_S = 5.0
 _REFUSAL_S = 30.0  # time after which a holder that has refused is asked again
 _MAX_SENT_MEMBERS = 256  # so that an end fits into one message
+_NOT_ANNOUNCED = -1  # differs from every number of signatures
 
 
 class _Transfer(msgspec.Struct, array_like=True):
@@ -87,8 +88,9 @@ class ResultSender:
                 self._config.keep_weights(self.ends[run].record, model)
 
     def on_end(self, link: LinkId, end: RunEnd) -> None:
+        """Collect the signatures that a peer has sent. If they include its own, the handover to it is complete."""
         run = end.lineage.id
-        self._announced.setdefault((link, run), -1)  # the other peer also collects signatures
+        self._announced.setdefault((link, run), _NOT_ANNOUNCED)  # the other peer also collects signatures
         if run not in self.ends:
             return
         self.ends[run] = self.ends[run].with_signatures(end.signatures)
@@ -100,6 +102,7 @@ class ResultSender:
             self._effects += [Drop(reply.token), Emit(Told(peer=self._me, text=text))]
 
     def on_request(self, link: LinkId, body: bytes) -> None:
+        """Pass a request for a result to the release gate. For a repeated request, resend the reply."""
         request = decode(body, _Transfer)
         if request is None or request.run not in self.ends:
             return
@@ -122,39 +125,51 @@ class ResultSender:
         return data if data is not None and self._config.release(end, peer) else None
 
     def _on_released(self, link: LinkId, run: str, peer: PeerId, data: bytearray | None) -> None:
+        """Serve a result that has passed the release gate, and send its token. If `data` is None, send a refusal."""
         if (link, run) not in self._replies:
             return  # the bridge has closed
-        token = "" if data is None else f"{_TOKEN}{link}.{self.ends[run].record.hash[:8].hex()}"
-        if data is not None:
-            self._effects.append(Serve(token, torch.frombuffer(data, dtype=torch.uint8), (peer,), is_serialized=True))
-        self._replies[link, run] = _Transfer(
-            run, token, self._config.provenance(self.ends[run]) if token else UNKNOWN_ORIGIN
-        )
-        self._send_reply(link, run)
         if data is None:
+            self._replies[link, run] = _Transfer(run)
+            self._send_reply(link, run)
             del self._replies[link, run]  # the cause may pass, so the next request is decided again
+            return
+        end = self.ends[run]
+        token = f"{_TOKEN}{link}.{end.record.hash[:8].hex()}"
+        self._effects.append(Serve(token, torch.frombuffer(data, dtype=torch.uint8), (peer,), is_serialized=True))
+        self._replies[link, run] = _Transfer(run, token, self._config.provenance(end))
+        self._send_reply(link, run)
 
     def _send_reply(self, link: LinkId, run: str) -> None:
+        """Send the reply to a request for a result, unless the release gate is still deciding."""
         if (reply := self._replies[link, run]) is not None:
             self._effects.append(Send(link, Extension(RESULT_REPLY, msgspec.msgpack.encode(reply))))
 
     def poll(self) -> list[Effect]:
         """Announce ends and new signatures, and return all effects since the last call."""
-        self._announced = {key: count for key, count in self._announced.items() if key[0] in self._contacts}
-        for key in [key for key in self._replies if key[0] not in self._contacts]:
-            reply = self._replies.pop(key)
-            if reply is not None:
-                self._effects.append(Drop(reply.token))
+        self._forget_closed_links()
         for link, contact in self._contacts.items():
             if contact.is_bridge or contact.standing.phase == "serving":
                 self._announce(link, contact)
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
+    def _forget_closed_links(self) -> None:
+        """Drop the announcements, replies and served models of the links that have closed."""
+        self._announced = {
+            (link, run): count for (link, run), count in self._announced.items() if link in self._contacts
+        }
+        for link, run in list(self._replies):
+            if link not in self._contacts:
+                reply = self._replies.pop((link, run))
+                if reply is not None:
+                    self._effects.append(Drop(reply.token))
+
     def _announce(self, link: LinkId, contact: RunContact) -> None:
+        """Send a peer the end of each run that concerns it, and send it again whenever it has gained signatures."""
+        standing = contact.standing
+        named_run = standing.predecessor if standing.phase == "serving" else standing.id
         for run, end in self.ends.items():
-            standing = contact.standing
-            named_run = standing.predecessor if standing.phase == "serving" else standing.id
             is_concerned = (link, run) in self._announced or end.lineage.includes(named_run)
             if is_concerned and self._announced.get((link, run)) != len(end.signatures):
                 self._announced[link, run] = len(end.signatures)
@@ -174,7 +189,6 @@ class ResultReceiver:
 
     Attributes:
         end: The end of this peer's run, once a peer of another run has announced it.
-        model: A downloaded result, for the caller to take out and check.
         refusing: The peers that lack the result, or may not send it to this one.
     """
 
@@ -185,12 +199,13 @@ class ResultReceiver:
         self._is_downloading = False
         self._effects: list[Effect] = []
         self.end: RunEnd | None = None
-        self.model: Vector | None = None
+        self._model: Vector | None = None
         self.refusing: set[PeerId] = set()
 
     @property
     def is_busy(self) -> bool:
-        return self._is_downloading or self.model is not None
+        """Whether a result is being downloaded, or waits to be checked."""
+        return self._is_downloading or self._model is not None
 
     @property
     def sources(self) -> list[LinkId]:
@@ -198,7 +213,14 @@ class ResultReceiver:
         links = [link for link in self._asked_at if link in self._contacts]
         return [link for link in links if self._contacts[link].member.peer not in self.refusing]
 
+    def take_model(self) -> Vector | None:
+        """Remove and return the downloaded result, if there is one. The caller must check it."""
+        model = self._model
+        self._model = None
+        return model
+
     def on_end(self, link: LinkId, end: RunEnd) -> None:
+        """Record the announced end of this peer's run, and note the sender as a source of the result."""
         if self.end is None:
             self.end = replace(end, signatures={})
             text = f"{self._contacts[link].member.name} reports that this peer's run has ended"
@@ -206,26 +228,33 @@ class ResultReceiver:
         if self.end.record == end.record:
             self.end = self.end.combined_with(end)
             self._asked_at.setdefault(link, -inf)
-            if self._asked_at[link] == -inf:
+            was_never_asked = self._asked_at[link] == -inf
+            if was_never_asked:
                 peer = self._contacts[link].member.peer
                 self.refusing.discard(peer)  # it may have restarted with the folder that has the model
 
     def request(self, now: float) -> None:
         """Ask a holder for the result. Call this until the model is received, so that others are asked in turn."""
-        if now >= max(self._asked_at.values(), default=inf) + _REFUSAL_S:
+        last_request_at = max(self._asked_at.values(), default=inf)
+        if now >= last_request_at + _REFUSAL_S:
             self.refusing.clear()
         sources = self.sources
         if self.end is None or not sources or self.is_busy:
             return
-        if now >= max(self._asked_at[link] for link in sources) + _RETRY_S:
-            link = min(sources, key=self._asked_at.__getitem__)
+        retry_at = max(self._asked_at[source] for source in sources) + _RETRY_S
+        if now >= retry_at:
+            link = min(sources, key=lambda source: self._asked_at[source])
             self._asked_at[link] = now
             body = msgspec.msgpack.encode(_Transfer(self.end.lineage.id))
             self._effects.append(Send(link, Extension(RESULT_REQUEST, body)))
 
     def on_reply(self, link: LinkId, body: bytes) -> None:
-        reply, prepared = decode(body, _Transfer), self._components.lobby.prepared
-        if reply is None or prepared is None or self.end is None or link not in self._asked_at:
+        """Start to download the result with the token in a holder's reply, or record the holder's refusal."""
+        reply = decode(body, _Transfer)
+        prepared = self._components.lobby.prepared
+        if reply is None or link not in self._asked_at:
+            return
+        if prepared is None or self.end is None:
             return
         holder = self._contacts[link].member
         if not reply.token.startswith(_TOKEN):
@@ -237,11 +266,14 @@ class ResultReceiver:
             self._effects.append(Fetch(holder.peer, holder.addresses, replace(offer, payload=self.end.record.hash)))
 
     def on_transfer(self, step: TransferStep) -> None:
+        """Handle the end of the result's download, and keep the model if its values are finite."""
         if isinstance(step, Fetched | FetchFailed) and step.offer.token.startswith(_TOKEN):
             self._is_downloading = False
             if isinstance(step, Fetched) and step.finite:
-                self.model = step.vector
+                self._model = step.vector
 
     def poll(self) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        """Return all effects since the last call."""
+        effects = self._effects
+        self._effects = []
         return effects

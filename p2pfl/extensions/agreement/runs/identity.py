@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl.events import Told
-from p2pfl.extensions.agreement.consensus.notices import State, Tag, decode, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.notices import State, Tag, decode, majority_size, split_tags, tag_of
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import END, RESULT_REPLY, RESULT_REQUEST, ResultReceiver, ResultSender
 from p2pfl.extensions.agreement.runs.other_runs import OtherRuns
@@ -32,6 +32,14 @@ _INVITED = "joining an unfinished run that waits for members. " + worded(
 )
 
 
+@dataclasses.dataclass(frozen=True)
+class _MissedResult:
+    """The result of a run that has ended after this peer's last checkpoint."""
+
+    model: RoundModel
+    completed_rounds: int
+
+
 class RunIdentity:
     """Everything about a peer's run that reaches beyond the peer's process.
 
@@ -44,11 +52,12 @@ class RunIdentity:
         self._config = config
         self._components = components
         self._separation = components.separation
-        self._folder = folder = config.resumed or ResumedFolder()
-        self._others = OtherRuns(components)
+        folder = config.resumed or ResumedFolder()
+        self._folder = folder
+        self._other_runs = OtherRuns(components)
         self._names: dict[Tag, str] = {}
         self._was_delaying = False
-        self._late_result: tuple[RoundModel, int] | None = None  # and the rounds of its run, if the checkpoint is older
+        self._missed_result: _MissedResult | None = None
         self.sender = ResultSender(config, components)
         self.receiver = ResultReceiver(components)
         self.resumption: Resumption | None = None
@@ -74,7 +83,7 @@ class RunIdentity:
     def describe_wait(self) -> str:
         """Return whom this peer waits for in the lobby, or an empty string if no other run is the reason."""
         if self.resumption is None:
-            return self._others.describe_wait()
+            return self._other_runs.describe_wait()
         if self.resumption.stage in ("fetching", "saving") and not self.resumption.report:
             return "the run has ended, and this peer is loading its data and downloading the common model"
         return without_period(self.resumption.report)
@@ -88,9 +97,11 @@ class RunIdentity:
         return dict(self._names)
 
     def _publish(self, standing: RunStanding) -> None:
+        """Publish this peer's standing, together with the runs that it knows to have ended."""
         self._separation.publish(replace(standing, ended=self.tracker.read_contacts()))
 
     def _on_contacts_changed(self) -> None:
+        """Publish the standing again with what the contacts report, and make an update due at once."""
         assert self._separation.own is not None  # published by `__init__`
         self._publish(self._separation.own)
         self.update_at = -inf
@@ -102,19 +113,26 @@ class RunIdentity:
             self.sender.on_request(link, message.body)
         elif message.kind == RESULT_REPLY:
             self.receiver.on_reply(link, message.body)
-        elif message.kind == END and (end := decode(message.body, RunEnd)) is not None:
-            is_own = end.lineage.includes(self.tracker.lineage.id) and self._is_credible(link, end)
-            if is_own or end.lineage.id in self.sender.ends:
-                self.sender.on_end(link, end)
-            if is_own:
-                self.receiver.on_end(link, end)
+        elif message.kind == END:
+            end = decode(message.body, RunEnd)
+            if end is not None:
+                self._on_end(link, end)
+
+    def _on_end(self, link: LinkId, end: RunEnd) -> None:
+        """Handle the announced end of this peer's own run, or of a run whose result this peer hands over."""
+        is_own = end.lineage.includes(self.tracker.lineage.id) and self._is_credible(link, end)
+        if is_own or end.lineage.id in self.sender.ends:
+            self.sender.on_end(link, end)
+        if is_own:
+            self.receiver.on_end(link, end)
 
     def _is_credible(self, link: LinkId, end: RunEnd) -> bool:
         """Return whether a peer that has taken part in this peer's run has sent or signed its end."""
         known = self.participants().keys()
         if tag_of(self._separation.contacts[link].member.peer) in known:
             return True
-        return not known.isdisjoint(replace(end, signatures={}).with_signatures(end.signatures).signatures)
+        verified = replace(end, signatures={}).with_signatures(end.signatures)
+        return any(signer in known for signer in verified.signatures)
 
     def _refuses(self, hello: Hello) -> bool:
         """Return whether a peer of an earlier release would take this one back into a run that has ended."""
@@ -126,16 +144,20 @@ class RunIdentity:
         own_rounds = self._components.config.member.requested_settings.get("rounds")
         settings = hello.asked if hello.running is None else hello.running.settings
         is_resumed = hello.keeps_identity or hello.round > 0
-        return not is_resumed or settings.get("rounds", own_rounds) == own_rounds
+        asks_for_other_rounds = settings.get("rounds", own_rounds) != own_rounds
+        starts_successor = is_resumed and asks_for_other_rounds
+        return not starts_successor
 
     # In the lobby
 
     @property
-    def _is_bound(self) -> bool:
-        return self.resumption is not None and self.resumption.is_bound
+    def _lacks_result(self) -> bool:
+        """Whether this peer resumes a run whose result it lacks, and so may take part in no other run."""
+        return self.resumption is not None and self.resumption.lacks_result
 
     @property
     def _is_serving(self) -> bool:
+        """Whether this peer has resumed a finished run, and offers its result to the other members."""
         return self.resumption is not None and self.resumption.stage == "serving"
 
     @property
@@ -147,7 +169,7 @@ class RunIdentity:
     def _own_state(self) -> State | None:
         """The latest state of the resumed run in this peer's checkpoint and stored votes."""
         state = self._folder.run.state
-        if state is None or not self._is_bound:
+        if state is None or not self._lacks_result:
             return None
         if self.resumption is not None and self.resumption.end is not None:
             return self.resumption.end.state
@@ -157,14 +179,17 @@ class RunIdentity:
     def resumed_state(self) -> State | None:
         """Return the latest state of the run to resume that this peer or another waiting member knows."""
         assert self._separation.own is not None  # published by `__init__`
-        known = latest_state(self._separation.own.id, self._components.lobby.ready_messages.values())
-        return max(filter(None, (self._own_state, known)), key=lambda state: state.slot, default=None)
+        reported = latest_state(self._separation.own.id, self._components.lobby.ready_messages.values())
+        states = [state for state in (self._own_state, reported) if state is not None]
+        return max(states, key=lambda state: state.slot, default=None)
 
     def describe_model(self, ready: ModelReady) -> ModelReady:
-        lineage, state = self.tracker.lineage, self._own_state
+        """Return this peer's lobby announcement with what it knows about the run that it resumes."""
+        lineage = self.tracker.lineage
+        state = self._own_state
         return replace(
             ready,
-            awaits=self._legacy_members(),
+            awaits=self._legacy_quorum_size(),
             run=lineage.id,
             predecessor=lineage.predecessor,
             has_ended=lineage.id in self._config.memory.ends,
@@ -175,53 +200,61 @@ class RunIdentity:
 
     def with_result(self, prepared: Prepared) -> Prepared:
         """Return a model that starts from the predecessor's result, if the peer had missed the last rounds."""
-        if self._late_result is None:
+        if self._missed_result is None:
             return prepared
-        result, rounds = self._late_result
+        result = self._missed_result.model
+        rounds = self._missed_result.completed_rounds
         return dataclasses.replace(
             prepared, vector=result.vector, round=rounds, model_round=result.round, seats=(), selection=None
         )
 
     def _catch_up(self, resumption: Resumption) -> list[Effect]:
+        """Replace a checkpoint's model with the run's result if the checkpoint is older, and announce the change."""
         lobby = self._components.lobby
         result = resumption.result
         end = resumption.end
-        if result is None or end is None or resumption.is_bound:
+        if result is None or end is None or resumption.lacks_result:
             return []
         if lobby.prepared is None or lobby.prepared.round >= end.rounds:
             return []
-        self._late_result = result, end.rounds
+        self._missed_result = _MissedResult(result, end.rounds)
         lobby.prepared = self.with_result(lobby.prepared)
         return self._components.messenger.broadcast(lobby.ready_message(lobby.prepared))
 
-    def _legacy_members(self) -> int:
+    def _legacy_quorum_size(self) -> int:
         """Return the number of members with which a new agreement, as earlier releases start it, is safe.
 
         If the run has a result, every majority includes a voter that accepted it. That voter waits for all others.
         """
-        run, voters = self._folder.legacy_run, self._folder.legacy_voters
-        if (state := self._own_state) is not None:
-            run, voters = state.run, len(split_tags(state.voters))
-        if not voters or not self._is_bound:
+        run = self._folder.legacy_run
+        voter_count = self._folder.legacy_voters
+        state = self._own_state
+        if state is not None:
+            run = state.run
+            voter_count = len(split_tags(state.voters))
+        if not voter_count or not self._lacks_result:
             return 0
         saved = self._config.memory.votes.get(run)
         has_accepted = saved is not None and saved.record is not None
-        return voters if has_accepted else voters // 2 + 1
+        return voter_count if has_accepted else majority_size(voter_count)
 
-    def _missing_members(self) -> str:
+    def _describe_missing_members(self) -> str:
         """Return what the resumed run needs and lacks, or an empty string if enough members are present."""
         ready: Mapping[PeerId, ModelReady] = self._components.lobby.ready_messages
         state = self.resumed_state()
         if state is None:
-            needed = max([self._legacy_members(), *(message.awaits for message in ready.values())])
+            needed = max([self._legacy_quorum_size(), *(message.awaits for message in ready.values())])
             return f"{needed} of the run's members" if self._components.table.active_count < needed else ""
         absent = absent_majority(state, [self._components.table.me.peer, *ready])
-        voters = len(split_tags(state.voters))
+        if not absent:
+            return ""
+        voter_count = len(split_tags(state.voters))
         names = list_members(absent, self._folder.run.names)
-        return f"{voters // 2 + 1} of the run's {voters} voters (absent: {names})" if absent else ""
+        return f"{majority_size(voter_count)} of the run's {voter_count} voters (absent: {names})"
 
     @property
     def delays_start(self) -> bool:
+        """Whether this peer must not start a run yet, because of the run that it resumes or is invited to."""
         lobby = self._components.lobby
         if self.tracker.invitation is not None and not any(ready.round for ready in lobby.ready_messages.values()):
             return True  # the inviting peer is not linked yet
@@ -230,37 +263,53 @@ class RunIdentity:
         if self.is_loading:
             return True
         state = self.resumed_state()
-        return (state is not None and state.record is not None) or bool(self._missing_members())
+        has_ended = state is not None and state.record is not None
+        return has_ended or bool(self._describe_missing_members())
 
     def _describe_waiting_peer(self) -> RunStanding:
-        resumption, settings = self.resumption, self._components.config.member.requested_settings
-        if resumption is not None and resumption.end is not None and not self._is_bound:
+        """Return this peer's standing in the lobby. Once it has a run's result, that run becomes its predecessor."""
+        resumption = self.resumption
+        settings = self._components.config.member.requested_settings
+        if resumption is not None and resumption.end is not None and not self._lacks_result:
             self.tracker.lineage = Lineage(predecessor=resumption.end.lineage.id)
             if resumption.stage == "serving":
-                is_bound = 0 < (self._folder.requested_rounds or 0) <= resumption.end.rounds
-                return RunStanding("serving", predecessor=resumption.end.lineage.id, is_bound=is_bound)
+                declines_more = self._folder.is_round_limit_reached(resumption.end)
+                return RunStanding("serving", predecessor=resumption.end.lineage.id, is_bound=declines_more)
         lineage = self.tracker.lineage
         if not (lineage.id or lineage.predecessor):
             return RunStanding("waiting", settings=settings)
-        standing = RunStanding("resuming", lineage.id, lineage.predecessor, settings=settings, is_bound=self._is_bound)
+        standing = RunStanding(
+            "resuming", lineage.id, lineage.predecessor, settings=settings, is_bound=self._lacks_result
+        )
+        return self._with_invitations(standing)
+
+    def _with_invitations(self, standing: RunStanding) -> RunStanding:
+        """Add to a resuming peer's standing who may join its run without a checkpoint."""
         state = self._own_state
         if state is None:
-            has_missed_end = self.tracker.has_ended(lineage.id) and lineage.id not in self._config.memory.ends
+            has_missed_end = self.tracker.has_ended(standing.id) and standing.id not in self._config.memory.ends
             return replace(standing, invites_all=self._has_rounds_left() and not has_missed_end)
         if state.record is not None:
             return standing
-        has_majority = self._separation.own is not None and not self._missing_members()
+        has_majority = self._separation.own is not None and not self._describe_missing_members()
         return replace(standing, invited=state.voters, invites_all=has_majority)
 
     def _has_rounds_left(self) -> bool:
         prepared = self._components.lobby.prepared
-        return prepared is not None and not 0 < prepared.rules.rounds <= prepared.round
+        if prepared is None:
+            return False
+        is_complete = 0 < prepared.rules.rounds <= prepared.round  # 0 rounds means no limit
+        return not is_complete
 
     def _update_in_lobby(self, now: float) -> list[Effect]:
-        components, effects = self._components, []
+        """Advance the resumption, consider invitations, and notify the lobby once nothing delays the start."""
+        components = self._components
+        effects: list[Effect] = []
         if self.resumption is not None:
-            prepared, missing = components.lobby.prepared, self._missing_members()
-            if not missing and prepared is not None and components.table.active_count < prepared.rules.min_peers:
+            prepared = components.lobby.prepared
+            missing = self._describe_missing_members()
+            has_too_few_peers = prepared is not None and components.table.active_count < prepared.rules.min_peers
+            if has_too_few_peers and not missing:
                 missing = "a majority of the run's voters"
             effects = self.resumption.update(self.resumed_state(), missing, now)
         was_invited = self.tracker.invitation is not None
@@ -269,7 +318,8 @@ class RunIdentity:
             effects += self._catch_up(self.resumption)
         if self.tracker.invitation is not None and not was_invited:
             effects.append(Emit(Told(peer=components.table.me.peer, text=_INVITED)))
-        was_delaying, self._was_delaying = self._was_delaying, self.delays_start
+        was_delaying = self._was_delaying
+        self._was_delaying = self.delays_start
         if was_delaying and not self._was_delaying:
             effects += components.starter.update_lobby(now)
         return effects
@@ -279,7 +329,7 @@ class RunIdentity:
     def enter(self, running: RunDescriptor) -> None:
         """Take the identity of the run that the lobby has started or adopted."""
         self.tracker.adopt(running)
-        if self.resumption is not None and not self.resumption.is_bound:  # the successor has an end of its own
+        if self.resumption is not None and not self.resumption.lacks_result:  # the successor has an end of its own
             self.receiver = ResultReceiver(self._components)
         self.resumption = None
 
@@ -301,4 +351,4 @@ class RunIdentity:
             return effects
         self.publish_membership(state, has_majority, now)
         assert self._separation.own is not None
-        return effects + self._others.update(self._separation.own, now)
+        return effects + self._other_runs.update(self._separation.own, now)

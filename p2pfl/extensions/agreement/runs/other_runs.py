@@ -24,6 +24,7 @@ class OtherRuns:
         self._reported: set[tuple[str, str]] = set()
 
     def update(self, own: RunStanding, now: float) -> list[Effect]:
+        """Report lasting connections to other runs, and drop their peers as members. Fail if this run is superseded."""
         components = self._components
         contacts = components.separation.contacts
         bridges = {
@@ -36,7 +37,7 @@ class OtherRuns:
                 # The other members then dial that peer, and come to the same decision.
                 effects += components.messenger.broadcast(MembershipUpdate((contact.member,)))
                 return effects + components.lifecycle.fail(_superseded_error(contact.member.name), "run differs")
-            if _is_separate_for_good(own, contact.standing) and not components.links.is_connected(contact.member.peer):
+            if _can_never_merge(own, contact.standing) and not components.links.is_connected(contact.member.peer):
                 effects += components.declare_dead(contact.member.peer, now)  # a forwarder may have relayed its record
             if now >= self._opened_at[link] + _REPORT_AFTER_S:
                 effects += self._report(own, contact)
@@ -49,15 +50,18 @@ class OtherRuns:
             return False
         if own.id in other.ended or other.id in own.ended:
             return False
-        size, prepared = other.size, self._components.lobby.prepared
-        if prepared is not None and prepared.rules.is_robust:  # one liar must not stop the run
+        size = other.size
+        prepared = self._components.lobby.prepared
+        if prepared is not None and prepared.rules.is_robust:  # one Byzantine peer must not stop the run
             contacts = self._components.separation.contacts.values()
             witnesses = len({contact.member.peer for contact in contacts if contact.standing.id == other.id})
             size = min(size, witnesses) if witnesses > 1 else 0
         return (own.size, own.id) < (size, other.id)
 
     def _report(self, own: RunStanding, contact: RunContact) -> list[Effect]:
-        other, me = contact.standing, self._components.table.me.peer
+        """Tell the user once per run why its peer does not train with this one. Differing settings are a warning."""
+        other = contact.standing
+        me = self._components.table.me.peer
         key = other.id, other.predecessor
         if key in self._reported or len(self._reported) >= _MAX_REPORTS or own.phase in ("serving", "ended"):
             return []
@@ -65,20 +69,26 @@ class OtherRuns:
             return []  # the handover reports this
         self._reported.add(key)
         text = _describe(own, contact)
-        return [Emit(Warned(peer=me, text=text) if _differences(own, other) else Told(peer=me, text=text))]
+        if _differences(own, other):
+            return [Emit(Warned(peer=me, text=text))]
+        return [Emit(Told(peer=me, text=text))]
 
     def describe_wait(self) -> str:
         """Return why a waiting peer has no company although it has found peers, or else an empty string."""
         separation = self._components.separation
         bridges = [contact for link, contact in separation.contacts.items() if link in self._opened_at]
-        if separation.own is None or separation.own.recipe or self._components.links.peers or not bridges:
+        if separation.own is None or not bridges:
+            return ""
+        is_in_run = bool(separation.own.recipe)
+        if is_in_run or self._components.links.peers:
             return ""
         return f"found only peers of other runs: {without_period(_describe(separation.own, bridges[0]))}"
 
 
 def _describe(own: RunStanding, contact: RunContact) -> str:
     """Return why this peer does not train with another, and what to do about it."""
-    other, name = contact.standing, printable(contact.member.name)
+    other = contact.standing
+    name = printable(contact.member.name)
     if own.id in other.ended and own.recipe:
         return f"{name} reports that other members have finished this peer's run"
     if other.id in own.ended or other.phase in ("serving", "ended"):
@@ -104,8 +114,10 @@ def _describe(own: RunStanding, contact: RunContact) -> str:
     )
 
 
-def _is_separate_for_good(own: RunStanding, other: RunStanding) -> bool:
-    return bool(own.recipe and other.recipe) and (own.recipe != other.recipe or other.id in own.ended)
+def _can_never_merge(own: RunStanding, other: RunStanding) -> bool:
+    """Return whether two peers are in runs that can never merge: their recipes differ, or the other run has ended."""
+    are_both_in_runs = bool(own.recipe and other.recipe)
+    return are_both_in_runs and (own.recipe != other.recipe or other.id in own.ended)
 
 
 def _differences(own: RunStanding, other: RunStanding) -> str:
@@ -118,7 +130,8 @@ def _differences(own: RunStanding, other: RunStanding) -> str:
         names = own.settings.keys() & other.settings.keys()
     else:
         return ""
-    return printable(format_names(sorted(name for name in names if own.settings.get(name) != other.settings.get(name))))
+    differing = sorted(name for name in names if own.settings.get(name) != other.settings.get(name))
+    return printable(format_names(differing))
 
 
 def _superseded_error(name: str) -> str:

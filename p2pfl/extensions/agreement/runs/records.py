@@ -25,6 +25,7 @@ class Lineage(msgspec.Struct, frozen=True):
     merged: RunIds = ()
 
     def includes(self, run: str) -> bool:
+        """Return whether an ID names this run, or one that has merged into it."""
         return bool(run) and run in (self.id, *self.merged)
 
 
@@ -96,6 +97,7 @@ class RunEnd(msgspec.Struct, frozen=True):
         return replace(self, signatures=self.signatures | valid, members=self.members.union(valid))
 
     def signed_by(self, identity: Identity) -> "RunEnd":
+        """Return the end with a peer's signature of the result added."""
         signature = identity.sign(self.record.signed_bytes())
         return self.with_signatures({tag_of(identity.peer): (identity.public, signature)})
 
@@ -129,9 +131,13 @@ class ResumedFolder:
     legacy_run: str = ""
     opens_run: bool = False
 
+    def is_round_limit_reached(self, end: RunEnd) -> bool:
+        """Return whether the user has set a limit on the rounds, which the finished run has already reached."""
+        return self.requested_rounds is not None and 0 < self.requested_rounds <= end.rounds
+
     def asks_for_more(self, end: RunEnd) -> bool:
         """Return whether the user has asked for rounds after the end. A number of 0 means no limit."""
-        if self.requested_rounds is None or 0 < self.requested_rounds <= end.rounds:
+        if self.requested_rounds is None or self.is_round_limit_reached(end):
             return False
         return self.requested_rounds != end.planned_rounds or self.opens_run  # a repeated command asks for nothing new
 
@@ -156,10 +162,12 @@ class RunMemory:
         return True
 
     def save_end(self, run: str, end: RunEnd | None) -> None:
+        """Record that a run has ended. `end` is None if the run has no common model."""
         self.ends = {**self.ends, run: end}
 
     def save_weights(self, record: Record, blocks: Sequence[memoryview]) -> None:
         """Keep the serialized weights of a result for as long as a member may need them."""
 
     def load_weights(self, record: Record) -> bytearray | None:
+        """Return the weights that `save_weights` has kept, or None. This base class keeps none."""
         return None

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from p2pfl.extensions.agreement.consensus.notices import State, Tag, decode, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.notices import State, Tag, blocks_majority, decode, split_tags, tag_of
 from p2pfl.extensions.agreement.runs.records import Lineage
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
 from p2pfl.types import PeerId
@@ -10,15 +10,16 @@ from p2pfl.types import PeerId
 
 def latest_state(run: str, members: Iterable[ModelReady]) -> State | None:
     """Return the latest agreed state of a run that any of the members knows."""
-    states = filter(None, (decode(ready.agreement, State) for ready in members if ready.agreement))
-    return max((state for state in states if state.run == run), key=lambda state: state.slot, default=None)
+    reported = [decode(ready.agreement, State) for ready in members if ready.agreement]
+    states = [state for state in reported if state is not None and state.run == run]
+    return max(states, key=lambda state: state.slot, default=None)
 
 
 def absent_majority(state: State, present: Iterable[PeerId]) -> list[Tag]:
     """Return the absent voters if the present ones are no majority, or else an empty list."""
     voters = split_tags(state.voters)
     absent = sorted(set(voters).difference(map(tag_of, present)))
-    return absent if 2 * len(absent) >= len(voters) else []
+    return absent if blocks_majority(len(absent), len(voters)) else []
 
 
 def choose_lineage(

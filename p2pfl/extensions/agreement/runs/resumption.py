@@ -51,11 +51,11 @@ class Resumption:
         self._components = components
         self._sender = sender
         self._receiver = receiver
-        self._since = inf  # the start of the current wait
+        self._waiting_since = inf  # the start of the current wait
         self.report = ""
         self.has_read_disk = False
         self._is_computing = False
-        self._is_following = False
+        self._joins_successor = False
         self.stage: ResumeStage = "gathering"
         self.end: RunEnd | None = None
         self.result: RoundModel | None = None
@@ -63,16 +63,16 @@ class Resumption:
         self.problem = ""
         if folder.end is not None:
             self.end = sender.add(folder.end, None)
-            self._finish(is_saved=True)
-        self._was_confirmed = self.end is not None and not self.end.unsigned
+            self._on_saved(is_saved=True)
+        self._had_all_signatures = self.end is not None and not self.end.unsigned
 
     @property
-    def is_bound(self) -> bool:
+    def lacks_result(self) -> bool:
         """Whether the peer still lacks the result of the resumed run, and so takes part in no other run."""
         return self.stage not in ("serving", "continuing")
 
     def update(self, state: State | None, missing: str, now: float) -> list[Effect]:
-        """Act on everything that has changed since the last call.
+        """Do the work of the current stage: wait for members, or load, download or serve the result.
 
         Args:
             state: The latest agreed state that a present member knows.
@@ -81,7 +81,7 @@ class Resumption:
         if self.stage == "gathering" and (end := self._find_end(state)) is not None:
             self.end = end
             self._enter("fetching")
-        self._since = min(self._since, now)
+        self._waiting_since = min(self._waiting_since, now)
         if self.stage == "gathering":
             return self._gather(missing, now)
         if self._is_computing or self._components.lobby.prepared is None:
@@ -89,18 +89,20 @@ class Resumption:
         assert self.end is not None  # every other stage follows the end
         if not self.has_read_disk:
             self._is_computing = True
-            return [Compute(partial(self._read_disk, self.end.record), self._on_model)]
+            return [Compute(partial(self._read_disk, self.end.record), self._on_loaded)]
         if self.stage == "fetching":
             return self._fetch(self.end, now)
         self.end = self._sender.add(self.end, None if self.result is None else self.result.vector)
         return self._serve(self.end, now) if self.stage == "serving" else []
 
     def _enter(self, stage: ResumeStage) -> None:
+        """Switch to a stage, and reset the timeout and the message of the current wait."""
         self.stage = stage
-        self._since = inf
+        self._waiting_since = inf
         self.report = ""
 
     def _report_once(self, text: str) -> list[Effect]:
+        """Show a message, unless one has already been shown in the current stage."""
         if self.report:
             return []
         self.report = text
@@ -110,23 +112,27 @@ class Resumption:
         self.is_over = True
         self.problem = problem
 
-    def _has_waited_enough(self, now: float) -> bool:
-        return now >= self._since + max(SEARCH_S, self._config.quorum_wait_s)
+    def _has_timed_out(self, now: float) -> bool:
+        return now >= self._waiting_since + max(SEARCH_S, self._config.quorum_wait_s)
 
     def _find_end(self, state: State | None) -> RunEnd | None:
+        """Return the end of the resumed run, if it is stored, announced by a peer, or implied by the agreed state."""
         run = self._folder.run
-        stored = (end for end in self._sender.ends.values() if end.lineage.includes(run.lineage.id))
-        if end := next(stored, self._receiver.end):
-            return end
+        for stored in self._sender.ends.values():
+            if stored.lineage.includes(run.lineage.id):
+                return stored
+        if self._receiver.end is not None:
+            return self._receiver.end
         if state is None or state.record is None or state.record.run != run.lineage.id:
             return None
         voters = frozenset(split_tags(state.voters))
         return RunEnd(run.lineage, state, state.record.round, run.names, voters, planned_rounds=run.planned_rounds)
 
     def _gather(self, missing: str, now: float) -> list[Effect]:
-        if not missing or now < self._since + SEARCH_S:
+        """Wait for the members that `missing` describes. Report a long wait, and give up at the timeout."""
+        if not missing or now < self._waiting_since + SEARCH_S:
             return []
-        if self._has_waited_enough(now):
+        if self._has_timed_out(now):
             self._give_up("too few members have resumed the run")
         return self._report_once(
             f"resuming needs {missing}, and at least --min-peers. Waiting up to {self._config.quorum_wait_s:g} s. "
@@ -137,16 +143,20 @@ class Resumption:
 
     def _read_disk(self, record: Record) -> Vector | None:
         """Return the result from the run folder or from the stored votes, if it is there."""
-        if self._folder.end is not None and (model := self._verify(record, self._config.load_result())) is not None:
-            return model
+        if self._folder.end is not None:
+            model = self._verify(record, self._config.load_result())
+            if model is not None:
+                return model
         return self._config.kept_weights(record)
 
     def _verify(self, record: Record, model: Vector | None, near: Vector | None = None) -> Vector | None:
+        """Return the model if it has the record's hash and is close to `near`, if that is given. Otherwise None."""
         if model is None or self._config.weights.digest(model) != record.hash:
             return None
         return model if near is None or is_near(model, near) else None
 
-    def _on_model(self, model: Vector | None) -> None:
+    def _on_loaded(self, model: Vector | None) -> None:
+        """Finish an attempt to load the result, and keep the model if there is one."""
         assert self.end is not None
         self._is_computing = False
         self.has_read_disk = True
@@ -154,21 +164,25 @@ class Resumption:
             self.result = RoundModel(model, self.end.record.round)
 
     def _on_downloaded(self, model: Vector | None) -> None:
-        self._on_model(model)
+        """Keep the downloaded result, or give up if it has failed verification."""
+        self._on_loaded(model)
         if model is None:
             self._give_up(DISTANT_RESULT)
 
     def _fetch(self, end: RunEnd, now: float) -> list[Effect]:
-        receiver, prepared = self._receiver, self._components.lobby.prepared
+        """Take the next step toward the result: save it, verify its download, or request it until the timeout."""
+        receiver = self._receiver
+        prepared = self._components.lobby.prepared
         assert prepared is not None  # see `update`
         if receiver.end is not None:
-            self.end = end = end.combined_with(receiver.end)
+            end = end.combined_with(receiver.end)
+            self.end = end
         if self.result is not None:
             self._enter("saving")
             self._is_computing = True
-            return [Compute(partial(self._config.record_and_save, self.result.vector, end), self._finish)]
-        if receiver.model is not None:
-            model, receiver.model = receiver.model, None
+            return [Compute(partial(self._config.record_and_save, self.result.vector, end), self._on_saved)]
+        model = receiver.take_model()
+        if model is not None:
             self._is_computing = True
             near = prepared.vector if prepared.rules.is_robust else None
             return [Compute(partial(self._verify, end.record, model, near), self._on_downloaded)]
@@ -176,9 +190,9 @@ class Resumption:
             self._give_up(REVEALING_RESULT)
             return []
         receiver.request(now)
-        if receiver.is_busy or now < self._since + SEARCH_S:
+        if receiver.is_busy or now < self._waiting_since + SEARCH_S:
             return []
-        if self._has_waited_enough(now):
+        if self._has_timed_out(now):
             self._give_up("the run has ended, but no member has sent its model")
         return self._report_once(
             f"the run has ended, but no member that may send its model is present. Waiting up to "
@@ -187,12 +201,15 @@ class Resumption:
 
     def _would_reveal(self, record: Record) -> bool:
         """Return whether the result would show this peer one member's model, given the sums before its restart."""
-        run, me = self._folder.run, self._components.table.me.peer
+        run = self._folder.run
+        me = self._components.table.me.peer
         contributors = join_tags(map(tag_of, (me, *run.senders)))
         own = Record(record.run, run.sum_round, contributors, b"") if run.senders else None
-        return reveals_one_model(record, {tag_of(me): Status(record.run, "lobby", own, partial_sums=run.partial_sums)})
+        status = Status(record.run, "lobby", own, partial_sums=run.partial_sums)
+        return reveals_one_model(record, {tag_of(me): status})
 
-    def _finish(self, is_saved: bool) -> None:
+    def _on_saved(self, is_saved: bool) -> None:
+        """Sign the result if it was saved. Then continue training if the user has asked for that, or else serve it."""
         assert self.end is not None
         self._is_computing = False
         if is_saved:
@@ -211,29 +228,34 @@ class Resumption:
 
     def _serve(self, end: RunEnd, now: float) -> list[Effect]:
         """Stay for the members that lack the result, and for one that may ask for more rounds."""
-        was_following, self._is_following = self._is_following, self.has_successor
-        if self._is_following:
+        was_reported = self._joins_successor
+        self._joins_successor = self.has_successor
+        if self._joins_successor:
             self._enter("serving")
             text = (
                 "a member asks for more rounds, so this peer takes part in a new run. The common model of the "
                 f"finished run will be kept in the folder models/round-{end.rounds}."
             )
-            return [] if was_following else [Emit(Told(peer=self._components.table.me.peer, text=text))]
+            return [] if was_reported else [Emit(Told(peer=self._components.table.me.peer, text=text))]
         if self._folder.end is None:  # this peer came only for the result
-            is_due = now >= self._since + _STAY_S
-            self.is_over = (is_due and not self._sender.is_busy) or self._has_waited_enough(now)
+            may_leave = now >= self._waiting_since + _STAY_S
+            self.is_over = (may_leave and not self._sender.is_busy) or self._has_timed_out(now)
             return []
+        return self._wait_for_members(end, now)
+
+    def _wait_for_members(self, end: RunEnd, now: float) -> list[Effect]:
+        """Report whom this serving peer waits for, and set `is_over` once nobody needs it or its time is up."""
         lobby = self._components.lobby
         assert lobby.prepared is not None  # see `update`
-        if self._was_confirmed:
+        if self._had_all_signatures:
             is_needed = self._components.table.active_count < lobby.prepared.rules.min_peers
             purpose = "a member that asks for more rounds"
         else:
             is_needed = bool(end.unsigned)
             purpose = f"{list_members(end.unsigned, end.names)}, which may lack the model"
-        is_due = not is_needed and not self._sender.is_busy and now >= self._since + _STAY_S
+        may_leave = not is_needed and not self._sender.is_busy and now >= self._waiting_since + _STAY_S
         is_out_of_time = lobby.wait_until is not None and now + 1.0 >= lobby.wait_until  # which would be an error
-        self.is_over = is_due or is_out_of_time or self._has_waited_enough(now)
+        self.is_over = may_leave or is_out_of_time or self._has_timed_out(now)
         return self._report_once(
             f"the run has ended, and its common model stays as it is. Waiting up to {self._config.quorum_wait_s:g} s "
             f"for {purpose}. Press Ctrl-C to exit. To train further, add --rounds "

@@ -42,7 +42,8 @@ class RunSetup:
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
         """Add the ID and the first state. The setting itself is left out, because earlier releases would reject it."""
         settings = {name: value for name, value in running.settings.items() if name != SETTING}
-        instance, prepared = self._components.config.member.instance, self._components.lobby.prepared
+        instance = self._components.config.member.instance
+        prepared = self._components.lobby.prepared
         assert prepared is not None  # the lobby starts a run only once the model is built
         resumed = self._identity.resumed_state()
         state = resumed or self._first_state(running, members, instance)
@@ -53,17 +54,20 @@ class RunSetup:
             lineage = Lineage(resumed.run, next(predecessors, ""))
         else:
             new_id = short_digest(self._components.table.me.peer, instance) if state is None else state.run
-            has_rounds_left = not 0 < prepared.rules.rounds <= running.start
-            lineage = choose_lineage(running, members, new_id, has_rounds_left=has_rounds_left)
+            is_complete = 0 < prepared.rules.rounds <= running.start  # 0 rounds means no limit
+            lineage = choose_lineage(running, members, new_id, has_rounds_left=not is_complete)
         self._identity.tracker.is_confirmed = True
         return msgspec.structs.replace(running, id=lineage.id, predecessor=lineage.predecessor)
 
     def _first_state(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object) -> State | None:
-        choices = {ready.common_model for ready in members.values()} - {None}
-        if not (any(choices) if choices else self.is_implied) or self._would_reveal_models(running):
+        """Return the first state of a new run, or None if it has no common model. `salt` makes the run's ID unique."""
+        choices = [ready.common_model for ready in members.values() if ready.common_model is not None]
+        wants_common_model = any(choices) if choices else self.is_implied
+        if not wants_common_model or self._would_reveal_models(running):
             return None
         voters = join_tags(tag_of(peer) for peer, ready in members.items() if ready.votes)
-        return State(short_digest(voters, running.start, salt), recipe_digest(running), len(members), voters)
+        run = short_digest(voters, running.start, salt)
+        return State(run=run, recipe=recipe_digest(running), size=len(members), voters=voters)
 
     def _would_reveal_models(self, running: RunDescriptor) -> bool:
         """Return whether secure sums leave no member a model that it may send as the result."""
@@ -78,7 +82,10 @@ class RunSetup:
         """Return why this peer's `common_model` contradicts the run, or an empty string."""
         running = self._components.lobby.running
         requested = self._config.requested
-        if running is None or not running.size or requested in (None, bool(running.agreement)):
+        if running is None or not running.size:  # a run that an earlier release has started has no size
+            return ""
+        has_common_model = bool(running.agreement)
+        if requested is None or requested == has_common_model:
             return ""
         if requested and self._would_reveal_models(running):
             return _UNSAFE_ERROR
@@ -86,9 +93,14 @@ class RunSetup:
 
     def initial_state(self, running: RunDescriptor) -> State | None:
         """Return the run's first state. If an earlier release has started the run, each initial member derives it."""
-        table, lobby = self._components.table, self._components.lobby
-        if running.size or table.me.since != running.start or lobby.prepared is None:
+        table = self._components.table
+        lobby = self._components.lobby
+        is_from_earlier_release = not running.size
+        is_initial_member = table.me.since == running.start
+        must_derive = is_from_earlier_release and is_initial_member
+        if not must_derive or lobby.prepared is None:
             return decode(running.agreement, State)
         ready = {**lobby.ready_messages, table.me.peer: lobby.ready_message(lobby.prepared)}
         members = [member for member in table.view(running.start).members if member.peer in ready]
-        return self._first_state(running, {m.peer: ready[m.peer] for m in members}, [m.exchange for m in members])
+        announcements = {member.peer: ready[member.peer] for member in members}
+        return self._first_state(running, announcements, salt=[member.exchange for member in members])

@@ -24,12 +24,23 @@ _GROUP_SIZE = 4
 _LARGE_MODEL_BYTES = 1 << 23
 _LINK_WAIT_S = 10.0  # time allowed for a link to a neighbor
 _OFFER_WAIT_S = 60.0  # time allowed for a linked neighbor's offer
-_RELEASE_WAIT_S = 10.0  # time spent waiting for the previous round's memory, before more is used
+_MEMORY_WAIT_S = 10.0  # time spent waiting for the previous round's memory, before more is used
 
 
 def prefers_pairs(model_bytes: int) -> bool:
     """Return whether memory matters more than the number of rounds."""
     return model_bytes >= _LARGE_MODEL_BYTES
+
+
+def _neighbor_weights(closers: tuple[Tag, ...], me: Tag, group_size: int) -> list[dict[Tag, float]]:
+    """Return the mixing weights of a member's neighbors in each closing round."""
+    schedule = base(len(closers), group_size - 1)
+    node = closers.index(me)
+    rounds = []
+    for round in range(schedule.settled_after or 0):
+        by_node = mixing_weights(schedule.at(round), node)
+        rounds.append({closers[other]: weight for other, weight in by_node.items() if other != node})
+    return rounds
 
 
 @dataclass(frozen=True)
@@ -41,9 +52,11 @@ class ClosingNeighbor:
     is_linked: bool
 
     def has_completed(self, round: int) -> bool:
+        """Return whether the neighbor has completed a closing round."""
         return self.status.phase == "closed" or (self.status.closing_round or 0) > round
 
     def is_working_before(self, round: int) -> bool:
+        """Return whether the neighbor is linked, and still busy with an earlier closing round."""
         current = self.status.closing_round
         return self.is_linked and current is not None and current < round
 
@@ -61,10 +74,7 @@ class ClosingRounds:
     ) -> None:
         closers = split_tags(state.closers)
         self._in_pairs = in_pairs and len(closers) >= _GROUP_SIZE  # one group of three needs no more memory
-        schedule = base(len(closers), 1 if self._in_pairs else _GROUP_SIZE - 1)
-        node = closers.index(me)
-        by_node = (mixing_weights(schedule.at(round), node) for round in range(schedule.settled_after or 0))
-        self._mixing = [{closers[other]: weight for other, weight in row.items() if other != node} for row in by_node]
+        self._mixing = _neighbor_weights(closers, me, group_size=2 if self._in_pairs else _GROUP_SIZE)
         self._id = short_digest(state.run, closers, "pairs") if self._in_pairs else short_digest(state.run, closers)
         self._closers = closers
         self._me = me
@@ -72,7 +82,7 @@ class ClosingRounds:
         self._is_robust = is_robust
         self._models = {0: model}  # by the round that starts with them
         self._started_at = inf
-        self._unreleased = ConditionTimer()
+        self._memory_timer = ConditionTimer()
         self._is_mixing = False
         self.neighbors = sorted({tag for row in self._mixing for tag in row})
         self.round = 0
@@ -87,13 +97,14 @@ class ClosingRounds:
         """The completed rounds whose models are kept only for neighbors. The peer keeps its first model anyway."""
         return [round for round in self._models if 0 < round < self.round]
 
-    def _name(self, round: int, owner: Tag) -> str:
+    def _model_name(self, round: int, owner: Tag) -> str:
+        """Return the name by which a member's input to a closing round is requested."""
         return f"{self._id}-{round}-{owner}"
 
     def model_for(self, name: str, receiver: Tag) -> NamedModel | None:
         """Return this member's model with a name, if the receiver is a neighbor in its round."""
         for round, row in enumerate(self._mixing):
-            if receiver in row and name == self._name(round, self._me):
+            if receiver in row and name == self._model_name(round, self._me):
                 return self._models.get(round)
         return None
 
@@ -102,7 +113,7 @@ class ClosingRounds:
         for round in self._retained_rounds:
             if all(present[tag].has_completed(round) for tag in self._mixing[round] if tag in present):
                 del self._models[round]
-                transfers.discard(self._name(round, self._me))
+                transfers.discard(self._model_name(round, self._me))
 
     def advance(self, transfers: Transfers, present: Mapping[Tag, ClosingNeighbor], now: float) -> list[Effect]:
         """Download the current round's models, and average them."""
@@ -110,22 +121,26 @@ class ClosingRounds:
             return []
         self._started_at = min(self._started_at, now)
         mixing = self._mixing[self.round]
-        awaited = [tag for tag in mixing if tag in present and self._request(transfers, tag, present[tag], now)]
-        if awaited:
+        is_waiting = False
+        for tag in mixing:
+            if tag in present:
+                is_waiting |= self._request(transfers, tag, present[tag], now)
+        if is_waiting:
             return []
         self._is_mixing = True
-        names = {tag: self._name(self.round, tag) for tag in mixing}
+        names = {tag: self._model_name(self.round, tag) for tag in mixing}
         received = {tag: transfers.received.pop(name) for tag, name in names.items() if name in transfers.received}
         return [Compute(partial(self._average, self._models[self.round], mixing, received), self._on_averaged)]
 
     def _waits_for_memory(self, now: float) -> bool:
+        """Return whether to delay the next round in pairs until earlier models are freed. The wait has a timeout."""
         is_retaining = self._in_pairs and bool(self._retained_rounds)
-        is_overdue = self._unreleased.has_held(is_retaining, _RELEASE_WAIT_S, now)
+        is_overdue = self._memory_timer.has_held(is_retaining, _MEMORY_WAIT_S, now)
         return is_retaining and not is_overdue
 
     def _request(self, transfers: Transfers, tag: Tag, neighbor: ClosingNeighbor, now: float) -> bool:
         """Ask for a neighbor's model of the current round, and return whether to keep waiting for it."""
-        name = self._name(self.round, tag)
+        name = self._model_name(self.round, tag)
         if name in transfers.received or name in transfers.unavailable or neighbor.peer in transfers.withholding:
             return False
         transfers.request(name, [neighbor.peer], now)
@@ -135,6 +150,7 @@ class ClosingRounds:
         return transfers.is_downloading(name) or now < self._started_at + wait_s
 
     def _average(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> NamedModel:
+        """Return the weighted average of this peer's model and the usable received ones. Overwrites one of those."""
         # A member that has restarted may offer the model of another round.
         received = {tag: model for tag, model in received.items() if model.round == own.round}
         for model in received.values():
@@ -143,7 +159,8 @@ class ClosingRounds:
             received = {tag: model for tag, model in received.items() if is_near(model.vector, own.vector)}
         if not received:
             return replace(own)  # `FinalModels` recognizes the result by its identity
-        terms = {self._me: (1 - sum(mixing[tag] for tag in received), own.vector)}
+        own_weight = 1 - sum(mixing[tag] for tag in received)
+        terms = {self._me: (own_weight, own.vector)}
         terms |= {tag: (mixing[tag], model.vector) for tag, model in received.items()}
         # A common order gives a group the same bits, which saves downloading the result. Two terms commute.
         order = sorted(terms, key=self._closers.index) if len(terms) > 2 else list(terms)
@@ -156,6 +173,7 @@ class ClosingRounds:
         return NamedModel(out, own.round, join_tags(contributors))
 
     def _on_averaged(self, model: NamedModel) -> None:
+        """Complete the current closing round, whose average is the input to the next."""
         self.round += 1
         self._models[self.round] = model
         self._is_mixing = False

@@ -7,7 +7,7 @@ from math import inf
 from msgspec.structs import replace
 
 from p2pfl.extensions.agreement.consensus.board import Board
-from p2pfl.extensions.agreement.consensus.notices import Status, Tag, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.notices import Status, Tag, is_majority, split_tags, tag_of
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
 from p2pfl.extensions.agreement.runs.config import SEARCH_S, AgreementConfig
 from p2pfl.extensions.agreement.runs.records import RunEnd
@@ -48,59 +48,75 @@ class Confirmation:
         return [Compute(partial(config.record_and_save, model, self.end), self._on_saved)]
 
     def _on_saved(self, is_saved: bool) -> None:
+        """Record whether the model was saved, and sign the result if it was."""
         self.is_saved = is_saved
         if is_saved:
             self.end = self.end.signed_by(self._components.config.member.identity)
 
-    def describe(self, status: Status) -> Status:
-        signature = self.end.signatures[self._me][1] if self.is_saved else b""
+    def add_to_status(self, status: Status) -> Status:
+        """Return this peer's status with its signature and the progress of the confirmation."""
+        signature = b""
+        if self.is_saved:
+            _key, signature = self.end.signatures[self._me]
         return replace(status, signature=signature, is_satisfied=self.is_satisfied, cannot_save=self.is_saved is False)
 
     def collect(self, others: Mapping[Tag, Status]) -> None:
-        """Add the members at the end and their signatures."""
-        table, records = self._components.table, self._quorum.members
-        last_round = table.view(self._components.lifecycle.round - 1).positions
-        members = {*self.end.members, *others, self._me}
-        for tag, record in records.items():
-            if record.state == "member" or (record.state == "left" and record.peer in last_round):
-                members.add(tag)
+        """Update `end` with the final members, their names, and the signatures that they have published."""
+        known = self._quorum.members
         signatures = {
-            tag: (records[tag].key, status.signature)
+            tag: (known[tag].key, status.signature)
             for tag, status in self._board.statuses.items()
-            if status.signature and status.run == self.end.lineage.id and tag in records
+            if status.signature and status.run == self.end.lineage.id and tag in known
         }
-        end = replace(self.end, members=frozenset(members)).with_signatures(signatures)
-        unnamed = (end.members - end.names.keys()) & records.keys()
-        self.end = replace(end, names=end.names | {tag: table.display_name(records[tag].peer) for tag in unnamed})
+        end = replace(self.end, members=self._final_members(others)).with_signatures(signatures)
+        unnamed = (end.members - end.names.keys()) & known.keys()
+        new_names = {tag: self._components.table.display_name(known[tag].peer) for tag in unnamed}
+        self.end = replace(end, names=end.names | new_names)
+
+    def _final_members(self, others: Mapping[Tag, Status]) -> frozenset[Tag]:
+        """Return the members at the end of the run, including those that have left after its last round."""
+        in_last_round = self._components.table.view(self._components.lifecycle.round - 1).positions
+        members = {*self.end.members, *others, self._me}
+        for tag, member in self._quorum.members.items():
+            has_left_at_end = member.state == "left" and member.peer in in_last_round
+            if member.state == "member" or has_left_at_end:
+                members.add(tag)
+        return frozenset(members)
 
     def wait(self, others: Mapping[Tag, Status], max_wait_s: float, entered_at: float, now: float) -> None:
         """Decide whether this peer may leave: once the present members have signed, or after a time limit."""
         self._waiting_since = min(self._waiting_since, now)
         voters = split_tags(self.end.state.voters)
-        settled = {self._me, *self.end.signatures, *(tag for tag, status in others.items() if status.cannot_save)}
-        self.awaited = sorted({*others, *filter(self._quorum.is_active, voters)} - settled)
-        if now < entered_at + SEARCH_S:  # a resumed run can end before all of its members have started again
-            self.awaited += [tag for tag in self.end.unsigned if tag not in self._quorum.members]
-        self.awaited += [tag for tag in self.end.unsigned if self._is_returning(tag) and tag not in settled]
+        unable_to_sign = [tag for tag, status in others.items() if status.cannot_save]
+        settled = {self._me, *self.end.signatures, *unable_to_sign}
+        self.awaited = self._find_awaited(others, settled, has_just_entered=now < entered_at + SEARCH_S)
         # Failed voters may be a majority on the other side of a partition, which could decide no other result.
         cut_off = [tag for tag in voters if tag not in settled and self._is_cut_off(tag)]
-        self.is_satisfied = not self.awaited and 2 * len(cut_off) <= len(voters)
-        stay_s = LINGER_S
-        if self._quorum.is_last:
-            stay_s = 0.0
+        self.is_satisfied = not self.awaited and not is_majority(len(cut_off), len(voters))
+        timeout_s = LINGER_S
+        if self._quorum.have_neighbors_exited:
+            timeout_s = 0.0
         elif any(tag not in settled and self._may_get_result(status) for tag, status in others.items()):
-            stay_s = max(LINGER_S, max_wait_s)  # a member is still downloading
+            timeout_s = max(LINGER_S, max_wait_s)  # a member is still downloading
         # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
         is_known_everywhere = self.is_satisfied and all(status.is_satisfied for status in others.values())
-        self.is_complete = is_known_everywhere or now >= self._waiting_since + stay_s
+        self.is_complete = is_known_everywhere or now >= self._waiting_since + timeout_s
 
     def _may_get_result(self, status: Status) -> bool:
+        """Return whether a member has entered the run, and has not refused the result."""
         return status.phase != "lobby" and self.end.record.hash not in status.refuses
 
-    def _is_returning(self, tag: Tag) -> bool:
-        member = self._quorum.members.get(tag)
-        return member is not None and member.state == "lobby" and tag not in self.awaited
+    def _find_awaited(self, others: Mapping[Tag, Status], settled: set[Tag], *, has_just_entered: bool) -> list[Tag]:
+        """Return the members whose signatures may still arrive. Nothing more is expected from those in `settled`."""
+        known = self._quorum.members
+        active_voters = [tag for tag in split_tags(self.end.state.voters) if self._quorum.is_active(tag)]
+        awaited = sorted({*others, *active_voters} - settled)
+        if has_just_entered:  # a resumed run can end before all of its members have started again
+            awaited += [tag for tag in self.end.unsigned if tag not in known]
+        restarted = [tag for tag in self.end.unsigned if tag in known and known[tag].state == "lobby"]
+        return awaited + [tag for tag in restarted if tag not in awaited and tag not in settled]
 
     def _is_cut_off(self, tag: Tag) -> bool:
+        """Return whether a member was declared dead, but may still be running behind a network partition."""
         member = self._quorum.members.get(tag)
         return member is not None and member.state == "dead" and not self._components.links.has_exited(member.peer)

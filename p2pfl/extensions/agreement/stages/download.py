@@ -34,7 +34,7 @@ class ResultDownload:
     """One member's attempts to get a result's weights. `statuses` has the present members, including this one.
 
     Attributes:
-        links: The holder to which this peer needs a link, if any.
+        needed_links: The holder to which this peer needs a link, if any.
     """
 
     def __init__(
@@ -52,11 +52,12 @@ class ResultDownload:
         self._models = models
         self._transfers = transfers
         self._receiver = receiver
-        self._unlinked = ConditionTimer()
-        self._idle = ConditionTimer()
-        self.links: list[PeerId] = []
+        self._no_link_timer = ConditionTimer()
+        self._idle_timer = ConditionTimer()
+        self.needed_links: list[PeerId] = []
 
     def _holders(self, digest: bytes, statuses: Mapping[Tag, Status]) -> list[PeerId]:
+        """Return the IDs of the members that can send the model with a hash."""
         return [self._quorum.members[tag].peer for tag in find_holders(digest, statuses)]
 
     def find_withheld(self, others: Mapping[Tag, Status], agreed: Record | None) -> set[bytes]:
@@ -76,27 +77,32 @@ class ResultDownload:
         return self._context.rules.secure and reveals_one_model(record, {me: statuses[me]})
 
     def advance(self, record: Record | None, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
-        models, local = self._models, self._components.lifecycle.final_model
-        self.links = []
+        """Check a result's weights if they have arrived, or else request them. Does nothing if they are known."""
+        models = self._models
+        local = self._components.lifecycle.final_model
+        self.needed_links = []
         if record is None or local is None:
             return []
-        models.released.add(record.hash)
-        is_known = any(record.hash in hashes for hashes in (models.by_hash, models.refused, models.unchecked))
-        if is_known or self._would_reveal(record, statuses):
+        models.downloadable.add(record.hash)
+        if models.is_known(record.hash) or self._would_reveal(record, statuses):
             return []
         name = result_name(record.hash)
         if name in self._transfers.received:
             return models.check(record.hash, self._transfers.received.pop(name), local)
-        if self._receiver.model is not None:
-            vector, self._receiver.model = self._receiver.model, None
+        vector = self._receiver.take_model()
+        if vector is not None:
             return models.check(record.hash, NamedModel(vector, record.round), local)
-        holders = self._holders(record.hash, statuses)
+        self._request(name, self._holders(record.hash, statuses), now)
+        return []
+
+    def _request(self, name: str, holders: list[PeerId], now: float) -> None:
+        """Ask the holders and the peers of later runs for a model. If no holder is linked for a while, link to one."""
         self._transfers.request(name, holders, now)
         if not self._transfers.is_downloading(name) and not self._transfers.missing_frozen:
             self._receiver.request(now)
-        if self._unlinked.has_held(not any(map(self._components.links.is_connected, holders)), _SPREAD_S, now):
-            self.links = holders[:1]
-        return []
+        is_linked = any(self._components.links.is_connected(peer) for peer in holders)
+        if self._no_link_timer.has_held(not is_linked, _SPREAD_S, now):
+            self.needed_links = holders[:1]
 
     def find_problem(
         self, record: Record, members: Iterable[Tag], statuses: Mapping[Tag, Status], limit_s: float, now: float
@@ -107,9 +113,10 @@ class ResultDownload:
         if self._would_reveal(record, statuses):
             return REVEALING_RESULT
         refusing = self._transfers.withholding | self._receiver.refusing
-        known = filter(None, map(self._quorum.members.get, members))
+        known = [self._quorum.members[tag] for tag in members if tag in self._quorum.members]
         willing = [member for member in known if member.peer not in (self._context.me, *refusing)]
-        if self._receiver.sources or set(self._holders(record.hash, statuses)) - refusing:
+        willing_holders = set(self._holders(record.hash, statuses)) - refusing
+        if willing_holders or self._receiver.sources:
             wait_s = max(limit_s, 2 * LINGER_S)
             problem = f"no agreed model arrived within {wait_s:g} s"
         elif all(member.state == "left" for member in willing):
@@ -119,4 +126,4 @@ class ResultDownload:
             wait_s = limit_s
             problem = f"no member with the agreed model was present for {limit_s:g} s"
         is_busy = self._transfers.is_busy or self._receiver.is_busy or bool(self._models.unchecked)
-        return problem if self._idle.has_held(not is_busy, wait_s, now) else ""
+        return problem if self._idle_timer.has_held(not is_busy, wait_s, now) else ""

@@ -36,40 +36,49 @@ class Election:
         self._quorum = quorum
         self._voter = voter
         self._models = models
-        self._overdue = ConditionTimer()  # a majority waits for the other members
-        self._stalled = ConditionTimer()  # nobody works, and yet there is no result
+        self._straggler_timer = ConditionTimer()  # a majority waits for the other members
+        self._stall_timer = ConditionTimer()  # nobody works, and yet there is no result
 
     def vote(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
-        wanted = self._wanted(statuses, now)
-        owners: list[Tag] = []
-        if wanted is not None and wanted.record is not None:
-            owners = find_holders(wanted.record.hash, statuses)
-            if self._me in owners:
-                self._models.released.add(wanted.record.hash)
-        voters = split_tags(self._voter.state.voters)
-        present = [tag for tag in voters if tag in statuses and statuses[tag].phase != "lobby"]
-        leaders = sorted(present, key=lambda tag: tag not in owners) if self._quorum.lost_at == inf else []
+        """Work out this peer's proposal and the order of the leaders, and take the next step of Paxos."""
+        proposal = self._choose_proposal(statuses, now)
+        holders: list[Tag] = []
+        if proposal is not None and proposal.record is not None:
+            holders = find_holders(proposal.record.hash, statuses)
+            if self._me in holders:
+                self._models.downloadable.add(proposal.record.hash)
+        leaders = self._rank_leaders(statuses, holders)
 
         def is_viable(value: State) -> bool:
+            """Return whether a state's result, if it has one, is acceptable and available from a present member."""
             if value.record is None:
                 return True
             return self._is_acceptable(value.record, statuses) and bool(find_holders(value.record.hash, statuses))
 
-        return self._voter.advance(self._board.votes, wanted, leaders, self._has_weights, is_viable, now)
+        return self._voter.advance(self._board.votes, proposal, leaders, self._prepare_to_accept, is_viable, now)
 
-    def _has_weights(self, value: State) -> bool:
+    def _rank_leaders(self, statuses: Mapping[Tag, Status], holders: list[Tag]) -> list[Tag]:
+        """Return the voters that may start a ballot, beginning with the holders of the proposed model."""
+        if not self._quorum.has_majority:
+            return []
+        voters = split_tags(self._voter.state.voters)
+        present = [tag for tag in voters if tag in statuses and statuses[tag].phase != "lobby"]
+        return [tag for tag in present if tag in holders] + [tag for tag in present if tag not in holders]
+
+    def _prepare_to_accept(self, value: State) -> bool:
+        """Allow downloads of a proposed state's model, and return whether this peer has all that the state needs."""
         if value.record is None:
             return True
-        self._models.released.add(value.record.hash)
+        self._models.downloadable.add(value.record.hash)
         return value.record.hash in self._models.by_hash
 
-    def _wanted(self, statuses: Mapping[Tag, Status], now: float) -> State | None:
-        """Return the state that this peer would propose."""
-        state, rules = self._voter.state, self._rules
-        has_ended = bool(state.closers) or has_majority_finished(state, statuses)
-        training_s = inf if rules.is_open_ended else LINGER_S  # granted to the members that have not finished
-        is_overdue = self._overdue.has_held(has_ended, rules.max_wait_s if state.closers else training_s, now)
-        if not has_ended:
+    def _choose_proposal(self, statuses: Mapping[Tag, Status], now: float) -> State | None:
+        """Return the state to propose, if any: new voters during training, and then closing rounds or the result."""
+        state = self._voter.state
+        rules = self._rules
+        has_training_ended = bool(state.closers) or has_majority_finished(state, statuses)
+        is_overdue = self._straggler_timer.has_held(has_training_ended, self._straggler_timeout_s(), now)
+        if not has_training_ended:
             active = [tag for tag in split_tags(state.voters) if self._quorum.is_active(tag)]
             return propose_voters(state, statuses, active)
         if is_anyone_busy(state, statuses) and not is_overdue:
@@ -79,14 +88,24 @@ class Election:
             offers = latest_offers(offers, is_secure=rules.secure)
         return propose_result(state, offers, may_average=not rules.secure)
 
+    def _straggler_timeout_s(self) -> float:
+        """Return how long a finished majority waits for the members that are still training or averaging."""
+        if self._voter.state.closers:
+            return self._rules.max_wait_s
+        return inf if self._rules.is_open_ended else LINGER_S
+
     def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:
         """Return the statuses whose models may become the result."""
         offers = {tag: status for tag, status in statuses.items() if status.model}
-        if not (self._rules.secure or any(status.refuses for status in statuses.values())):
-            return offers  # the check below visits every pair of members
-        return {tag: s for tag, s in offers.items() if s.model and self._is_acceptable(s.model, statuses)}
+        has_refusals = any(status.refuses for status in statuses.values())
+        if not self._rules.secure and not has_refusals:
+            return offers  # skips the check below, which visits every pair of members
+        return {
+            tag: offer for tag, offer in offers.items() if offer.model and self._is_acceptable(offer.model, statuses)
+        }
 
     def _is_acceptable(self, model: Record, statuses: Mapping[Tag, Status]) -> bool:
+        """Return whether a model may become the result: it keeps secure sums secret, or too few voters refuse it."""
         if self._rules.secure:
             return not reveals_one_model(model, {**self._board.statuses, **statuses})
         return not is_refused(model.hash, self._voter.state, statuses)
@@ -95,18 +114,24 @@ class Election:
         """Return why no result will be agreed, or an empty string if one still may."""
         state = self._voter.state
         is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
-        is_closing = is_anyone_busy(state, statuses) and now < self._overdue.since + self._rules.max_wait_s
-        is_stalled = is_idle and not is_downloading and not is_closing and self._quorum.lost_at == inf
+        is_closing = is_anyone_busy(state, statuses) and now < self._straggler_timer.since + self._rules.max_wait_s
+        is_making_progress = not is_idle or is_downloading or is_closing
+        is_stalled = self._quorum.has_majority and not is_making_progress
         stall_s = max(limit_s, 2 * LINGER_S)
-        if self._stalled.has_held(is_stalled, stall_s, now):
+        if self._stall_timer.has_held(is_stalled, stall_s, now):
             return f"no agreed model arrived within {stall_s:g} s"
         if problem := self._quorum.find_problem(state, limit_s, now):
             return problem
         if not is_idle or not has_majority_finished(state, statuses):
             return ""
-        if self._offers(statuses) or self._models.unchecked:
-            return ""
-        if any(not is_refused(digest, state, statuses) for status in statuses.values() for digest in status.holds):
+        if self._has_candidate(statuses):
             return ""
         need = "most others find near their own" if self._rules.is_robust else "it may send"
         return f"no member has a model that {need}"
+
+    def _has_candidate(self, statuses: Mapping[Tag, Status]) -> bool:
+        """Return whether any model that is offered, held or being checked could still become the result."""
+        if self._offers(statuses) or self._models.unchecked:
+            return True
+        held = (digest for status in statuses.values() for digest in status.holds)
+        return any(not is_refused(digest, self._voter.state, statuses) for digest in held)

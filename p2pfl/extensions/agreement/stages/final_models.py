@@ -1,6 +1,7 @@
 """Holds a peer's own final model and the proposed results that it has downloaded and checked."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from p2pfl.extensions.agreement.consensus.notices import Record, join_tags, tag_of
@@ -12,6 +13,14 @@ from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.vectors.layout import Vector
 
 
+@dataclass(frozen=True)
+class _Inspection:
+    """The findings about a downloaded model."""
+
+    digest: bytes
+    is_trusted: bool
+
+
 class FinalModels:
     """The models that a peer could end with.
 
@@ -20,14 +29,16 @@ class FinalModels:
         own_hash: Its hash, once that is computed.
         by_hash: The models that this peer may accept as the result.
         refused: The hashes of the models that are too far from this peer's.
-        released: The hashes of the models that have been proposed as the result, which others may download.
+        unchecked: The hashes of the models that are being loaded or verified.
+        downloadable: The hashes of the models that have been proposed as the result, which others may download.
     """
 
     def __init__(self, context: RoundContext, weights: SharedWeights, accepted: Record | None = None) -> None:
         """Start without models. `accepted` is a result that this peer has voted for before a restart."""
         self._unrestored = accepted
         self._offered: NamedModel | None = None
-        self._context, self._weights = context, weights
+        self._context = context
+        self._weights = weights
         self._local: RoundModel | None = None
         self._is_smoothed = False
         self.own: NamedModel | None = None
@@ -35,14 +46,19 @@ class FinalModels:
         self.by_hash: dict[bytes, NamedModel] = {}
         self.refused: set[bytes] = set()
         self.unchecked: set[bytes] = set()
-        self.released: set[bytes] = set()
+        self.downloadable: set[bytes] = set()
 
     @property
     def is_ready(self) -> bool:
         """Whether the peer has finished, and its offer is complete."""
         return self._local is not None and (self.own is None or bool(self.own_hash))
 
-    def record(self, run: str) -> Record | None:
+    def is_known(self, digest: bytes) -> bool:
+        """Return whether the model with a hash needs no download, because it is kept, refused or being checked."""
+        return digest in self.by_hash or digest in self.refused or digest in self.unchecked
+
+    def describe_offer(self, run: str) -> Record | None:
+        """Return the record of the model that this peer offers, or None until there is one with a known hash."""
         own = self.own
         if own is None or not self.own_hash:
             return None
@@ -50,7 +66,8 @@ class FinalModels:
 
     def restore(self, load: Callable[[Record], Vector | None]) -> list[Effect]:
         """Load the weights that this peer has accepted before a restart. Only the first call has an effect."""
-        record, self._unrestored = self._unrestored, None
+        record = self._unrestored
+        self._unrestored = None
         if record is None:
             return []
 
@@ -58,20 +75,22 @@ class FinalModels:
             self.unchecked.discard(record.hash)
             if vector is not None:
                 self.by_hash[record.hash] = NamedModel(vector, record.round, record.contributors)
-                self.released.add(record.hash)
+                self.downloadable.add(record.hash)
 
         self.unchecked.add(record.hash)
         return [Compute(partial(load, record), on_loaded)]
 
-    def finish(self, local: RoundModel) -> list[Effect]:
+    def choose_offer(self, local: RoundModel) -> list[Effect]:
         """Choose this peer's offer, given the model that it would save. Only the first call has an effect."""
         if self._local is not None:
             return []
-        self._local, context = local, self._context
+        self._local = local
+        context = self._context
         model = context.history.of_complete_sums(local) if context.rules.secure else local
         if model is None or not model.round:
             return []
-        is_copy, self._is_smoothed = model.vector is context.history.downloaded, model.is_smoothed
+        is_copy = model.vector is context.history.downloaded
+        self._is_smoothed = model.is_smoothed
         contributors = () if is_copy else context.history.contributors(model.round, context.me)
         return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, contributors))))
 
@@ -82,7 +101,9 @@ class FinalModels:
         self._offered = model
 
         def on_hashed(digest: bytes) -> None:
-            self.own, self.own_hash, self.by_hash[digest] = model, digest, model
+            self.own = model
+            self.own_hash = digest
+            self.by_hash[digest] = model
 
         self.own = self.own or model
         return [Compute(partial(self._weights.digest, model.vector), on_hashed)]
@@ -92,15 +113,17 @@ class FinalModels:
         own = local.vector if self.own is None else self.own.vector
         must_be_near = self._context.rules.is_robust and local.round > 0
 
-        def inspect(vector: Vector) -> tuple[bytes, bool]:
+        def inspect(vector: Vector) -> _Inspection:
             self._weights.copy_private(own, vector)
-            return self._weights.digest(vector), not must_be_near or is_near(vector, own)
+            return _Inspection(self._weights.digest(vector), is_trusted=not must_be_near or is_near(vector, own))
 
-        def on_inspected(result: tuple[bytes, bool]) -> None:
+        def on_inspected(inspection: _Inspection) -> None:
             self.unchecked.discard(expected)
-            if result == (expected, True):
+            if inspection.digest != expected:
+                return
+            if inspection.is_trusted:
                 self.by_hash[expected] = model
-            elif result[0] == expected:
+            else:
                 self.refused.add(expected)
 
         self.unchecked.add(expected)

@@ -56,5 +56,6 @@ class ConditionTimer:
     since: float = inf
 
     def has_held(self, condition: bool, seconds: float, now: float) -> bool:
+        """Record the condition's current value, and return whether it has been true for the last `seconds`."""
         self.since = min(self.since, now) if condition else inf
         return now >= self.since + seconds

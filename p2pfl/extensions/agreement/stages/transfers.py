@@ -11,7 +11,7 @@ from p2pfl.extensions.agreement.consensus.notices import Tags, decode
 from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN, TransferStep
 from p2pfl.protocol.messages import Extension, ModelOffer
 from p2pfl.protocol.messages.fields import ShortText
-from p2pfl.protocol.participant import AllowSnapshot, Drop, Effect, Fetch, Fetched, Serve, SnapshotAllowed
+from p2pfl.protocol.participant import AllowSnapshot, Drop, Effect, Fetch, Fetched, FetchFailed, Serve, SnapshotAllowed
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.snapshots import snapshot_offer
@@ -19,7 +19,9 @@ from p2pfl.protocol.starting.joining import is_snapshot_compatible
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
-MODEL_REQUEST, MODEL_ORIGIN = "final model request", "final model origin"  # kinds of `Extension` message
+# Kinds of `Extension` message
+MODEL_REQUEST = "final model request"
+MODEL_ORIGIN = "final model origin"
 _RETRY_S = 2.0
 _MAX_REQUESTS = 16  # unanswered requests per peer
 
@@ -34,6 +36,8 @@ class _Message(msgspec.Struct, array_like=True):
 
 @dataclass(frozen=True, eq=False)
 class NamedModel:
+    """A model that members request by name, with its round and the members that have contributed to it."""
+
     vector: Vector
     round: int
     contributors: Tags = ""
@@ -47,7 +51,16 @@ class _Download:
     contributors: Tags = ""
 
 
+@dataclass
+class _Upload:
+    """The two messages that offer a model to one peer."""
+
+    origin: Extension  # names the contributors
+    offer: ModelOffer  # has no hash until the release gate has allowed the upload
+
+
 def _model_name(token: str) -> str:
+    """Return the name of the model that a download token refers to."""
     return token.removeprefix(EXTENSION_TOKEN).partition(".")[0]
 
 
@@ -61,9 +74,10 @@ class Transfers:
     """
 
     def __init__(self, components: PeerComponents, context: RoundContext) -> None:
-        self._components, self._context = components, context
+        self._components = components
+        self._context = context
         self._requests: dict[tuple[PeerId, str], _Message] = {}  # unanswered, by peer and name
-        self._offers: dict[tuple[str, PeerId], tuple[Extension, ModelOffer]] = {}  # without a hash until allowed
+        self._uploads: dict[tuple[str, PeerId], _Upload] = {}  # by token and receiver
         self._downloads: dict[str, _Download] = {}
         self._attempts: Counter[PeerId] = Counter()
         self._effects: list[Effect] = []
@@ -74,13 +88,17 @@ class Transfers:
 
     @property
     def is_busy(self) -> bool:
+        """Whether any download is in progress."""
         return any(download.token for download in self._downloads.values())
 
     @property
     def missing_frozen(self) -> str:
         """The digest of the run's frozen parameters if this peer lacks them, or an empty string."""
-        prepared, running = self._components.lobby.prepared, self._components.lobby.running
-        return "" if prepared is None or running is None or prepared.frozen.digest == running.frozen else running.frozen
+        prepared = self._components.lobby.prepared
+        running = self._components.lobby.running
+        if prepared is None or running is None:
+            return ""
+        return "" if prepared.frozen.digest == running.frozen else running.frozen
 
     def is_downloading(self, name: str) -> bool:
         return name in self._downloads and bool(self._downloads[name].token)
@@ -91,62 +109,90 @@ class Transfers:
         linked = [
             peer for peer in holders if self._components.links.is_connected(peer) and peer not in self.withholding
         ]
-        if linked and name not in self.received and not download.token and now >= download.asked_at + _RETRY_S:
-            download.source, download.asked_at = min(linked, key=self._attempts.__getitem__), now
+        is_needed = name not in self.received and not self.is_downloading(name)
+        is_due = now >= download.asked_at + _RETRY_S
+        if linked and is_needed and is_due:
+            download.source = min(linked, key=lambda peer: self._attempts[peer])
+            download.asked_at = now
             self._attempts[download.source] += 1
-            body = msgspec.msgpack.encode(_Message(name, bool(self.missing_frozen)))
+            body = msgspec.msgpack.encode(_Message(name, needs_frozen=bool(self.missing_frozen)))
             self._effects += self._context.send(download.source, Extension(MODEL_REQUEST, body))
 
     def discard(self, name: str) -> None:
         """Stop serving a model, so that its memory is freed. Downloads in progress can still finish."""
         self._discarded.add(name)
-        tokens = {token for token, _ in self._offers if _model_name(token) == name}
-        self._offers = {key: offer for key, offer in self._offers.items() if key[0] not in tokens}
-        self._effects += map(Drop, sorted(tokens))
+        tokens = {token for token, _ in self._uploads if _model_name(token) == name}
+        self._uploads = {
+            (token, peer): upload for (token, peer), upload in self._uploads.items() if token not in tokens
+        }
+        self._effects += [Drop(token) for token in sorted(tokens)]
 
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
-        if (message := decode(body, _Message)) is None:
+        """Queue a peer's request for a model, or handle its reply to a request of this peer."""
+        message = decode(body, _Message)
+        if message is None:
             return
         if kind == MODEL_REQUEST:
-            if sum(other == peer for other, _ in self._requests) < _MAX_REQUESTS:
+            unanswered = sum(requester == peer for requester, _ in self._requests)
+            if unanswered < _MAX_REQUESTS:
                 self._requests[peer, message.name] = message
-        elif message.is_withheld:
+        else:
+            self._on_reply(peer, message)
+
+    def _on_reply(self, peer: PeerId, reply: _Message) -> None:
+        """Record a requested model's contributors, or that its holder withholds or has discarded the model."""
+        download = self._downloads.get(reply.name)
+        if reply.is_withheld:
             self.withholding.add(peer)
-        elif (download := self._downloads.get(message.name)) is not None and download.source == peer:
-            download.contributors = message.contributors
-            if message.is_discarded:
-                self.unavailable.add(message.name)
+        elif download is not None and download.source == peer:
+            download.contributors = reply.contributors
+            if reply.is_discarded:
+                self.unavailable.add(reply.name)
 
     def on_transfer(self, peer: PeerId, step: TransferStep) -> None:
+        """Handle the release gate's consent to an upload, a holder's offer, or the end of a download."""
         if isinstance(step, SnapshotAllowed):
-            if (key := (step.token, peer)) in self._offers:
-                origin, offer = self._offers[key]
-                self._offers[key] = origin, msgspec.structs.replace(offer, payload=step.payload)
-                self._send_offer(step.token, peer)
-            return
-        offer = step if isinstance(step, ModelOffer) else step.offer
-        name = _model_name(offer.token)
-        if (download := self._downloads.get(name)) is None:
-            return
-        if isinstance(step, ModelOffer):
-            self._fetch(download, peer, offer)
-        elif download.token == offer.token:
-            download.token = ""
-            if isinstance(step, Fetched) and step.finite:
-                self.received[name], download.source = NamedModel(step.vector, offer.round, download.contributors), ""
+            self._on_upload_allowed(peer, step)
+        elif isinstance(step, ModelOffer):
+            self._on_offer(peer, step)
+        else:
+            self._on_download_ended(step)
 
-    def _fetch(self, download: _Download, peer: PeerId, offer: ModelOffer) -> None:
-        prepared, running = self._components.lobby.prepared, self._components.lobby.running
-        is_expected = download.source == peer and not download.token
-        if is_expected and prepared and running and is_snapshot_compatible(offer, prepared, running):
+    def _on_upload_allowed(self, peer: PeerId, allowed: SnapshotAllowed) -> None:
+        """Add the model's hash to a waiting offer, and send the offer."""
+        upload = self._uploads.get((allowed.token, peer))
+        if upload is not None:
+            upload.offer = msgspec.structs.replace(upload.offer, payload=allowed.payload)
+            self._send_offer(allowed.token, peer)
+
+    def _on_download_ended(self, step: Fetched | FetchFailed) -> None:
+        """Keep a downloaded model if its values are finite. Otherwise, it can be requested again."""
+        name = _model_name(step.offer.token)
+        download = self._downloads.get(name)
+        if download is None or download.token != step.offer.token:
+            return
+        download.token = ""
+        if isinstance(step, Fetched) and step.finite:
+            self.received[name] = NamedModel(step.vector, step.offer.round, download.contributors)
+            download.source = ""
+
+    def _on_offer(self, peer: PeerId, offer: ModelOffer) -> None:
+        """Start to download an offered model if it was requested from that peer, and fits this peer's model."""
+        download = self._downloads.get(_model_name(offer.token))
+        if download is None or download.source != peer or download.token:
+            return
+        prepared = self._components.lobby.prepared
+        running = self._components.lobby.running
+        if prepared and running and is_snapshot_compatible(offer, prepared, running):
             download.token = offer.token
             addresses = self._components.member_record(peer).addresses
             self._effects.append(Fetch(peer, addresses, offer, self.missing_frozen))
 
     def _send_offer(self, token: str, peer: PeerId) -> None:
-        origin, offer = self._offers[token, peer]
-        if offer.payload:
-            self._effects += self._context.send(peer, origin) + self._context.send(peer, offer)
+        """Send a model's contributors and its offer, provided that the release gate has allowed the upload."""
+        upload = self._uploads[token, peer]
+        if upload.offer.payload:
+            self._effects += self._context.send(peer, upload.origin) + self._context.send(peer, upload.offer)
 
     def poll(self, model_for: Callable[[str, PeerId], NamedModel | None]) -> list[Effect]:
         """Answer the requests for which `model_for` returns a model, and return all effects since the last call."""
@@ -160,18 +206,21 @@ class Transfers:
                 reply = _Message(request.name, is_withheld=is_withheld, is_discarded=model is None)
                 refusal = msgspec.msgpack.encode(reply)
                 self._effects += self._context.send(peer, Extension(MODEL_ORIGIN, refusal))
-                continue
-            is_complete = request.needs_frozen and bool(self._context.prepared.frozen.digest)
-            token = f"{EXTENSION_TOKEN}{request.name}.{is_complete:d}.{self._context.instance}"
-            if (token, peer) in self._offers:
-                self._send_offer(token, peer)
-                continue
-            origin = Extension(MODEL_ORIGIN, msgspec.msgpack.encode(_Message(request.name, False, model.contributors)))
-            offer = snapshot_offer(self._context.prepared, model.round, token, complete=is_complete)
-            self._offers[token, peer] = origin, offer
-            self._effects += (
-                Serve(token, model.vector, include_frozen=is_complete),
-                AllowSnapshot(token, peer, model.round),
-            )
-        effects, self._effects = self._effects, []
+            else:
+                self._start_upload(peer, request, model)
+        effects = self._effects
+        self._effects = []
         return effects
+
+    def _start_upload(self, peer: PeerId, request: _Message, model: NamedModel) -> None:
+        """Ask the release gate whether a peer may download a model. For a repeated request, resend the offer."""
+        includes_frozen = request.needs_frozen and bool(self._context.prepared.frozen.digest)
+        token = f"{EXTENSION_TOKEN}{request.name}.{includes_frozen:d}.{self._context.instance}"
+        if (token, peer) in self._uploads:
+            self._send_offer(token, peer)
+            return
+        origin = msgspec.msgpack.encode(_Message(request.name, contributors=model.contributors))
+        offer = snapshot_offer(self._context.prepared, model.round, token, complete=includes_frozen)
+        self._uploads[token, peer] = _Upload(Extension(MODEL_ORIGIN, origin), offer)
+        self._effects.append(Serve(token, model.vector, include_frozen=includes_frozen))
+        self._effects.append(AllowSnapshot(token, peer, model.round))
