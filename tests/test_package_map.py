@@ -14,6 +14,16 @@ def test_map_lists_every_top_level_package() -> None:
     assert sorted(listed) == sorted(path.parent.name for path in PACKAGE.glob("*/__init__.py"))
 
 
+def test_diagram_has_the_layers_of_the_map() -> None:
+    tree = MAP.read_text(encoding="utf-8").split("```")[1]
+    layers = [set(re.findall(r"^(\w+)/ ", group, re.MULTILINE)) for group in tree.split("\n\n")]
+    packages = set().union(*layers)
+    page = (PACKAGE.parent / "docs/concepts/architecture.md").read_text(encoding="utf-8")
+    diagram = page.partition("flowchart TB")[2].partition("```")[0]
+    boxes = [packages.intersection(names.split(", ")) for names in re.findall(r': (.+)"\]', diagram)]
+    assert [box for box in boxes if box] == layers
+
+
 @pytest.mark.parametrize("page", ["p2pfl/README.md", "docs/concepts/architecture.md"])
 def test_mentioned_paths_exist(page: str) -> None:
     paths = re.findall(r"`([\w/]+(?:/|\.py))`", (PACKAGE.parent / page).read_text(encoding="utf-8"))
