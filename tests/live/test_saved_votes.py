@@ -10,7 +10,8 @@ from p2pfl.budget.log import open_release_log
 from p2pfl.budget.model_cost import UnaccountedRun, record_unaccounted_run
 from p2pfl.budget.source import ReleaseSource
 from p2pfl.errors import BudgetError, UsageError
-from p2pfl.extensions.agreement.consensus.notices import Record, SavedVote, State, Vote, tag_of
+from p2pfl.extensions.agreement.consensus.notices import Record, SavedVote, State, Vote, join_tags, tag_of
+from p2pfl.extensions.agreement.consensus.voting import Voter
 from p2pfl.extensions.agreement.runs.records import Lineage, RunEnd
 from p2pfl.extensions.agreement.saved_votes import KEPT_RESULTS, ReleaseTerms, SavedVotes
 from p2pfl.privacy.provenance import Provenance
@@ -42,6 +43,24 @@ def test_promises_and_ends_outlast_many_later_runs(tmp_path):
     assert votes.votes["open"] == promise("open")
     assert not votes.save_vote(promise("0"))
     assert votes.votes["0"].record == end_of("0").record
+
+
+@pytest.mark.parametrize(("ballot_number", "is_accepted"), [(4, False), (6, True)])
+def test_restarted_voter_accepts_no_ballot_below_its_promise(tmp_path, ballot_number, is_accepted):
+    me, first, second = (tag_of(identity(number).peer) for number in range(3))
+    state = State("r", "", 3, join_tags([me, first, second]))
+
+    def start_and_answer(votes):
+        files = open_votes(tmp_path)
+        voter = Voter(me, state, files.votes.get("r"), files.save_vote, post=lambda topic, body: None)
+        for effect in voter.advance(votes, None, [], has_weights=lambda _: True, is_viable=lambda _: True, now=0.0):
+            effect.work()
+        return files.votes["r"].vote
+
+    assert start_and_answer({first: Vote("r", 0, promised=(5, first))}).promised == (5, first)
+    ballot = (ballot_number, second)
+    vote = start_and_answer({second: Vote("r", 0, promised=ballot, accepted=ballot, value=state.followed_by())})
+    assert (vote.value is not None) == is_accepted
 
 
 def test_processes_with_one_identity_keep_each_others_votes(tmp_path):

@@ -169,6 +169,17 @@ def test_resumed_peer_does_not_capture_a_held_run(start):
     assert teacher.rounds()[0] == 0
 
 
+def test_resumed_voter_starts_from_its_stored_promise(start):
+    net = start(min_peers=2, rounds=3)
+    voter = net[0].agreement.ending.voter
+    net.run(when=lambda: voter._vote.promised[0] > 0)
+    for node in net.nodes:
+        net.kill(node)
+    resumed = [net.resume(node) for node in tuple(net.nodes)]
+    net.run(when=lambda: resumed[0].agreement.ending is not None)
+    assert resumed[0].agreement.ending.voter._vote.promised == voter._vote.promised != (0, "")
+
+
 def test_accepted_weights_survive_the_restart_of_all_voters(start):
     net = start(topology="star")
 
