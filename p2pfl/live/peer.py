@@ -1,13 +1,9 @@
 """Defines `Peer`, the Python API for training a model together with other peers in a network."""
 
 import asyncio
-import base64
-import os
-import secrets
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +16,6 @@ from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.data.examples import JSON, Data, Task
 from p2pfl.errors import IdentityTaken, UsageError
 from p2pfl.events import (
-    CHECK_DATA,
-    GPU_UNUSABLE,
     Sink,
 )
 from p2pfl.learning.devices import explain_device_errors
@@ -32,40 +26,36 @@ from p2pfl.learning.learner import (
     ScheduleFactory,
 )
 from p2pfl.learning.training.custom_metrics import (
-    SINGLE_PEER_HINT,
-    SINGLE_PEER_KINDS,
     MetricFunctions,
-    load_custom_metrics,
 )
-from p2pfl.learning.training.earlier_model import EarlierModel
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live import peer_arguments as arguments
-from p2pfl.live.access.config import ConnectionConfig
-from p2pfl.live.access.credentials import as_key_ring
 from p2pfl.live.access.discovery import DiscoveryFactory, no_discovery
-from p2pfl.live.driver.learner_setup import Build, LearnerSetup
-from p2pfl.live.local_progress import PeerProgressSink, log_data_warning
+from p2pfl.live.argument_groups import (
+    ConnectionArguments,
+    DataArguments,
+    OutputArguments,
+    PeerArguments,
+    PrivacyArguments,
+    RunArguments,
+    TrainingArguments,
+)
+from p2pfl.live.driver.learner_setup import Build
+from p2pfl.live.peer_setup import random_id, set_up_peer
 from p2pfl.live.result import Result
 from p2pfl.live.run import LivePeerRun, acquire_access
-from p2pfl.live.state.config import OutputConfig, PeerConfig, ReleaseConfig
-from p2pfl.live.state.peer_files import PeerFiles
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry
 from p2pfl.network.paths.finder import paths_of
 from p2pfl.network.transport import Transport
-from p2pfl.recipe.extensions import extension_options, load_extensions
+from p2pfl.recipe.extensions import load_extensions
 from p2pfl.recipe.from_settings import RequestedSettings
-from p2pfl.recipe.read_options import READ_SETTINGS, read_options
-from p2pfl.recipe.saved_rounds import parse_keep_setting
 from p2pfl.recipe.topology_files import TopologyLike
 from p2pfl.runtime.random_state import keep_python_rng
 from p2pfl.runtime.run_sync import run_sync
 from p2pfl.runtime.tasks import run_with_graceful_stop
-from p2pfl.specs.arguments import FUNCTION, STRING
 from p2pfl.storage.keys.identities import LockedIdentity
 from p2pfl.storage.models.model_files import ModelMetadata
-from p2pfl.telemetry.trackers.resolve import resolve_tracker
 from p2pfl.telemetry.trackers.tracker import Tracker
-from p2pfl.telemetry.trackers.tracker_sink import TrackerSink
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
 from p2pfl.types import Missing, PeerId, RunOrder, RunStatus, Setting
@@ -240,132 +230,79 @@ class Peer:
             UsageError: If an argument is invalid.
         """
         arguments.check_types(locals())
-        if isinstance(train, os.PathLike):
-            train = os.fspath(train)
-        if seat is not None and not isinstance(seat, str):
-            seat = str(int(seat))
-        if alone is not None:
-            alone = bool(alone)
-        if remembered is not None:
-            remembered = int(remembered)
-        if isinstance(optimizer, str):
-            asked, optimizer = {**asked, "optimizer": optimizer}, None
-        if isinstance(loss, str):
-            asked, loss = {**asked, "loss": loss}, None
-        custom_metrics = load_custom_metrics(
-            metrics, allowed_kinds=SINGLE_PEER_KINDS, unsupported_hint=SINGLE_PEER_HINT
-        )
-        rounds_to_keep = parse_keep_setting(keep, validation or getattr(model, "validation", 0.0))
-        arguments.check_folder(out, keep, resume=resume)
-        table = {"target": target, "task": task, "missing": missing, "ignore": ignore, "preparation": preparation}
-        options = read_options({**asked, **table})
-        extras = {key: asked.pop(key, option.default) for key, option in extension_options().items()}
-        extras |= {"alone": alone, "share_scores": bool(share_scores), "hold": bool(hold)}
-        extras |= {"init": init, "share_init": bool(share_init)}
-        extras["attack_the_network"] = attack_the_network
-        asked = {key: value for key, value in asked.items() if key not in READ_SETTINGS}
-        has_objects = any(item is not None for item in (loss, optimizer, schedule))
-        reads_file = isinstance(train, str) or bool(options)
-        arguments.check_model(model, mixed_precision, reads_file=reads_file, has_training_objects=has_objects)
-        plain_metrics = {item.name: item.function for item in custom_metrics if item.plain}
-        arguments.warn_if_unused(
-            model,
-            train=train,
-            test=test,
-            loss=loss,
-            optimizer=optimizer,
-            schedule=schedule,
-            metrics=plain_metrics or None,
-        )
-        arguments.check_names(name, run_name)
-        chosen_device = arguments.training_device(model, str(device))
-        if isinstance(model, str):
-            builder = arguments.named_model_builder(model, train, test, chosen_device.name, seat or name, options)
-            builder.metrics, builder.validation, builder.mixed_precision = custom_metrics, validation, mixed_precision
-            builder.reports_file_notes = True
-            asked, facts = {"model": model, **asked}, facts or builder.facts
-            model, train, test = builder, None, None
-        connection = ConnectionConfig(
-            ring=as_key_ring(key),
-            identity=Path(identity) if isinstance(identity, str | os.PathLike) else identity,
-            insecure=bool(insecure),
-            interface=interface,
-            port=None if port is None else int(port),
-            announce=STRING.to_tuple("announce", announce),
-            forwards=bool(forward),
-            peers=STRING.to_tuple("peers", peers),
-            wait_s=None if wait_s is None else float(wait_s),
-            transport=transport,
-            discovery=discovery,
-            allowed_peers=only,
-            process=process,
-        ).resolve(network)
-        arguments.check_connection(connection)
-        self.name, self.network = name, connection.network
-        self.attacks = attack_the_network or ""
-        if topology is not None:
-            asked["topology"] = arguments.topology_setting(topology)
-        self._requested_settings = RequestedSettings.from_arguments(**asked).settings
-        self._run: LivePeerRun | None = None  # the current or most recent run
-        self._is_running = self._stop_requested = False
-        self._stopped_by, self._stopped = "", threading.Event()
-        self._pending_warnings: list[tuple[str, str]] = []  # warnings queued before the run starts
-        self._pending_warnings += ((note, CHECK_DATA) for note in (train.notes if isinstance(train, Data) else ()))
-        if chosen_device.warning:
-            self._warn(chosen_device.warning, GPU_UNUSABLE)
-        files = PeerFiles(Path(out), name, self._warn) if out is not None else None
-        self._tracker_sink = (
-            None if track is None else TrackerSink(resolve_tracker(track), self._warn, files.folder if files else None)
-        )
-        checkpoint = files.latest_checkpoint(self.network, run_name) if resume and files is not None else None
-        self.id: PeerId = checkpoint.peer if checkpoint else ""
-        self.seat = checkpoint.seat if checkpoint else (seat if seat is not None else name)
-        counted = (counted and connection.uses_http) or gate is not None
-        if dataset and not counted:
-            arguments.warn_no_effect("dataset", "this peer keeps no privacy ledger")
-        resumed_file = files.generations.latest_valid_path if checkpoint and files else None
-        init = None if init is None else Path(init)
-        earlier = EarlierModel.read(resumed_file, init, bool(share_init))
-        if isinstance(model, LearnerBuilder):
-            model.continue_from(earlier)
-        setup = LearnerSetup(
-            model=model,
-            datasets=(train, test),
-            learner_options={
-                "loss": loss,
-                "optimizer": optimizer,
-                "schedule": schedule,
-                "metrics": plain_metrics,
-                "device": chosen_device.name,
-                "mixed_precision": mixed_precision,
-            },
-            seat=self.seat,
-            init=init,
-            resumed=(checkpoint, files.generations) if checkpoint and files else None,
-            encrypted=not insecure,
-            has_real_data=counted,
-            metrics=[item for item in custom_metrics if not item.plain],
-            validation=validation,
-            restores_device=device == "auto",
-        )
-        sinks = FUNCTION.to_tuple("sinks", sinks) or (partial(log_data_warning, name),)
-        sinks = (*sinks, *filter(None, [self._tracker_sink]), PeerProgressSink(progress, name, self.network))
-        run_id = (checkpoint.run if checkpoint else "") or _random_id()
-        self._config = PeerConfig(
+        given = PeerArguments(
             name=name,
-            training=setup,
-            connection=connection,
-            output=OutputConfig(
-                files=files, sinks=sinks, facts=facts or ModelMetadata, keep=rounds_to_keep, history_size=remembered
+            seat=seat,
+            data=DataArguments(
+                train=train,
+                test=test,
+                target=target,
+                task=task,
+                missing=missing,
+                ignore=ignore,
+                preparation=preparation,
             ),
-            release=ReleaseConfig(uses_gate=counted, run_name=run_id, dataset=dataset, gate=gate),
-            options=extras,
-            status={"attacks": self.attacks[:128]},
-            share_cores=share_cores,
-            run_name=run_name,
-            earlier=earlier,
+            training=TrainingArguments(
+                model=model,
+                loss=loss,
+                optimizer=optimizer,
+                schedule=schedule,
+                metrics=metrics,
+                validation=validation,
+                device=device,
+                mixed_precision=mixed_precision,
+                share_cores=share_cores,
+            ),
+            connection=ConnectionArguments(
+                network=network,
+                key=key,
+                insecure=insecure,
+                identity=identity,
+                interface=interface,
+                port=port,
+                announce=announce,
+                forward=forward,
+                peers=peers,
+                wait_s=wait_s,
+                transport=transport,
+                discovery=discovery,
+                only=only,
+                process=process,
+            ),
+            run=RunArguments(
+                run_name=run_name,
+                hold=hold,
+                resume=resume,
+                init=init,
+                share_init=share_init,
+                alone=alone,
+                share_scores=share_scores,
+                attack_the_network=attack_the_network,
+            ),
+            output=OutputArguments(
+                out=out, keep=keep, sinks=sinks, facts=facts, remembered=remembered, progress=progress, track=track
+            ),
+            privacy=PrivacyArguments(dataset=dataset, counted=counted, gate=gate),
+            topology=topology,
+            asked=asked,
         )
-        for extension in load_extensions("live", extras).values():
+        self._run: LivePeerRun | None = None  # the current or most recent run
+        self._is_running = False
+        self._stop_requested = False
+        self._stopped_by = ""
+        self._stopped = threading.Event()
+        self._pending_warnings: list[tuple[str, str]] = []  # warnings queued before the run starts
+
+        setup = set_up_peer(given, self._warn)
+        self._config = setup.config
+        self._requested_settings = setup.requested.settings
+        self._tracker_sink = setup.tracker_sink
+        self.name = name
+        self.network = setup.config.connection.network
+        self.id: PeerId = setup.config.checkpoint.peer if setup.config.checkpoint else ""
+        self.seat = setup.config.training.seat
+        self.attacks = attack_the_network or ""
+        for extension in load_extensions("live", setup.config.options).values():
             self._config = extension.configure(self._config)
 
     def run_sync(self, rounds: int | None = None) -> Result:
@@ -427,7 +364,7 @@ class Peer:
             try:
                 transport = self._config.connection.make_transport(access)
                 run = self._run = LivePeerRun(
-                    self._config, access, transport, _random_id(), settings, required, self._warn
+                    self._config, access, transport, random_id(), settings, required, self._warn
                 )
                 self._is_running = True
                 if self._stop_requested:
@@ -574,8 +511,3 @@ class Peer:
     ask = request_settings  # name in release 0.1.0
     take = capture_checkpoint  # name in release 0.1.0
     finished = completed_model_path  # name in release 0.1.0
-
-
-def _random_id() -> str:
-    """Return a random 128-bit id, encoded as 26 base32 characters."""
-    return base64.b32encode(secrets.token_bytes(16)).decode().rstrip("=").lower()

@@ -43,7 +43,7 @@ def last_scores(events) -> dict[str, tuple]:
 @pytest.mark.waits(1)
 def test_final_score_reaches_member_that_shares_none_and_is_logged(monkeypatch):
     monkeypatch.setattr(
-        "p2pfl.live.peer.ReleaseConfig", lambda uses_gate, **fields: ReleaseConfig(uses_gate=True, **fields)
+        "p2pfl.live.peer_setup.ReleaseConfig", lambda uses_gate, **fields: ReleaseConfig(uses_gate=True, **fields)
     )
     network, results, events = run({"share_scores": True}, {})
     a, b = (peer.id for peer in network.peers.values())
