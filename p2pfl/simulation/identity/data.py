@@ -62,7 +62,10 @@ class DataReading:
 
 
 def read_data(source: DataSource) -> DataReading:
-    """Hash the data of a source. The global generators are seeded, so that augmentation repeats."""
+    """Load a source, hash its samples, and record the files that it opens. The digest is "" if that fails.
+
+    The global generators are seeded, so that augmentation repeats.
+    """
     opened = OpenedFiles(MAX_READ_BYTES)
     hasher = _SampleHasher()
     try:
@@ -95,10 +98,13 @@ def _client_paths(clients: Any) -> Iterator[str]:
 
 @contextmanager
 def restore_generators(origin: object) -> Iterator[None]:
-    """Restore the random generators that an object refers to, so that reading does not change the data of the runs."""
+    """Restore, at the end of the block, the states of all random generators that `origin` refers to.
+
+    Reading data inside the block then does not change the data of the runs.
+    """
     hasher = ObjectHasher(FileHasher(), reads_tensors=False)
     with suppress(Exception):  # inspecting an object runs the user's code
-        hasher(getattr(origin, "__wrapped__", origin))
+        hasher(getattr(origin, "__wrapped__", origin))  # only called to fill `visited`
     with ExitStack() as on_exit:
         for item in hasher.visited:
             if isinstance(item, np.random.Generator):
@@ -119,21 +125,25 @@ class _SampleHasher:
         self._read_bytes = 0
         self._read_samples = 0
         self._files = FileHasher()
-        self._copies: dict[int, Any] = {}
+        self._copies: dict[int, Any] = {}  # the memo of `deepcopy`
         self._visited: dict[int, object] = {}  # holding each object prevents the reuse of its id
-        self._datasets: dict[int, tuple[str, object]] = {}
+        self._dataset_hashes: dict[int, str] = {}  # by the id of the Dataset
+        self._hashed_datasets: list[object] = []  # held for the same reason as `_visited`
 
     def hash(self, value: Any) -> str:
+        """Return the hash of a sample, a Dataset or a container of them. Clear `is_complete` if a part is not read."""
         if isinstance(value, str | bytes | int | float | range | None):
             return repr(value)
         if isinstance(value, Mapping):
             return hash_parts((key, self.hash(item)) for key, item in value.items())
-        if (parts := _parts(value)) is not None:
-            return hash_parts(map(self.hash, parts))
+        items = _container_items(value)
+        if items is not None:
+            return hash_parts(map(self.hash, items))
         if _is_dataset(value):
-            if id(value) not in self._datasets:  # the clients may be subsets of one Dataset
-                self._datasets[id(value)] = hash_parts(self._hash_dataset(value)), value
-            return self._datasets[id(value)][0]
+            if id(value) not in self._dataset_hashes:  # the clients may be subsets of one Dataset
+                self._dataset_hashes[id(value)] = hash_parts(self._describe_dataset(value))
+                self._hashed_datasets.append(value)
+            return self._dataset_hashes[id(value)]
         if hasattr(value, "__array_interface__") and not isinstance(value, np.ndarray):  # such as an image
             value = np.asarray(value)
         self._read_bytes += getattr(value, "nbytes", 0)
@@ -145,9 +155,14 @@ class _SampleHasher:
 
     @property
     def _is_budget_spent(self) -> bool:
+        """Whether the limit on the number of samples or bytes to read has been reached."""
         return self._read_samples >= _MAX_SAMPLES or self._read_bytes > MAX_READ_BYTES
 
-    def _hash_dataset(self, original: Any) -> Iterator[object]:
+    def _describe_dataset(self, original: Any) -> Iterator[object]:
+        """Yield the length of a Dataset, unless it is a stream, and then the hashes of its samples.
+
+        `is_complete` is cleared if samples are left out: beyond the budget, or in a stream that cannot be copied.
+        """
         is_stream = isinstance(original, IterableDataset)
         if self._is_budget_spent:
             self.is_complete = False
@@ -162,12 +177,13 @@ class _SampleHasher:
         else:
             yield len(dataset)
             digests = self._hash_samples((dataset[index] for index in range(len(dataset))), _MAX_SAMPLES)
-        with watch_calls():
+        with watch_calls():  # also records the files that compiled libraries read, but is too slow for all samples
             first = list(islice(digests, _WATCHED_SAMPLES))
         yield from first
         yield from digests
 
     def _hash_samples(self, samples: Iterator[object], limit: int) -> Iterator[str]:
+        """Yield the hash of each sample. Stop and clear `is_complete` if there are more than `limit` or the budget."""
         for count, sample in enumerate(samples):
             if count >= limit or self._is_budget_spent:
                 self.is_complete = False
@@ -176,7 +192,21 @@ class _SampleHasher:
             yield self.hash(sample)
 
     def _copy(self, dataset: Any) -> Any:
-        """Copy a Dataset except for its arrays, because reading may advance its generator or fill its cache."""
+        """Return a copy of a Dataset that shares its arrays, or the Dataset itself if it cannot be copied.
+
+        Reading the original could advance its generator or fill its cache.
+        """
+        self._share_arrays(dataset)
+        known_count = len(self._copies)
+        try:
+            return copy.deepcopy(dataset, self._copies)
+        except Exception:  # copying runs the user's code, and fails for an open file
+            while len(self._copies) > known_count:  # discard the unfinished copies
+                self._copies.popitem()
+            return dataset
+
+    def _share_arrays(self, dataset: Any) -> None:
+        """Register every array and tensor that a Dataset refers to as its own copy, so that `deepcopy` skips it."""
         pending = [dataset]
         while pending:
             item = pending.pop()
@@ -185,15 +215,9 @@ class _SampleHasher:
             elif id(item) not in self._visited and not isinstance(item, type | ModuleType | FunctionType | str):
                 self._visited[id(item)] = item
                 pending += gc.get_referents(item)
-        known_count = len(self._copies)
-        with suppress(Exception):  # copying runs the user's code, and fails for an open file
-            return copy.deepcopy(dataset, self._copies)
-        while len(self._copies) > known_count:  # discard the unfinished copies
-            self._copies.popitem()
-        return dataset
 
 
-def _parts(value: Any) -> list[Any] | None:
+def _container_items(value: Any) -> list[Any] | None:
     """Return the contents of a container of samples, or None for any other value."""
     if isinstance(value, tuple | list):
         return list(value)
@@ -215,7 +239,8 @@ def _parts(value: Any) -> list[Any] | None:
 
 
 def _is_dataset(value: object) -> bool:
+    """Return whether a value is a PyTorch or Hugging Face dataset, or a sequence that is no array and no dict."""
     if isinstance(value, IterableDataset | torch.utils.data.Dataset) or hasattr(value, "column_names"):
         return True
-    is_array = hasattr(value, "shape") or hasattr(value, "keys")
-    return hasattr(value, "__getitem__") and hasattr(value, "__len__") and not is_array
+    is_array_or_dict = hasattr(value, "shape") or hasattr(value, "keys")
+    return hasattr(value, "__getitem__") and hasattr(value, "__len__") and not is_array_or_dict

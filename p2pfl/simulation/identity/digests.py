@@ -9,7 +9,10 @@
 from typing import TypeAlias
 
 Identity: TypeAlias = dict[str, str]  # digests by setting or argument
-FILE, GRAPH, OBJECT, UNKNOWN = "file:", "graph:", "object:", "unknown:"
+FILE = "file:"
+GRAPH = "graph:"
+OBJECT = "object:"
+UNKNOWN = "unknown:"
 WEIGHTS = "weights"  # the entry for the weights of a module, whose architecture is the entry "model"
 GRAPH_FILE = "graph_file"  # the label of a sweep's run that has the name of its topology file
 

@@ -22,23 +22,29 @@ class FileHasher:
     """A hasher that reads each file only once.
 
     Attributes:
-        folders: Where `named` looks for relative names: the current directory, and the folders of the user's code.
         follows_values: Whether the paths that an object contains count by their content, as for a Dataset.
     """
 
     def __init__(self) -> None:
-        self.folders = {Path.cwd(): None}
+        self._folders = [Path.cwd()]  # where relative names are looked up
         self.follows_values = False
         self._digests: dict[Path, str] = {}
         self._read_bytes = 0
 
-    def path(self, path: Path) -> str:
+    def add_folder_of(self, source_file: str) -> None:
+        """Also look up relative names in the folder of this file of the user's code."""
+        folder = Path(source_file).absolute().parent
+        if folder not in self._folders:
+            self._folders.append(folder)
+
+    def hash_path(self, path: Path) -> str:
         """Return the hash of a file, or of the names and contents of the files in a folder. May raise `OSError`."""
         if path not in self._digests:
             if path.is_dir():
-                self._digests[path] = hash_parts((file.relative_to(path), self.path(file)) for file in walk_files(path))
+                entries = ((file.relative_to(path), self.hash_path(file)) for file in walk_files(path))
+                self._digests[path] = hash_parts(entries)
             else:
-                self._digests[path] = self._file(path)
+                self._digests[path] = self._hash_file(path)
         return self._digests[path]
 
     def named(self, text: str) -> str:
@@ -46,23 +52,31 @@ class FileHasher:
         return self._hash_matches(text, existing_paths)
 
     def named_by_value(self, text: str) -> str:
-        """Return the hash of the files that count because an object contains this string."""
+        """Return the hash of the files that a string in an object names, or "" unless `follows_values` is set."""
         return self.named(text) if self.follows_values else ""
 
     def named_by_constant(self, text: str) -> str:
-        """Return "", because a run records the files that its code opens. Only `released_keys` overrides this."""
+        """Return "", because a file that a string in the code names does not count: a run records what it opens.
+
+        Only `released_keys` overrides this.
+        """
         return ""
 
     def _hash_matches(self, text: str, find: Callable[[Path, str], list[Path]]) -> str:
+        """Return the distinct hashes, concatenated, of the paths that `find` returns for `text` in each known folder.
+
+        The result is "" if nothing is found, or if the text does not look like a file name.
+        """
         if len(text) > _MAX_NAME_CHARS or "\n" in text or not re.search(r"\w", text):
             return ""
         digests: list[str] = []
-        for folder in self.folders:
+        for folder in self._folders:
             with suppress(OSError, ValueError, RuntimeError):  # the text is not a valid path
-                digests += map(self.path, find(folder, text))
+                digests += map(self.hash_path, find(folder, text))
         return "".join(dict.fromkeys(digests))
 
-    def _file(self, path: Path) -> str:
+    def _hash_file(self, path: Path) -> str:
+        """Hash a file's content. A special file, or one beyond the read limit, counts by size and modification time."""
         status = path.stat()
         self._read_bytes += status.st_size
         if self._read_bytes > MAX_READ_BYTES or not path.is_file():
@@ -72,7 +86,7 @@ class FileHasher:
 
 
 def existing_paths(folder: Path, text: str) -> list[Path]:
-    """Return the path `text` relative to `folder`, unless it is missing or contains `folder` itself."""
+    """Return `[folder / text]` if that file or folder exists, and is neither `folder` nor a parent. Else return []."""
     path = folder / Path(text).expanduser()
     if folder.is_relative_to(path):
         return []

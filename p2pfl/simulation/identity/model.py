@@ -46,16 +46,21 @@ def is_repeatable(function: Builder, call: ModelCall) -> bool:
 
 
 def _build_and_hash(function: Builder, call: ModelCall) -> str:
+    """Build the model with seeded generators on one thread, and return its hash, or "" if that fails."""
     try:
         with single_threaded(), fork_global_rngs(seed=0), warnings.catch_warnings(action="ignore"):
             with watch_calls():
                 model = build_model(function, call.input_shape, call.outputs, call.seed)
-            return hash_parts(_contents(model))
+            return hash_parts(_describe_layers(model))
     except (Exception, SystemExit):  # the run reports the errors of the user's code
         return ""
 
 
-def _contents(model: nn.Module) -> Iterator[object]:
+def _describe_layers(model: nn.Module) -> Iterator[object]:
+    """Yield each layer's name and class, and then the name and hash of each of its attributes, including the weights.
+
+    PyTorch's own bookkeeping and attributes that cannot be hashed are left out.
+    """
     hasher = ObjectHasher(FileHasher())
     for layer_name, layer in model.named_modules():
         yield layer_name, type(layer).__qualname__

@@ -43,7 +43,8 @@ class ObservedInputs(msgspec.Struct, frozen=True):
         path = Path(name)
         if self.directory and path.is_relative_to(self.directory):
             relative = path.relative_to(self.directory)
-            if read_state(relative, 0) != FileState():
+            is_in_working_directory = read_state(relative, 0) != FileState()  # a missing file has the empty state
+            if is_in_working_directory:
                 return relative
         return path
 

@@ -41,7 +41,11 @@ class InputRecorder:
             self._save()
 
     def add_model(self, function: Builder, call: ModelCall) -> None:
-        """Record the model that a function builds. Its files then count even if the samples are unchanged."""
+        """Record the hash of the model that a function builds.
+
+        The files that the function opens are removed from `data_files`, so that a change to them counts even if the
+        samples are unchanged.
+        """
         model_files = OpenedFiles()
         with model_files.record():
             digest = hash_model(function, call)
@@ -54,5 +58,6 @@ class InputRecorder:
             self._save()
 
     def _save(self) -> None:
+        """Write the inputs to the run's folder, with the files that have been opened so far."""
         self._saved_count = len(self._opened.states)
         write_inputs(self._folder, replace(self._inputs, files={}).with_files(self._opened.states))

@@ -9,6 +9,7 @@ import sys
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -32,7 +33,17 @@ from p2pfl.simulation.identity.files import FileHasher, hash_parts
 from p2pfl.specs import plugins, split_names, split_path
 
 DATA_ARGUMENTS = ("train", "test", "clients")
+_OPTION_VALUE = re.compile(r"[=+]([^,+]+)")  # finds a, b and c in "x=a,y=b+c"
+_DOT_OR_SLASH = re.compile(r"[./\\]")
 _COMPARED_ROUNDS = 4  # rounds that identify a topology that is resampled every round
+
+
+@dataclass(frozen=True)
+class _RunInput:
+    """An input of a run whose digest has not been computed yet."""
+
+    source: str | int  # the text of a setting or the id of an object, under which the digest is cached
+    compute_digest: Callable[[], str]
 
 
 def identify(
@@ -47,24 +58,43 @@ def identify(
         objects: The arguments of `simulate` that are Python objects, by name.
         known: A cache for the runs of one sweep, during which neither files nor objects change.
     """
-    known = {} if known is None else known
-    tasks: dict[str, tuple[object, Callable[[], str]]] = {}
+    if known is None:
+        known = {}
+    inputs = _setting_inputs(recipe, hasher) | _object_inputs(objects, hasher)
+    identity = {}
+    for key, run_input in inputs.items():
+        cache_key = (key, run_input.source)
+        if cache_key not in known:
+            known[cache_key] = _digest_or_reason(run_input.compute_digest)
+        if known[cache_key]:
+            identity[key] = known[cache_key]
+    return dict(sorted(identity.items()))
+
+
+def _setting_inputs(recipe: Recipe, hasher: Callable[[], FileHasher]) -> dict[str, _RunInput]:
+    """Return an input for each setting that can name a file or function, and that differs from its default."""
+    inputs = {}
     for key in PATH_SETTINGS:
-        if (text := getattr(recipe, key)) != SETTINGS[key].default:
-            tasks[key] = text, partial(_identify_setting, key, text, recipe, hasher)
+        text = getattr(recipe, key)
+        if text != SETTINGS[key].default:
+            inputs[key] = _RunInput(text, partial(_identify_setting, key, text, recipe, hasher))
+    return inputs
+
+
+def _object_inputs(objects: Mapping[str, Any], hasher: Callable[[], FileHasher]) -> dict[str, _RunInput]:
+    """Return an input for each Python object. A module has two: "model" without its weights, and `WEIGHTS` with."""
+    inputs = {}
     for key, value in objects.items():
         if key == "topology":
-            tasks[key] = id(value), partial(_identify_graph, value)
+            inputs[key] = _RunInput(id(value), partial(_identify_graph, value))
         else:
             is_data = key in DATA_ARGUMENTS and not callable(value)
-            tasks[key] = id(value), partial(identify_object, value, is_data=is_data, hasher=hasher)
-    if isinstance(module := objects.get("model"), nn.Module):
-        tasks[WEIGHTS] = tasks["model"]
-        tasks["model"] = id(module), partial(identify_object, module, weights=False, hasher=hasher)
-    for key, (value, task) in tasks.items():
-        if (key, value) not in known:
-            known[key, value] = _digest_or_reason(task)
-    return {key: digest for key, (value, _) in sorted(tasks.items()) if (digest := known[key, value])}
+            inputs[key] = _RunInput(id(value), partial(identify_object, value, is_data=is_data, hasher=hasher))
+    model = objects.get("model")
+    if isinstance(model, nn.Module):
+        inputs["model"] = _RunInput(id(model), partial(identify_object, model, weights=False, hasher=hasher))
+        inputs[WEIGHTS] = _RunInput(id(model), partial(identify_object, model, weights=True, hasher=hasher))
+    return inputs
 
 
 def identify_object(
@@ -78,7 +108,8 @@ def identify_object(
     """
     files = hasher()
     files.follows_values = is_data
-    return _digest_or_reason(lambda: OBJECT + hash_parts([ObjectHasher(files, reads_tensors=weights)(value)]))
+    hash_object = ObjectHasher(files, reads_tensors=weights)
+    return _digest_or_reason(lambda: OBJECT + hash_parts([hash_object(value)]))
 
 
 def is_stored(digest: str) -> bool:
@@ -86,9 +117,10 @@ def is_stored(digest: str) -> bool:
     return digest.startswith((FILE, GRAPH))
 
 
-def _digest_or_reason(task: Callable[[], str]) -> str:
+def _digest_or_reason(compute_digest: Callable[[], str]) -> str:
+    """Return the computed digest or, if computing it fails, an `UNKNOWN` digest with the reason."""
     try:
-        return task()
+        return compute_digest()
     except Unidentifiable as error:
         return f"{UNKNOWN}{error}"
     except Exception as error:  # inspecting an object runs the user's code, and must never prevent a run
@@ -96,51 +128,88 @@ def _digest_or_reason(task: Callable[[], str]) -> str:
 
 
 def _identify_graph(topology: TopologyLike) -> str:
+    """Return the digest of a topology's graphs over one period, or over the first rounds if it has no period."""
     with warnings.catch_warnings(action="ignore"):  # the run repeats them
         schedule: Schedule = load_schedule(topology)
     graphs = map(schedule.at, range(schedule.period or _COMPARED_ROUNDS))
-    return GRAPH + hash_parts((g.nodes, g.directed, g.pairs.tolist(), g.weights, g.labels) for g in graphs)
+    return GRAPH + hash_parts(
+        (graph.nodes, graph.directed, graph.pairs.tolist(), graph.weights, graph.labels) for graph in graphs
+    )
 
 
 def _identify_setting(key: str, text: str, recipe: Recipe, hasher: Callable[[], FileHasher]) -> str:
     """Return the digest of the functions and files that a setting names, or "" if it names none."""
     if key == "topology" and not named.is_buildable(text):
-        with suppress(P2pflError):  # the run reports the error
-            return "" if text in list_files() else _identify_graph(text)
-        return ""
+        return _identify_topology_file(text)
     files = hasher()
     kind = FILE
-    parts = []
+    hashes = []
     is_list = SETTINGS[key].about.listed and not plugins.split_function_spec(text)
-    for entry in split_names(text) if is_list else [text]:
+    entries = split_names(text) if is_list else [text]
+    for entry in entries:
         function, options = plugins.split_function_spec(entry) or ("", entry)
         if plugins.was_passed_as_object(function):
             kind = OBJECT
-            parts.append(ObjectHasher(files)(plugins.get_function(key, function)))
+            hash_object = ObjectHasher(files)
+            hashes.append(hash_object(plugins.get_function(key, function)))
         elif function:
-            parts.append(_hash_function(function, files))
-        paths = re.findall(r"[=+]([^,+]+)", options)
-        if not function:
-            paths += [entry, split_path(entry)[0]]
-        is_bare = key in FOLDER_SETTINGS and entry not in NAMES  # elsewhere, a name such as "mlp" is not a folder
-        parts += (files.named(path) for path in dict.fromkeys(paths) if is_bare or re.search(r"[./\\]", path))
-        if key in FOLDER_SETTINGS and not function and Path(entry).is_file():  # a table may list images
-            with suppress(P2pflError):
-                images = image_source(entry, read_options({name: getattr(recipe, name) for name in SETTINGS}))
-                parts += map(files.path, images.files) if images else ()
-    return kind + hash_parts(filter(None, parts)) if any(parts) else ""
+            hashes.append(_hash_function(function, files))
+        for path in _possible_paths(key, entry, options, is_function=bool(function)):
+            hashes.append(files.named(path))
+        if key in FOLDER_SETTINGS and not function and Path(entry).is_file():
+            hashes.extend(_hash_listed_images(entry, recipe, files))
+    found = [each for each in hashes if each]
+    return kind + hash_parts(found) if found else ""
+
+
+def _identify_topology_file(name: str) -> str:
+    """Return the digest of the user's topology file, or "" if the file comes with p2pfl or cannot be loaded."""
+    try:
+        return "" if name in list_files() else _identify_graph(name)
+    except P2pflError:  # the run reports the error
+        return ""
+
+
+def _possible_paths(key: str, entry: str, options: str, *, is_function: bool) -> list[str]:
+    """Return the distinct parts of one entry of the setting `key` that may name a file or folder.
+
+    These are the values of its options and, unless it is a function, the entry itself with and without its options.
+    """
+    candidates: list[str] = _OPTION_VALUE.findall(options)
+    if not is_function:
+        candidates += [entry, split_path(entry)[0]]
+    distinct = list(dict.fromkeys(candidates))
+    if key in FOLDER_SETTINGS and entry not in NAMES:  # only here can a plain word be a folder, unlike "mlp"
+        return distinct
+    return [candidate for candidate in distinct if _DOT_OR_SLASH.search(candidate)]
+
+
+def _hash_listed_images(table: str, recipe: Recipe, files: FileHasher) -> list[str]:
+    """Return the hashes of the image files that a table lists, or [] if it lists none or cannot be read."""
+    with suppress(P2pflError):
+        options = read_options({name: getattr(recipe, name) for name in SETTINGS})
+        images = image_source(table, options)
+        if images:
+            return [files.hash_path(file) for file in images.files]
+    return []
 
 
 def _hash_function(reference: str, files: FileHasher) -> str:
-    """Return the hash of the function `file.py:name` or `module:name`, or "" if it is not the user's own."""
+    """Return the hash of the function `file.py:name` or `module:name`, or "" if it is a library's or fails to load."""
     location, _, name = reference.rpartition(":")
     try:
         with watch_calls():
             import_user_function(reference)  # its module may add folders to `sys.path`
     except P2pflError:
         return ""  # the run reports the error
-    is_file = location.endswith(".py")
-    file = str(Path(location).expanduser().resolve()) if is_file else getattr(sys.modules[location], "__file__", None)
-    if file is None:
-        return ObjectHasher(files)(getattr(sys.modules[location], name))
-    return "" if plugins.is_library_file(file) else name + hash_source(file, name, files)
+    file: str | None
+    if location.endswith(".py"):
+        file = str(Path(location).expanduser().resolve())
+    else:
+        file = getattr(sys.modules[location], "__file__", None)
+    if file is None:  # there is no source code, as in a notebook
+        hash_object = ObjectHasher(files)
+        return hash_object(getattr(sys.modules[location], name))
+    if plugins.is_library_file(file):
+        return ""
+    return name + hash_source(file, name, files)
