@@ -3,12 +3,14 @@
 import copy
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from p2pfl.data.examples import Data
 
 
-class FlowerPartitions(NamedTuple):
+@dataclass(frozen=True)
+class FlowerPartitions:
     """The partitions by client name, which are Hugging Face datasets or, if `are_indices` is set, lists of indices."""
 
     partitions: dict[Any, Any]
@@ -17,27 +19,39 @@ class FlowerPartitions(NamedTuple):
     test: Any  # the test split of a `FederatedDataset`, or None
 
 
-def read_partitions(partitioner: Any, train: Any, load_data: Callable[[], Data]) -> FlowerPartitions:
-    """Return the partitions. A partitioner without a dataset divides `train` or, if it cannot, the data's labels."""
-    test = None
-    if hasattr(partitioner, "partitioners"):
-        federated, by_split = partitioner, partitioner.partitioners
-        partitioner = by_split.get("train") or next(iter(by_split.values()))
-        with suppress(ValueError):  # there is no such split
-            test = federated.load_split("test") if "train" in by_split else None
-    partitioner = copy.deepcopy(partitioner)  # it accepts a dataset only once
-    are_indices = not partitioner.is_dataset_assigned() and not hasattr(train, "column_names")
-    if are_indices:
-        import datasets  # a dependency of Flower Datasets
+def read_partitions(source: Any, train: Any, load_data: Callable[[], Data]) -> FlowerPartitions:
+    """Return the partitions of `source`, which is a `Partitioner` or a `FederatedDataset`.
 
-        targets = load_data().train.targets.squeeze(-1).numpy()
-        partitioner.dataset = datasets.Dataset.from_dict({"index": range(len(targets)), "label": targets})
-    elif not partitioner.is_dataset_assigned():
-        partitioner.dataset = train
+    A partitioner without a dataset divides `train` if that is a Hugging Face dataset. Otherwise it divides the training
+    labels of `load_data()`, and the partitions are sample indices.
+    """
+    partitioner = source
+    test = None
+    if hasattr(source, "partitioners"):  # a `FederatedDataset`, which has a partitioner per split
+        by_split = source.partitioners
+        partitioner = by_split.get("train") or next(iter(by_split.values()))
+        if "train" in by_split:
+            with suppress(ValueError):  # there is no such split
+                test = source.load_split("test")
+
+    partitioner = copy.deepcopy(partitioner)  # it accepts a dataset only once
+    are_indices = False
+    if not partitioner.is_dataset_assigned():
+        are_indices = not hasattr(train, "column_names")
+        partitioner.dataset = _indexed_labels(load_data()) if are_indices else train
+
     parts = [partitioner.load_partition(index) for index in range(partitioner.num_partitions)]
+    if are_indices:
+        parts = [list(part["index"]) for part in parts]
     names = getattr(partitioner, "partition_id_to_natural_id", {})
-    partitions = {
-        names.get(index, index): list(part["index"]) if are_indices else part for index, part in enumerate(parts)
-    }
+    partitions = {names.get(index, index): part for index, part in enumerate(parts)}
     key = partitioner._partition_by if "NaturalId" in type(partitioner).__name__ else ""  # it has no public name
     return FlowerPartitions(partitions, are_indices, key, test)
+
+
+def _indexed_labels(data: Data) -> Any:
+    """Return a Hugging Face dataset with the index and the label of every training sample."""
+    import datasets  # a dependency of Flower Datasets
+
+    targets = data.train.targets.squeeze(-1).numpy()
+    return datasets.Dataset.from_dict({"index": range(len(targets)), "label": targets})

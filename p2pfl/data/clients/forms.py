@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from p2pfl.data.examples import Data
@@ -20,6 +19,8 @@ from p2pfl.printable import format_names, printable
 from p2pfl.storage.run_layout import MEAN_MODEL
 from p2pfl.types import seat_order
 
+_RESERVED_NAMES = ("", "*", MEAN_MODEL)
+_NON_DATA_PREFIXES = (".", "~$", "__", "readme")  # of file names; "~$" marks a lock file of Excel
 _HELD_OUT_NAME = re.compile(  # as the last word, so that "test_rig_2.csv" is a client
     r"(?<![a-z])(test(ing|[-_ ]?set|[-_ ]?data)?|validation|h[eo]ld[-_ ]?out|(?-i:val)|valid|eval)(\.|$)", re.IGNORECASE
 )
@@ -63,7 +64,7 @@ class ClientData:
 
 
 def to_clients(given: Any) -> list[Client]:
-    """Return a list or dict of clients as `Client` objects. Unnamed files get their names, and others their index.
+    """Return a list or dict of clients as `Client` objects. A `Client` among them keeps its own name.
 
     Raises:
         DataError: `given` is not a collection of clients, or a name is unusable.
@@ -74,14 +75,9 @@ def to_clients(given: Any) -> list[Client]:
             f"clients is a single {type(given).__name__}. Pass a list or dict with the data or the sample indices of "
             "each client, a key such as 'writer_id', or a partitioning function."
         )
-    if not isinstance(given, Mapping):
-        items = list(given)
-        names = _file_names(items) if all(map(is_path, items)) else range(len(items))
-        pairs = list(zip(names, items, strict=True))
-    else:
-        pairs = list(given.items())
-    clients = [item if isinstance(item, Client) else Client(str(name), *_train_and_test(item)) for name, item in pairs]
-    return [replace(each, name=name) for each, name in zip(clients, check_names(c.name for c in clients), strict=True)]
+    clients = [_to_client(name, entry) for name, entry in _named_entries(given)]
+    names = check_names(client.name for client in clients)
+    return [replace(client, name=name) for client, name in zip(clients, names, strict=True)]
 
 
 def check_names(names: Iterable[object]) -> tuple[str, ...]:
@@ -89,10 +85,12 @@ def check_names(names: Iterable[object]) -> tuple[str, ...]:
     texts = tuple(printable(str(name)).strip() for name in names)
     if not texts:
         raise DataError("there are no clients. Pass at least one.")
+    advice = "Give each client another, distinct name."
     for name, count in Counter(texts).items():
-        if count > 1 or name in ("", "*", MEAN_MODEL):
-            problem = f"{count} clients have the name" if count > 1 else "a client cannot have the name"
-            raise DataError(f"{problem} {name!r}. Give each client another, distinct name.")
+        if count > 1:
+            raise DataError(f"{count} clients have the name {name!r}. {advice}")
+        if name in _RESERVED_NAMES:
+            raise DataError(f"a client cannot have the name {name!r}. {advice}")
     return texts
 
 
@@ -100,17 +98,18 @@ def list_client_files(entries: Sequence[str]) -> list[Path]:
     """Return one path per client. A single folder stands for the files and folders in it.
 
     Raises:
-        DataError: Some of the folder's entries are named like test data.
+        DataError: Some of the folder's entries, but not all, are named like test data.
     """
     paths = [Path(entry).expanduser() for entry in entries]
     if len(paths) > 1 or not paths[0].is_dir():
         return paths
-    is_data = (path for path in paths[0].iterdir() if not path.name.lower().startswith((".", "~$", "__", "readme")))
-    files = sorted(is_data, key=lambda path: seat_order(path.stem))
+    folder = paths[0]
+    files = [path for path in folder.iterdir() if not path.name.lower().startswith(_NON_DATA_PREFIXES)]
+    files.sort(key=lambda path: seat_order(path.stem))
     held_out = [path.name for path in files if _HELD_OUT_NAME.search(path.name)]
     if 0 < len(held_out) < len(files):
         raise DataError(
-            f"every entry of {paths[0]} becomes a client, so the run would train on {format_names(held_out)}. Move "
+            f"every entry of {folder} becomes a client, so the run would train on {format_names(held_out)}. Move "
             "test data out of the folder, or list the clients that should train, as in --clients a.csv b.csv."
         )
     return files
@@ -127,28 +126,75 @@ def is_flat(values: Any) -> bool:
     return getattr(values, "ndim", None) == 1
 
 
-def _train_and_test(item: Any) -> tuple[Any, Any]:
-    """Split a client's entry into its training data and its test data, which may be None."""
-    if isinstance(item, Mapping) and "train" in (entries := {str(key).lower(): item[key] for key in item}):
-        if unknown := sorted(entries.keys() - {"train", "test"}):
-            raise DataError(f"a client has the entry {unknown[0]!r}. Use only 'train' and 'test'.")
-        return entries["train"], entries.get("test")
-    if not isinstance(item, tuple | list) or len(item) != 2 or (is_flat(item) and not all(map(is_path, item))):
-        return item, None
-    first, second = item
-    if hasattr(first, "ndim") and hasattr(second, "ndim"):  # inputs and targets, unless both are distinct indices
-        are_indices = all(map(is_flat, item)) and all(_are_distinct_indices(np.asarray(on_cpu(part))) for part in item)
-        return (first, second) if are_indices else (item, None)
-    are_samples = isinstance(first, Mapping) or (isinstance(first, tuple) and np.ndim(first[-1]) == 0)
-    return (item, None) if isinstance(item, list) and are_samples else (first, second)
+def _named_entries(given: Iterable[Any]) -> list[tuple[Any, Any]]:
+    """Pair each client's entry with a name: its key in a dict, its file name in a list of paths, or its index."""
+    if isinstance(given, Mapping):
+        return list(given.items())
+    entries = list(given)
+    if all(map(is_path, entries)):
+        return list(zip(_file_names(entries), entries, strict=True))
+    return list(enumerate(entries))
 
 
-def _are_distinct_indices(values: npt.NDArray[Any]) -> bool:
-    is_whole = values.dtype.kind in "iuf" and not (values % 1).any()
-    return values.dtype.kind == "b" or (is_whole and len(np.unique(values)) == len(values))
+def _to_client(name: object, entry: Any) -> Client:
+    """Convert an entry: a `Client`, a dict with "train" and "test", a (train, test) pair, or only training data."""
+    if isinstance(entry, Client):
+        return entry
+    if isinstance(entry, Mapping):
+        splits = {str(key).lower(): entry[key] for key in entry}
+        if "train" in splits:
+            unknown = sorted(splits.keys() - {"train", "test"})
+            if unknown:
+                raise DataError(f"a client has the entry {unknown[0]!r}. Use only 'train' and 'test'.")
+            return Client(str(name), splits["train"], splits.get("test"))
+    if _is_train_test_pair(entry):
+        train, test = entry
+        return Client(str(name), train, test)
+    return Client(str(name), entry)
+
+
+def _is_train_test_pair(entry: Any) -> bool:
+    """Return whether a client's entry is (train, test), as opposed to (inputs, targets), two indices or two samples."""
+    if not isinstance(entry, tuple | list) or len(entry) != 2:
+        return False
+    first, second = entry
+    if is_flat(entry) and not all(map(is_path, entry)):  # two indices
+        return False
+    if hasattr(first, "ndim") and hasattr(second, "ndim"):
+        # Two arrays are inputs and targets, unless both can select samples.
+        return all(map(is_flat, entry)) and all(map(_is_mask_or_distinct_indices, entry))
+    is_list_of_samples = _is_sample(first) and isinstance(entry, list)
+    return not is_list_of_samples
+
+
+def _is_sample(value: Any) -> bool:
+    """Return whether a value has the form of one sample: a dict, or a tuple that ends with a scalar target."""
+    if isinstance(value, Mapping):
+        return True
+    return isinstance(value, tuple) and np.ndim(value[-1]) == 0
+
+
+def _is_mask_or_distinct_indices(array: Any) -> bool:
+    """Return whether an array or a tensor contains booleans, or whole numbers of which none is repeated."""
+    values = np.asarray(on_cpu(array))
+    if values.dtype.kind == "b":
+        return True
+    is_numeric = values.dtype.kind in "iuf"
+    if not is_numeric or (values % 1).any():
+        return False
+    return len(np.unique(values)) == len(values)
 
 
 def _file_names(paths: Sequence[Any]) -> list[str]:
-    """Return the files' names without suffixes, or the names of their folders if the former are not distinct."""
-    stems = [path.name if path.is_dir() else Path(path.name.removesuffix(".gz")).stem for path in map(Path, paths)]
-    return stems if len(set(stems)) == len(stems) else [Path(path).absolute().parent.name for path in paths]
+    """Return the files' names without suffixes or, if two of those are equal, the names of their parent folders."""
+    names = [_name_without_suffix(Path(path)) for path in paths]
+    if len(set(names)) == len(names):
+        return names
+    return [Path(path).absolute().parent.name for path in paths]
+
+
+def _name_without_suffix(path: Path) -> str:
+    """Return "a" for the files a.csv and a.csv.gz. A folder keeps its whole name."""
+    if path.is_dir():
+        return path.name
+    return Path(path.name.removesuffix(".gz")).stem

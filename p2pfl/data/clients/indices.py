@@ -17,7 +17,9 @@ from p2pfl.lazy_torch import on_cpu
 
 def is_selection(value: Any, datasets: Sequence[object]) -> bool:
     """Return whether a value is a list of indices, a mask, or a Subset of one of the datasets."""
-    return any(value.dataset is each for each in datasets) if isinstance(value, Subset) else is_flat(value)
+    if isinstance(value, Subset):
+        return any(value.dataset is dataset for dataset in datasets)
+    return is_flat(value)
 
 
 def divide_by_indices(
@@ -34,52 +36,97 @@ def divide_by_indices(
     Raises:
         DataError: An index is invalid or ambiguous, or a sample is used for both training and testing.
     """
-    names, size = tuple(client.name for client in clients), len(data.train)
-    parts = tuple(_to_indices(client.train, size, f"the training data of client {client.name}") for client in clients)
-    selections: dict[str, Any] = {
-        f"the test data of client {client.name}": [] if client.test is None else client.test for client in clients
-    }
-    if other := [owner for owner, each in selections.items() if not is_selection(each, (train, test))]:
-        raise DataError(f"{other[0]} must be indices or a Subset, as its training data is.")
-    if subsets := [each for each in selections.values() if isinstance(each, Subset)]:
-        in_test_set = subsets[0].dataset is test
-        if any(each.dataset is not subsets[0].dataset for each in subsets):
-            raise DataError(
-                "the clients' test data are Subsets of both train and test. Use one of them for all clients."
-            )
+    names = tuple(client.name for client in clients)
+    parts = tuple(
+        _to_indices(client.train, len(data.train), f"the training data of client {client.name}") for client in clients
+    )
+    selections = [_test_selection(client, train, test) for client in clients]
+    subsets = [selection for selection in selections if isinstance(selection, Subset)]
+    if subsets:
+        in_test_set = _common_dataset(subsets) is test
     elif in_test_set is None:
-        in_test_set = _are_in_test_set(data, parts, list(selections.values()), train, test)
-    tests = [_to_indices(each, len(data.test) if in_test_set else size, owner) for owner, each in selections.items()]
-    if not len(held_out := np.unique(np.concatenate(tests))):
+        in_test_set = _are_in_test_set(data, parts, selections, train, test)
+
+    size = len(data.test) if in_test_set else len(data.train)
+    test_parts = tuple(
+        _to_indices(selection, size, f"the test data of client {name}")
+        for name, selection in zip(names, selections, strict=True)
+    )
+    if all(len(part) == 0 for part in test_parts):
         return ClientData(data, names, parts)
     note = f"the clients' test indices select from the {'test' if in_test_set else 'training'} set"
     data = replace(data, notes=(*data.notes, note))
     if in_test_set:
-        return ClientData(data, names, parts, tuple(tests))
-    if len(both := np.intersect1d(held_out, np.concatenate(parts))):
-        raise DataError(f"sample {both[0]} is both a training sample and a test sample. Remove one of them.")
-    own, common = data.train.subset(torch.from_numpy(held_out)), None
+        return ClientData(data, names, parts, test_parts)
+    return _hold_out(ClientData(data, names, parts), test_parts)
+
+
+def _test_selection(client: Client, train: object, test: object) -> Any:
+    """Return a client's test indices, mask or Subset, or [] if it has none. Raise `DataError` for any other form."""
+    if client.test is None:
+        return []
+    if not is_selection(client.test, (train, test)):
+        raise DataError(f"the test data of client {client.name} must be indices or a Subset, as its training data is.")
+    return client.test
+
+
+def _common_dataset(subsets: Sequence[Subset[Any]]) -> object:
+    """Return the dataset that all the clients' test Subsets select from, or raise `DataError` if they differ."""
+    dataset = subsets[0].dataset
+    if any(subset.dataset is not dataset for subset in subsets):
+        raise DataError("the clients' test data are Subsets of both train and test. Use one of them for all clients.")
+    return dataset
+
+
+def _hold_out(clients: ClientData, held_out_parts: Sequence[Indices]) -> ClientData:
+    """Return the clients with samples of the training set as their own test data.
+
+    The new test set starts with those samples. The original test set follows, and remains common to all peers.
+
+    Args:
+        held_out_parts: The indices of each client's test samples in the training set.
+
+    Raises:
+        DataError: A client trains on one of those samples.
+    """
+    data = clients.data
+    held_out = np.unique(np.concatenate(held_out_parts))
+    overlap = np.intersect1d(held_out, np.concatenate(clients.parts))
+    if len(overlap):
+        raise DataError(f"sample {overlap[0]} is both a training sample and a test sample. Remove one of them.")
+    test = data.train.subset(torch.from_numpy(held_out))
+    common_test = None
     if len(data.test):
-        given = own.given and data.test.given and own.given.followed_by(data.test.given)
-        own, common = own.followed_by(data.test), len(held_out) + np.arange(len(data.test))
-        own.given = given
-    return ClientData(replace(data, test=own), names, parts, tuple(np.searchsorted(held_out, t) for t in tests), common)
+        # `given` has the same samples in the user's original form. It is only kept if both parts have it.
+        given = test.given and data.test.given and test.given.followed_by(data.test.given)
+        test = test.followed_by(data.test)
+        test.given = given
+        common_test = len(held_out) + np.arange(len(data.test))
+    test_parts = tuple(np.searchsorted(held_out, part) for part in held_out_parts)
+    return replace(clients, data=replace(data, test=test), test_parts=test_parts, common_test=common_test)
 
 
 def _are_in_test_set(
     data: Data, parts: Sequence[Indices], selections: Sequence[Any], train: object, test: object
 ) -> bool:
-    """Return whether test indices select from the test set. Raise `DataError` if they could select from either set."""
+    """Return whether the clients' test indices (`selections`) refer to the test set rather than the training set.
+
+    Raises:
+        DataError: Both are possible.
+    """
     if not len(data.test):
         return False
     trained = np.concatenate(parts)
     held_out = _joined_indices(selections, len(data.train))
     if held_out is None or np.isin(held_out, trained).any():
-        return True
+        return True  # in the training set, these samples do not exist or are used for training
     is_same_set = test is not None and test is train
-    is_partition = len(np.union1d(trained, held_out)) == len(data.train)
-    if not len(held_out) or is_same_set or is_partition or _joined_indices(selections, len(data.test)) is None:
-        return False
+    if not len(held_out) or is_same_set:
+        return False  # both readings select the same samples
+    if len(np.union1d(trained, held_out)) == len(data.train):
+        return False  # they are exactly the samples that no client trains on
+    if _joined_indices(selections, len(data.test)) is None:
+        return False  # they do not fit the test set
     if test is None:  # the user has no object of which to take a Subset
         forms = "clients=lambda labels: CLIENTS for the former, or clients=lambda labels, test_labels: CLIENTS"
     else:
@@ -93,21 +140,32 @@ def _are_in_test_set(
 def _joined_indices(selections: Sequence[Any], size: int) -> Indices | None:
     """Return the indices of all selections, or None if one is not a selection from `size` samples."""
     try:
-        return np.concatenate([_to_indices(each, size, "") for each in selections])
+        return np.concatenate([_to_indices(selection, size, description="") for selection in selections])
     except DataError:
         return None
 
 
-def _to_indices(value: Any, size: int, owner: str) -> Indices:
-    """Return the sorted indices of a selection from `size` samples. `owner` names it in error messages."""
-    value = on_cpu(value.indices if isinstance(value, Subset) else value)
-    numbers = np.array(list(value)) if isinstance(value, set | frozenset) else np.asarray(value)
-    if len(numbers) == size > 2 and np.isin(numbers, (0, 1)).all():
+def _to_indices(selection: Any, size: int, description: str) -> Indices:
+    """Convert indices, a mask or a Subset that selects from `size` samples to sorted indices.
+
+    Raises:
+        DataError: An entry is not a valid index. The message starts with `description`.
+    """
+    if isinstance(selection, Subset):
+        selection = selection.indices
+    selection = on_cpu(selection)
+    if isinstance(selection, set | frozenset):
+        selection = list(selection)
+    numbers = np.asarray(selection)
+    is_mask = len(numbers) == size and size > 2 and np.isin(numbers, (0, 1)).all()  # [0, 1] could also be indices
+    if is_mask:
         return np.flatnonzero(numbers)
-    is_valid = np.isin(numbers, np.arange(size)) if numbers.dtype.kind in "iuf" else np.zeros(len(numbers), np.bool_)
+    is_numeric = numbers.dtype.kind in "iuf"
+    is_valid = np.isin(numbers, np.arange(size)) if is_numeric else np.zeros(len(numbers), np.bool_)
     if not is_valid.all():
+        invalid = numbers[~is_valid][0].item()
         raise DataError(
-            f"{owner} contains {numbers[~is_valid][0].item()!r}, which is not an index into the {size:,} samples. Use "
+            f"{description} contains {invalid!r}, which is not an index into the {size:,} samples. Use "
             f"whole numbers from 0 to {size - 1}, or a mask with one entry per sample."
         )
     return np.sort(numbers.astype(np.int64))

@@ -1,7 +1,7 @@
 """Joins the clients' own files or Python datasets into one dataset, in which all share one encoding."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -14,6 +14,7 @@ from p2pfl.data.examples import Data, Examples
 from p2pfl.data.from_python import is_array_pair, to_data, to_examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.partition import Indices
+from p2pfl.data.scales import Scale
 from p2pfl.data.schema.common_schema import merge_classes
 from p2pfl.data.schema.convert import convert_to_schema
 from p2pfl.data.schema.merge import merge_schemas
@@ -26,28 +27,40 @@ from p2pfl.printable import format_names
 from p2pfl.specs.matching import unify_spellings
 
 
+@dataclass(frozen=True)
+class _JoinedSources:
+    """Several sources of samples as one."""
+
+    samples: Any  # an (inputs, targets) pair or a Dataset, or None if there are no sources
+    parts: tuple[Indices, ...]  # the indices of each source's samples
+
+
 def pool_datasets(clients: Sequence[Client], test: Any, name: str) -> ClientData:
     """Join Python datasets. All peers are evaluated on `test` or, if it is None, on all the clients' test data.
 
     Raises:
         DataError: A client's data is empty, is a stream, or has another shape than that of the others.
     """
-    owners = [f"client {client.name}" for client in clients]
-    train, parts = _concatenate([client.train for client in clients], owners)
-    tests, (*test_parts, common_test) = _concatenate([*(client.test for client in clients), test], [*owners, "test"])
-    names = tuple(client.name for client in clients)
-    own = tuple(test_parts) if any(map(len, test_parts)) else ()
-    data = to_data(train, tests, name)
+    train = _join_sources({f"client {client.name}": client.train for client in clients})
+    own_tests = {f"client {client.name}": client.test for client in clients}
+    tests = _join_sources({**own_tests, "test": test})
+    data = to_data(train.samples, tests.samples, name)
     data = replace(data, notes=(*data.notes, *_loader_notes(clients)))
-    if (
-        isinstance(data.train, LazyExamples)
-        and not data.train.is_standard
-        and (keys := sample_fields(clients[0].train))
-    ):
-        data.train.reason += (
-            f" (the keys are {format_names(keys)}; name the target with target=, and hide keys with ignore=)"
-        )
-    return ClientData(data, names, parts, own, None if test is None else common_test)
+    if isinstance(data.train, LazyExamples) and not data.train.is_standard:
+        keys = sample_fields(clients[0].train)
+        if keys:  # extend the explanation of why built-in models cannot use these samples
+            data.train.reason += (
+                f" (the keys are {format_names(keys)}; name the target with target=, and hide keys with ignore=)"
+            )
+    *test_parts, common_test = tests.parts
+    has_own_tests = any(len(part) > 0 for part in test_parts)
+    return ClientData(
+        data,
+        names=tuple(client.name for client in clients),
+        parts=train.parts,
+        test_parts=tuple(test_parts) if has_own_tests else (),
+        common_test=None if test is None else common_test,
+    )
 
 
 def _loader_notes(clients: Sequence[Client]) -> Iterator[str]:
@@ -58,11 +71,13 @@ def _loader_notes(clients: Sequence[Client]) -> Iterator[str]:
         "drop_last": "All peers treat an incomplete batch in the same way.",
         "collate_fn": "All peers use that of the first client. Move a client's own processing into its Dataset.",
     }
-    names = list(loaders)
+    if not loaders:
+        return
+    first, *others = loaders
     for option, consequence in consequences.items():
-        for name in names[1:]:
-            if getattr(loaders[name], option) != getattr(loaders[names[0]], option):
-                yield f"the DataLoaders of clients {names[0]} and {name} differ in {option}. {consequence}"
+        for name in others:
+            if getattr(loaders[name], option) != getattr(loaders[first], option):
+                yield f"the DataLoaders of clients {first} and {name} differ in {option}. {consequence}"
                 break
 
 
@@ -72,63 +87,116 @@ def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_aut
     Raises:
         DataError: The files are incompatible. The message names the client and the difference.
     """
-    columns = {column for names in unify_spellings([[*local_scales(data)] for data in files]) for column in names}
-    values = [summable_values(data, columns) for data in files]
-    pooled = {column: np.concatenate([each[column] for each in values]) for column in columns}
-    scales = {column: (float(each.mean()), float(each.std()) or 1.0) for column, each in pooled.items()}
-    schemas = (build_peer_schema(data, kept=scales, dealt=True) for data in files)
-    encoded = (encode_schema(msgspec.structs.replace(schema, is_auto=is_auto)) for schema in schemas)
-    reports = tuple(zip(names, encoded, strict=True))
-    # Live peers need a class in common, to detect misspellings. Simulated clients often have none on purpose.
-    classes = merge_classes(unify_spellings([data.labels for data in files])) if all(d.labels for d in files) else ()
-    agreement = merge_schemas(reports, classes=classes)
+    agreement = merge_schemas(_schema_reports(names, files, is_auto), classes=_all_classes(files))
     if agreement.refused:
         raise DataError("the clients' data does not match:\n" + "\n".join(agreement.differences))
-    common, converted, notes = decode_agreed_schema(agreement.common), [], dict.fromkeys(agreement.remarks)
+    schema = decode_agreed_schema(agreement.common)
+    notes = list(agreement.remarks)
+    converted = []
     for client, data in zip(names, files, strict=True):
         try:
-            result = convert_to_schema(data, common)
+            result = convert_to_schema(data, schema)
         except DataError as error:
             raise DataError(f"client {client}: {error}") from error
         converted.append(result.data)
-        notes |= dict.fromkeys(f"client {client}: {note}" for note in (*data.notes, *result.notes))
-    if len(shapes := {data.input_shape: client for client, data in zip(names, converted, strict=True)}) > 1:
-        raise _shape_error(shapes)
-    train, test = ([getattr(data, part) for data in converted] for part in ("train", "test"))
-    data = replace(converted[0], name=name, train=_join(train), test=_join(test), notes=tuple(notes), holders=())
-    parts, test_parts = (_ranges([len(each) for each in part]) for part in (train, test))
-    return ClientData(data, tuple(names), parts, test_parts, files=tuple(converted))
+        notes.extend(f"client {client}: {note}" for note in (*data.notes, *result.notes))
+    _check_same_shape({client: data.input_shape for client, data in zip(names, converted, strict=True)})
+
+    pooled = replace(
+        converted[0],
+        name=name,
+        train=_join_examples([data.train for data in converted]),
+        test=_join_examples([data.test for data in converted]),
+        notes=tuple(dict.fromkeys(notes)),  # without duplicates
+        holders=(),
+    )
+    parts = _consecutive_ranges([len(data.train) for data in converted])
+    test_parts = _consecutive_ranges([len(data.test) for data in converted])
+    return ClientData(pooled, tuple(names), parts, test_parts, files=tuple(converted))
 
 
-def _join(parts: Sequence[Examples]) -> Examples:
-    middle = len(parts) // 2
-    return _join(parts[:middle]).followed_by(_join(parts[middle:])) if middle else parts[0]
+def _schema_reports(names: Sequence[str], files: Sequence[Data], is_auto: bool) -> tuple[tuple[str, bytes], ...]:
+    """Return each client's name and encoded schema, as a live peer reports them, but with the scales of all files."""
+    scales = _pooled_scales(files)
+    reports = []
+    for name, data in zip(names, files, strict=True):
+        schema = build_peer_schema(data, kept=scales, dealt=True)
+        schema = msgspec.structs.replace(schema, is_auto=is_auto)
+        reports.append((name, encode_schema(schema)))
+    return tuple(reports)
 
 
-def _concatenate(sources: Sequence[Any], owners: Sequence[str]) -> tuple[Any, tuple[Indices, ...]]:
-    """Return the sources that are not None as one source, and the positions of each one's samples in it."""
-    given = {owner: source for owner, source in zip(owners, sources, strict=True) if source is not None}
-    joined: Any = None
-    if given and all(map(is_array_pair, given.values())):
-        sizes = {owner: len(inputs) for owner, (inputs, _) in given.items()}
-        for owner, (inputs, targets) in given.items():
-            if len(inputs) != len(targets):
-                raise DataError(f"{owner} has {len(inputs)} inputs but {len(targets)} targets. Provide one per input.")
-        if len(shapes := {np.shape(inputs)[1:]: owner for owner, (inputs, _) in given.items()}) > 1:
-            raise _shape_error(shapes)
-        joined = tuple(map(_concatenate_arrays, zip(*given.values(), strict=True)))
-    else:
-        examples = {owner: to_examples(owner, source) for owner, source in given.items()}
-        sizes = {owner: len(each) for owner, each in examples.items()}
-        lazy = [each for each in examples.values() if isinstance(each, LazyExamples)]
-        if any(each.is_stream for each in lazy):
-            raise DataError("a client's data cannot be an IterableDataset. Pass a Dataset that has a length.")
-        if examples:
-            joined = LazyExamples.wrap(ConcatDataset(examples.values()), *(each.loader for each in lazy[:1]))
-    return joined, _ranges([sizes.get(owner, 0) for owner in owners])
+def _pooled_scales(files: Sequence[Data]) -> dict[str, Scale]:
+    """Return the mean and standard deviation of each scaled column over all files. A deviation of 0 becomes 1."""
+    columns_per_file = unify_spellings([list(local_scales(data)) for data in files])
+    columns = {column for file_columns in columns_per_file for column in file_columns}
+    values_per_file = [summable_values(data, columns) for data in files]
+    scales = {}
+    for column in columns:
+        pooled = np.concatenate([values[column] for values in values_per_file])
+        scales[column] = (float(pooled.mean()), float(pooled.std()) or 1.0)
+    return scales
 
 
-def _concatenate_arrays(arrays: Sequence[Any]) -> Any:
+def _all_classes(files: Sequence[Data]) -> tuple[str, ...]:
+    """Return the union of the files' classes, or () if a file has none.
+
+    Live peers need a class in common, to detect misspellings. Simulated clients often have none on purpose, so their
+    classes are declared.
+    """
+    if not all(data.labels for data in files):
+        return ()
+    return merge_classes(unify_spellings([data.labels for data in files]))
+
+
+def _join_examples(examples: Sequence[Examples]) -> Examples:
+    """Concatenate sets of samples in order. Joining by halves copies each sample only about log2(n) times."""
+    if len(examples) == 1:
+        return examples[0]
+    middle = len(examples) // 2
+    return _join_examples(examples[:middle]).followed_by(_join_examples(examples[middle:]))
+
+
+def _join_sources(sources: Mapping[str, Any]) -> _JoinedSources:
+    """Concatenate (inputs, targets) pairs or Datasets in order. A source that is None gets an empty part.
+
+    Args:
+        sources: The sources by their name in error messages.
+    """
+    present = {name: source for name, source in sources.items() if source is not None}
+    samples: Any = None
+    sizes: dict[str, int] = {}
+    if present and all(map(is_array_pair, present.values())):
+        sizes = {name: len(inputs) for name, (inputs, _) in present.items()}
+        samples = _join_array_pairs(present)
+    elif present:
+        datasets = {name: to_examples(name, source) for name, source in present.items()}
+        sizes = {name: len(dataset) for name, dataset in datasets.items()}
+        samples = _join_datasets(list(datasets.values()))
+    return _JoinedSources(samples, _consecutive_ranges([sizes.get(name, 0) for name in sources]))
+
+
+def _join_array_pairs(pairs: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Concatenate named (inputs, targets) pairs into one, or raise `DataError` if lengths or shapes do not match."""
+    for name, (inputs, targets) in pairs.items():
+        if len(inputs) != len(targets):
+            raise DataError(f"{name} has {len(inputs)} inputs but {len(targets)} targets. Provide one per input.")
+    _check_same_shape({name: np.shape(inputs)[1:] for name, (inputs, _) in pairs.items()})
+    all_inputs, all_targets = zip(*pairs.values(), strict=True)
+    return _join_arrays(all_inputs), _join_arrays(all_targets)
+
+
+def _join_datasets(datasets: Sequence[Examples]) -> LazyExamples:
+    """Concatenate datasets without reading them. The first one that is read on demand provides the loader settings."""
+    lazy = [dataset for dataset in datasets if isinstance(dataset, LazyExamples)]
+    if any(dataset.is_stream for dataset in lazy):
+        raise DataError("a client's data cannot be an IterableDataset. Pass a Dataset that has a length.")
+    if lazy:
+        return LazyExamples.wrap(ConcatDataset(datasets), lazy[0].loader)
+    return LazyExamples.wrap(ConcatDataset(datasets))
+
+
+def _join_arrays(arrays: Sequence[Any]) -> Any:
     """Join tensors, arrays or DataFrames. DataFrames are matched by their column names."""
     arrays = on_cpu(arrays)
     if all(isinstance(array, torch.Tensor) for array in arrays):
@@ -140,10 +208,14 @@ def _concatenate_arrays(arrays: Sequence[Any]) -> Any:
     return np.concatenate([np.asarray(array) for array in arrays])
 
 
-def _ranges(sizes: Sequence[int]) -> tuple[Indices, ...]:
+def _consecutive_ranges(sizes: Sequence[int]) -> tuple[Indices, ...]:
+    """Return consecutive indices in groups of the given sizes, such as ([0, 1], [2, 3, 4]) for the sizes 2 and 3."""
     return tuple(np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1]))
 
 
-def _shape_error(owner_by_shape: dict[Any, str]) -> DataError:
-    listing = ", ".join(f"{list(shape)} at {owner}" for shape, owner in owner_by_shape.items())
-    return DataError(f"the clients' inputs have different shapes: {listing}. Convert them to one shape.")
+def _check_same_shape(shape_by_client: Mapping[str, tuple[int, ...]]) -> None:
+    """Raise `DataError` if the clients' input shapes differ. The message names one client per shape."""
+    client_by_shape = {shape: client for client, shape in shape_by_client.items()}
+    if len(client_by_shape) > 1:
+        listing = ", ".join(f"{list(shape)} at {client}" for shape, client in client_by_shape.items())
+        raise DataError(f"the clients' inputs have different shapes: {listing}. Convert them to one shape.")

@@ -10,7 +10,7 @@ import msgspec
 from p2pfl.data.clients.flower import read_partitions
 from p2pfl.data.clients.forms import Client, ClientData, is_flat, is_path, list_client_files, to_clients
 from p2pfl.data.clients.indices import divide_by_indices, is_selection
-from p2pfl.data.clients.keys import OWNER, group_by_key, keys_in_file, take_key
+from p2pfl.data.clients.keys import OWNER, ClientIds, group_by_client, read_client_ids, take_key
 from p2pfl.data.examples import Data
 from p2pfl.data.model_call import TARGET_NAMES
 from p2pfl.data.sources.fields import check_read_options, select_fields
@@ -115,16 +115,17 @@ def _divide_by_setting(source: _Source) -> ClientData:
         return _divide(source, list_client_files(split_names(recipe.clients)))
     if source.train is None or isinstance(source.train, Data):
         is_writer = source.data.preparation.get("kind") == "text" and "text=" in recipe.data
-        return group_by_key(source.data, *keys_in_file(source.data, recipe.data, OWNER if is_writer else key))
-    (train, train_keys), (test, test_keys) = take_key(source.train, key), take_key(source.test, key)
-    if train_keys is None:
+        return group_by_client(source.data, read_client_ids(source.data, recipe.data, OWNER if is_writer else key))
+    train, train_ids = take_key(source.train, key)
+    test, test_ids = take_key(source.test, key)
+    if train_ids is None:
         raise DataError(
             f"the training data has no key {key!r}. Make it a key of each sample, a column of the inputs or an "
             "attribute of the Dataset, or pass the client of every sample as an array."
         )
     source = _Source(recipe, train, test).hiding(key)
     source.check_has_fixed_order()
-    return group_by_key(source.data, train_keys, test_keys)
+    return group_by_client(source.data, ClientIds(train_ids, test_ids))
 
 
 def _divide(source: _Source, given: Any) -> ClientData:
@@ -135,9 +136,9 @@ def _divide(source: _Source, given: Any) -> ClientData:
             return divide_by_indices(source.data, to_clients(flower.partitions), source.train, source.test)
         source = _Source(source.recipe, None, flower.test if source.test is None else source.test).hiding(flower.key)
         given = flower.partitions
-    if _are_keys(given):
+    if _are_client_ids(given):
         source.check_has_fixed_order()
-        return group_by_key(source.data, given, None)
+        return group_by_client(source.data, ClientIds(given))
     clients = to_clients(given)
     if all(is_selection(client.train, [source.train]) for client in clients):
         source.check_has_fixed_order()
@@ -169,8 +170,8 @@ def _divide_by_function(source: _Source) -> ClientData:
     given: Any = create_from_spec("clients", spec, {}, **arguments)
     if not arguments.keys() & {"labels", "train"}:
         return _divide(source, given)
-    if _are_keys(given):
-        return group_by_key(source.data, given, None)
+    if _are_client_ids(given):
+        return group_by_client(source.data, ClientIds(given))
     clients, train = to_clients(given), arguments.get("train", source.train)
     if all(is_selection(client.train, [train]) for client in clients):
         return divide_by_indices(source.data, clients, train, source.test, in_test_set="test_labels" in arguments)
@@ -178,8 +179,8 @@ def _divide_by_function(source: _Source) -> ClientData:
     return _pool(replace(source, test=source.data.test) if has_test_set else source, clients)
 
 
-def _are_keys(given: Any) -> bool:
-    """Return whether a value names the client of every sample. Unlike file names, keys are numbers or are repeated."""
+def _are_client_ids(given: Any) -> bool:
+    """Return whether a value names the client of every sample. Unlike file names, IDs are numbers or are repeated."""
     return is_flat(given) and (not all(map(is_path, given)) or len(set(given)) < len(given))
 
 

@@ -17,7 +17,7 @@ from p2pfl.averaging.compatibility import topology_incompatibility
 from p2pfl.averaging.shares.shared_tensors import select_shared_tensors
 from p2pfl.data import partition
 from p2pfl.data.clients.forms import ClientData
-from p2pfl.data.clients.keys import group_by_key, keys_in_file
+from p2pfl.data.clients.keys import group_by_client, read_client_ids
 from p2pfl.data.examples import Data, Examples, is_sequences
 from p2pfl.data.from_python import to_zero_based_classes, with_stream_length
 from p2pfl.data.lazy_examples import LazyExamples, batch_size_note
@@ -212,7 +212,7 @@ def split_dataset(recipe: Recipe, data: Data, topology: Schedule | str | None) -
     if key and topology is not None and not recipe.samples:
         with suppress(TopologyError, DataError):  # reported later if it matters
             labels = load_topology(topology, recipe.peers).labels
-            sites = group_by_key(data, *keys_in_file(data, recipe.data, key))
+            sites = group_by_client(data, read_client_ids(data, recipe.data, key))
             if {*respell(labels, sites.names)} == {*sites.names}:
                 return msgspec.structs.replace(recipe, clients=key, split="auto"), sites
     if note := describe_column_split(recipe, data, parts):
