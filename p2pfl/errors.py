@@ -62,6 +62,8 @@ class TopologyError(UsageError):
 class DataError(UsageError):
     """Raised when data cannot be read, split or used."""
 
+    absent_ignored_column = ""  # set if the cause is that the `ignore` option names a column that the table lacks
+
 
 class SchemaMismatch(DataError):
     """Raised when a table cannot be converted to the agreed schema.

@@ -27,7 +27,7 @@ from torch.utils.data import (
 )
 
 from p2pfl.data.examples import Array, Data, Examples, Pair, assemble, convert_batch
-from p2pfl.data.lazy_examples import Collate, LazyExamples, LoaderSettings, TensorSamples
+from p2pfl.data.lazy_examples import NAN_TARGETS, Collate, LazyExamples, LoaderSettings, TensorSamples
 from p2pfl.data.loader_workers import PersistentWorkers
 from p2pfl.data.nested import map_tensors, tensors_in
 from p2pfl.data.scanning import Scan, read_arrays, scan_samples
@@ -270,7 +270,7 @@ def _nonstandard_reason(scan: Scan) -> str:
     if not targets.is_floating_point() or targets.ndim > 2:
         return f"the targets have shape {list(targets.shape)}, and are neither one class nor one row of numbers each"
     # NaN marks a missing label in a tensor, and the loss may mask it. In a table, it is more likely a mistake.
-    return "some targets are NaN" if isinstance(scan.targets, torch.Tensor) and targets.isnan().any() else ""
+    return NAN_TARGETS if isinstance(scan.targets, torch.Tensor) and targets.isnan().any() else ""
 
 
 def _tensor_examples(arrays: Any) -> LazyExamples:

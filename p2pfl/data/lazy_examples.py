@@ -22,6 +22,8 @@ from p2pfl.errors import DataError
 
 Collate: TypeAlias = Callable[[list[Any]], Any]
 
+NAN_TARGETS = "some targets are NaN"  # a value of `LazyExamples.reason`, which a hint may follow
+
 
 @dataclass(frozen=True)
 class LoaderSettings:

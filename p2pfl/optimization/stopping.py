@@ -51,7 +51,9 @@ class StoppingRule(Generic[_Model]):
     def record(self, round: int, losses: Losses, model: _Model) -> None:
         """Record the finite losses and the model of a round. Rounds must be recorded in increasing order."""
         if self._improves(losses):
-            self.best_round, self.best_model, self.best_losses = round, model, losses
+            self.best_round = round
+            self.best_model = model
+            self.best_losses = losses
         self.has_converged = round - self.best_round >= self.patience
 
     def _improves(self, losses: Losses) -> bool:
@@ -61,5 +63,11 @@ class StoppingRule(Generic[_Model]):
         pairs = [(losses[peer], self.best_losses[peer]) for peer in common - {LOCAL} or common]
         margins = [new - best + MIN_IMPROVEMENT * abs(best) for new, best in pairs]
         if self.is_robust:
-            return median((margin > 0) - (margin < 0) for margin in margins) < 0
+            return median(map(_sign, margins)) < 0
         return fsum(margins) < 0
+
+
+def _sign(value: float) -> int:
+    if value > 0:
+        return 1
+    return -1 if value < 0 else 0

@@ -69,10 +69,14 @@ class _Supervisor:
     """A `Recorder` that checks each round for divergence and convergence before it passes the round on."""
 
     def __init__(self, problem: Problem, record: SimulationRecorder, begin: InitialState, layout: ModelLayout) -> None:
-        self._problem, self._record, self._layout = problem, record, layout
+        self._problem = problem
+        self._record = record
+        self._layout = layout
         memory = {name: tensor for name, tensor in begin.memory.items() if not name.startswith(_STATE_PREFIX)}
-        self.last_good, self.pending_warning = replace(begin, memory=memory), ""
-        recipe, peers = problem.recipe, list(range(problem.peers))
+        self.last_good = replace(begin, memory=memory)
+        self.pending_warning = ""
+        recipe = problem.recipe
+        peers = list(range(problem.peers))
         groups = [[peer] for peer in peers] if recipe.algorithm == "alone" else [peers]  # alone, each peer decides
         is_robust = recipe.method.rule is not None
         self._rules = [(group, StoppingRule[torch.Tensor](recipe.stop_after, is_robust)) for group in groups]
@@ -98,9 +102,12 @@ class _Supervisor:
         return {_STATE_PREFIX + name: tensor for name, tensor in state.items()}
 
     def _restore(self, state: StateTensors) -> None:
-        self._average, losses = MovingAverage(state["average"], int(state["count"])), state["losses"].tolist()
+        self._average = MovingAverage(state["average"], int(state["count"]))
+        losses = state["losses"].tolist()
         for (group, rule), (best_round, has_converged) in zip(self._rules, state["rules"].tolist(), strict=True):
-            rule.best_round, rule.has_converged, rule.best_model = best_round, bool(has_converged), state["best"][group]
+            rule.best_round = best_round
+            rule.has_converged = bool(has_converged)
+            rule.best_model = state["best"][group]
             rule.best_losses = {peer: losses[peer] for peer in group if not np.isnan(losses[peer])}
 
     @property
@@ -160,11 +167,14 @@ class _Supervisor:
 
     def with_best_models(self, ending: FinalState) -> FinalState:
         """Return the final state with the best or common models, whose test results replace the last round's."""
-        record, last, recipe = self._record, self._record.last, self._problem.recipe
+        record = self._record
+        last = self._record.last
+        recipe = self._problem.recipe
         has_best = all(rule.best_model is not None for _, rule in self._rules)
         if last is None or record.stopped or not (has_best or recipe.common_model):
             return replace(ending, memory={**ending.memory, **self._state()})  # a stopped run may be resumed
-        best, present = ending.vectors, np.flatnonzero(last.present).tolist()
+        best = ending.vectors
+        present = np.flatnonzero(last.present).tolist()
         if has_best:
             best = torch.cat([rule.best_model for _, rule in self._rules if rule.best_model is not None])
         if recipe.common_model and present:

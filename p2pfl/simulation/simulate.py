@@ -302,9 +302,12 @@ def _report_setup(requested: Recipe, problem: Problem, say: Callable[[str], None
         say(describe_choices(recipe_to_settings(problem.recipe)))
     if problem.recipe.clients and problem.peers > 1:
         sizes = [f"{name} ({count:,})" for name, count in zip(problem.names, problem.counts.tolist(), strict=True)]
-        own = f"; {len(problem.own_tests)} with their own test data" * bool(problem.own_tests)
-        own += "; there is no test data, so no scores are reported" * (problem.test is None)
-        say(f"{problem.peers} clients (training samples): {format_names(sizes)}{own}")
+        summary = f"{problem.peers} clients (training samples): {format_names(sizes)}"
+        if problem.own_tests:
+            summary += f"; {len(problem.own_tests)} with their own test data"
+        if problem.test is None:
+            summary += "; there is no test data, so no scores are reported"
+        say(summary)
     for title, text in summarize_table(problem.data):
         say(f"{title}: {text}" if title else text)
     if rule := describe_decision(problem.data.labels, problem.decision_weights):

@@ -261,7 +261,9 @@ def _choose_engine(
 ) -> tuple[Engine, str, str]:
     """Return the engine, its name and the reason for the choice. `event_log` receives the event engine's events."""
     if options.engine is not None:
-        engine, name, reason = options.engine, type(options.engine).__name__, "given"
+        engine = options.engine
+        name = type(options.engine).__name__
+        reason = "given"
         unsupported_reason = engine.objection(problem)
         if not is_built_in_engine(engine) and (problem.recipe.participation < 1 or is_adaptive(problem.recipe)):
             unsupported_reason = "only the built-in engines support participation and adaptive topologies"

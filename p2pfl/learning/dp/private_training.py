@@ -252,13 +252,16 @@ class PrivateTraining:
 
     def _create_dp_sgd(self, loss: BatchLoss, optimizer: ModuleOptimizer) -> DPSGDTrainer:
         _check_supported(loss, optimizer)
-        model, step, examples = loss.model, self._loss, self._examples
+        model = loss.model
+        step = self._loss
+        examples = self._examples
         dp_sgd = DPSGDTrainer(model, optimizer.as_torch_optimizer(), self.plan, self._batch_size, self._rng, step.loss)
         if getattr(model, "mixes", "") != "":  # the model may come from another peer, and declares what it does
             dp_sgd.check_sample_independence(torch.empty(0))
             return dp_sgd
         dry_run = try_first_batch(step, examples, None, 1)
-        loss.conversion, self._maps_tensor_to_tensor = step.conversion, dry_run.maps_tensor_to_tensor
+        loss.conversion = step.conversion
+        self._maps_tensor_to_tensor = dry_run.maps_tensor_to_tensor
         if dry_run.is_reentrant:
             raise ModelError(
                 "sample-level differential privacy needs each sample's gradient, which reentrant checkpointing does "

@@ -102,7 +102,9 @@ class DrawMonitor(TorchDispatchMode):
 
     def __init__(self, draws: SecretDraws, *, interrupts: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._draws, self.has_drawn, self.has_own_generator = draws, False, False
+        self._draws = draws
+        self.has_drawn = False
+        self.has_own_generator = False
         self._interrupts = interrupts
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -44,7 +44,9 @@ class _Pipeline(nn.Module):
     def __init__(self, model: predict.SavedModel, table: TablePreprocessing | None, shape: tuple[int, ...]) -> None:
         super().__init__()
         self.module = model.build(shape, len(model.facts.labels) or 1)
-        self.facts, self.table, self.shape = model.facts, table, shape
+        self.facts = model.facts
+        self.table = table
+        self.shape = shape
 
     def forward(self, raw: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
         inputs = _encode(raw, self.table) if self.table else _resize(raw[0].permute(0, 3, 1, 2), *self.shape[1:]) / 255
@@ -71,7 +73,9 @@ def _encode(columns: list[torch.Tensor], table: TablePreprocessing) -> torch.Ten
         positions_by_function.setdefault(function, []).append(position)
         if (source, uses_keys) not in cells:
             cells[source, uses_keys] = _to_numbers(columns[source], table.columns[source], uses_keys)
-    stacked, slots, parts = torch.stack([*cells.values()], 1), {key: slot for slot, key in enumerate(cells)}, []
+    stacked = torch.stack(list(cells.values()), 1)
+    slots = {key: slot for slot, key in enumerate(cells)}
+    parts = []
     for function, positions in positions_by_function.items():
         chosen = [features[position] for position in positions]
         a, b = torch.tensor([(each.a, each.b) for each in chosen], dtype=torch.float64).T
@@ -177,8 +181,11 @@ def _random_rows(table: TablePreprocessing) -> Iterator[tuple[dict[str, Any], An
 
 def _random_images(model: predict.SavedModel) -> Iterator[tuple[dict[str, Any], Any]]:
     """Yield batches of images that are smaller than, as large as and larger than the model's, raw and preprocessed."""
-    random, shape = np.random.default_rng(0), predict.input_image_shape(model)
-    channels, height, width = shape.channels, shape.height, shape.width
+    random = np.random.default_rng(0)
+    shape = predict.input_image_shape(model)
+    channels = shape.channels
+    height = shape.height
+    width = shape.width
     for batch in ((2, 5, 7), (3, height, width), (1, height + 9, width + 7), (1, 3 * height, width + 1)):
         pixels = random.integers(0, 256, (*batch, channels), dtype=np.uint8)
         images = map(fromarray, pixels if channels > 1 else pixels[..., 0])

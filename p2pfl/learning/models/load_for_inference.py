@@ -34,11 +34,8 @@ def load_for_inference(
     if spec is not None:
         custom = build_model(spec, facts.input_shape or input_shape, facts.outputs or outputs, downloads=False)
     elif (not facts.model or is_function_reference(facts.model)) and read_graph(file) is None:
-        model_name = printable(facts.model)[:128]
-        raise ModelError(
-            f"{file} contains a custom model. If you have its code and trust it, add --model "
-            + (model_name or "package.module:function")
-        )
+        model_name = printable(facts.model)[:128] or "package.module:function"
+        raise ModelError(f"{file} contains a custom model. If you have its code and trust it, add --model {model_name}")
     return adapt_image_inputs(load_model(file, custom), facts)
 
 

@@ -11,7 +11,10 @@ from p2pfl.errors import ModelError
 
 # Scale factors that set the effective learning rates. Storing a parameter divided by a factor multiplies its effective
 # SGD step by the square of that factor.
-_CONTEXT_SCALE, _OUTPUT_SCALE, _BIAS_SCALE, _SHARED_SCALE = 2.0, 1.5, 2.0, 0.1
+_CONTEXT_SCALE = 2.0
+_OUTPUT_SCALE = 1.5
+_BIAS_SCALE = 2.0
+_SHARED_SCALE = 0.1
 _REFERENCE_FREQUENCY = 1e-3  # reference word frequency (rarer words get fewer updates, so they take larger steps)
 _MAX_CONTEXT_NORM = 3.0  # maximum norm of the context vector
 _INIT_STD = 0.3

@@ -47,7 +47,9 @@ class PretrainedModel(nn.Module):
 
     def __init__(self, backbone: Any, size: int, outputs: int, augment: str) -> None:
         super().__init__()
-        self.backbone, self._size, self._augment = backbone.eval(), size, augment
+        self.backbone = backbone.eval()
+        self._size = size
+        self._augment = augment
         self.head = nn.Linear(getattr(backbone, "head_hidden_size", backbone.num_features), outputs)
         nn.init.zeros_(self.head.weight)  # a few images give too few steps to outweigh random weights
         self._cache = _FeatureCache()

@@ -86,7 +86,10 @@ class WithGates(nn.Module):
     def __init__(self, model: nn.Module, columns: int, outputs: int, rate: int, noise: int) -> None:
         """Create equal factors, whose logarithms learn `rate` times as fast as the model's weights."""
         super().__init__()
-        self.model, self.rate, self.noise, self.has_classes = model, rate, noise, outputs > 1
+        self.model = model
+        self.rate = rate
+        self.noise = noise
+        self.has_classes = outputs > 1
         self.gates = nn.Parameter(torch.zeros(columns))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:

@@ -55,9 +55,12 @@ class Evaluator:
             eval_batch_size: The evaluation batch size, or 0 to choose one. See `evaluated_at_once` of `TorchLearner`.
             caches: Whether to keep the prepared batches if that is safe, which is faster but takes memory.
         """
-        self._step, self._examples, self._caches = step, examples, caches
+        self._step = step
+        self._examples = examples
+        self._caches = caches
         loader_batch_size = examples.loader.batch_size if isinstance(examples, LazyExamples) else 0
-        self.safe_batch_size, self._fixed_batch_size = min(batch_size, loader_batch_size or batch_size), eval_batch_size
+        self.safe_batch_size = min(batch_size, loader_batch_size or batch_size)
+        self._fixed_batch_size = eval_batch_size
         self._is_predictable = not isinstance(examples, LazyExamples) and has_only_known_layers(step.model)
         self._vocabulary_sizes = {m.num_embeddings for m in step.model.modules() if isinstance(m, nn.Embedding)}
         self._cached: list[Batch] | None = None
@@ -75,16 +78,24 @@ class Evaluator:
             with preserve_rng_state(self._step.device, seed=0), torch.no_grad():
                 self.detect_mode()
         self._step.model.eval()
-        loss_sum, weights, correct, scored, predicts_words, kept = 0.0, 0, 0, 0, False, []
+        loss_sum = 0.0
+        weights = 0
+        correct = 0
+        scored = 0
+        predicts_words = False
+        kept = []
         # With a fixed seed, the same weights give the same results even if the model or the dataset is random.
         with nullcontext() if self._is_predictable else preserve_rng_state(self._step.device, seed=0), torch.no_grad():
             for part in self._joined_batches():
                 loss = float(self._step.compute(*part[:3]) if part.loss is None else part.loss)
                 classes = score_classes(self._step, part.outputs, part.targets, loss)
                 weight = part.size if classes is None else classes.scored
-                loss_sum, weights = loss_sum + (loss * weight if weight else 0.0), weights + weight
+                if weight:
+                    loss_sum += loss * weight
+                    weights += weight
                 if classes is not None:
-                    correct, scored = correct + classes.correct, scored + classes.scored
+                    correct += classes.correct
+                    scored += classes.scored
                     predicts_words |= classes.sequence_classes in self._vocabulary_sizes
                 if metrics:
                     kept.append(self._for_metrics(part))

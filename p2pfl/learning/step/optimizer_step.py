@@ -52,8 +52,11 @@ class ModuleOptimizer:
         """
         self._model = model
         self._trainable = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
-        self._stepping, self._lr, self._lr_factor = stepping, stepping.lr_at(0), 1.0
-        custom_factory, self.torch_optimizer = stepping.optimizer.own, None
+        self._stepping = stepping
+        self._lr = stepping.lr_at(0)
+        self._lr_factor = 1.0
+        custom_factory = stepping.optimizer.own
+        self.torch_optimizer = None
         if optimizer is not None:
             check_single_optimizer(optimizer)
             self.torch_optimizer = optimizer(list(model.parameters()))

@@ -19,7 +19,9 @@ class TrainingBatches:
     """
 
     def __init__(self, examples: Examples, batch_size: int, seed: int, seat: str) -> None:
-        self._examples, self._seed, self._seat = examples, seed, seat
+        self._examples = examples
+        self._seed = seed
+        self._seat = seat
         self._is_stream = isinstance(examples, LazyExamples) and examples.is_stream
         self._batch_size = batch_size if self._is_stream else min(batch_size, len(examples))
         self._stream: Iterator[Batch] = iter(())  # the current pass over a stream, which the next round continues

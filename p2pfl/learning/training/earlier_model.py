@@ -82,5 +82,7 @@ class EarlierModel:
         return not differences, f"{self._describe(differences + scales)} {result} {reason}"
 
     def _describe(self, differences: list[str]) -> str:
-        more = f"; and {len(differences) - _MAX_DIFFERENCES} more" * (len(differences) > _MAX_DIFFERENCES)
-        return f"{self.file} (--init) was trained on other data: {'; '.join(differences[:_MAX_DIFFERENCES])}{more}."
+        listing = "; ".join(differences[:_MAX_DIFFERENCES])
+        if len(differences) > _MAX_DIFFERENCES:
+            listing += f"; and {len(differences) - _MAX_DIFFERENCES} more"
+        return f"{self.file} (--init) was trained on other data: {listing}."

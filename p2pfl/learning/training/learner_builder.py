@@ -261,7 +261,9 @@ class LearnerBuilder:
             raise undeclared_schema_error("columns")
         is_private = is_private and not keeps_schema
         if (is_private, encoding) != (self._is_private, self._encoding):
-            self._is_private, self._encoding, self._full_dataset = is_private, encoding, None
+            self._is_private = is_private
+            self._encoding = encoding
+            self._full_dataset = None
 
     def _initial_encoding(self, has_noise: bool) -> Mapping[str, JSON] | None:
         """Return the earlier model's preprocessing if the run needs a declaration and the user has given none."""

@@ -36,8 +36,12 @@ class RoundRollback:
 
     def train(self, attempt: Callable[[], Training], own_loss: Callable[[], float]) -> Training:
         """Repeat `attempt`, which trains one round, until `own_loss` shows that the model has not diverged."""
-        initial, previous_loss, lowered_lr = self._flat.vector.clone(), own_loss(), None
-        self._first_loss = first_loss = previous_loss if self._first_loss is None else self._first_loss
+        initial = self._flat.vector.clone()
+        previous_loss = own_loss()
+        lowered_lr = None
+        if self._first_loss is None:
+            self._first_loss = previous_loss
+        first_loss = self._first_loss
         for _ in range(MAX_ROLLBACKS):
             with suppress(TrainingError):
                 result = attempt()
@@ -46,7 +50,10 @@ class RoundRollback:
                     return replace(result, lowered_lr=lowered_lr)
             factor = LR_FACTOR
             if self._last_good is not None and has_diverged(previous_loss, first_loss, -inf, is_retry=False):
-                initial, previous_loss, factor = self._last_good, first_loss, 1.0  # the average was the cause
+                # The average was the cause, so the learning rate stays the same.
+                initial = self._last_good
+                previous_loss = first_loss
+                factor = 1.0
             self._flat.load(initial)
             self._optimizer.reset_state()
             lowered_lr = self._optimizer.lower_lr(factor)

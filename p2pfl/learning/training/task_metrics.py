@@ -49,4 +49,6 @@ def _accuracy(outputs: Any, targets: torch.Tensor, weights: Weights, left_out: i
     if (logits := extract_logits(outputs)) is None:
         return None
     is_correct = decide(logits.double().softmax(1), weights) == targets
-    return int(is_correct.sum()) / (len(targets) + left_out * (len(targets) == tests))
+    is_test_set = len(targets) == tests
+    sample_count = len(targets) + left_out if is_test_set else len(targets)
+    return int(is_correct.sum()) / sample_count

@@ -156,7 +156,8 @@ class TorchLearner:
             ModelError: The module cannot be averaged, or two optimizers are specified.
             DataError: A dataset is empty, or a setting is out of range.
         """
-        if batch_size < 1 or epochs < 1 or (steps is not None and steps < 1) or not lr > 0:
+        counts = [batch_size, epochs] if steps is None else [batch_size, epochs, steps]
+        if any(count < 1 for count in counts) or not lr > 0:
             raise DataError(
                 "the batch size, epochs and steps must be at least 1, and the learning rate must be greater than 0"
             )
@@ -171,10 +172,14 @@ class TorchLearner:
             raise ModelError(
                 f"the recipe sets loss {named_loss.spec}, but this learner also has a custom loss. Remove one of them."
             )
-        self._device, loss = torch.device(device), loss or named_loss
+        self._device = torch.device(device)
+        loss = loss or named_loss
         datasets = to_learner_datasets(train, test)
         self.notes = (*own_training_notes(model), *filter(None, [batch_size_note(datasets.train, batch_size)]))
-        train_part = None if datasets.train is None else with_stream_length(datasets.train, batch_size * (steps or 0))
+        train_part = None
+        if datasets.train is not None:
+            samples_per_round = batch_size * steps if steps else 0
+            train_part = with_stream_length(datasets.train, samples_per_round)
         self._converted_train = datasets.train  # identifies the data in the privacy ledger
         self._may_run_on_samples = getattr(model, "mixes", "") is not None  # see `try_first_batch`
         parts = [_require_nonempty(train_part, "training"), _require_nonempty(datasets.test, "test")]
@@ -189,7 +194,8 @@ class TorchLearner:
             names = class_names or (train.labels if isinstance(train, Data) else datasets.labels)
             weighted = class_weighted_loss(loss, class_weight, self._train, names, is_private=privacy is not None)
             self._training_loss = BatchLoss(model, weighted, mixed_precision)
-        self._local_class_names, self._buffer_mode = datasets.labels, buffers
+        self._local_class_names = datasets.labels
+        self._buffer_mode = buffers
         self._modifies_frozen = False  # whether `try_first_batch` saw the model modify frozen parameters
         self._metrics = dict(metrics or {})
         self._batch_size = batch_size

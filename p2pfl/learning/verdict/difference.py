@@ -64,16 +64,22 @@ def paired_difference(
     if min((int(count.count_nonzero()) for count in counts), default=0) < _MIN_GROUPS:
         return Difference(value, None, None, "too few rows")
     weight = 1.0 if is_auc else 1 / len(sizes)
-    residuals, units, unit_variance = torch.zeros(int(groups.max()) + 1).double(), math.inf, 0.0
+    residuals = torch.zeros(int(groups.max()) + 1).double()
+    units = math.inf
+    unit_variance = 0.0
     for index, count in enumerate(counts):
-        own_changes, own_groups, size = changes[strata == index], groups[strata == index], int(sizes[index])
+        own_changes = changes[strata == index]
+        own_groups = groups[strata == index]
+        size = int(sizes[index])
         totals = own_groups.bincount(own_changes - means[index])
         residuals[: len(count)] += weight * totals / (size - count)  # the effect of leaving out each group
         group_size = size / effective_size(own_groups)
         units = max(2.0, min(units, size / group_size))
         unit_variance += (weight * (1 + (group_size - 1) * _agreement(own_changes, own_groups)) / size) ** 2
-    # The difference of two unrelated placement values has a variance of 1/6.
-    unit_variance *= float(changes.square().mean()) if error is not None else 1 / 6 if is_auc else 1.0
+    if error is not None:
+        unit_variance *= float(changes.square().mean())
+    elif is_auc:
+        unit_variance *= 1 / 6  # the variance of the difference of two unrelated placement values
     variance = float(residuals.square().sum()) * (1 - 1 / units) + unit_variance
     unseen = _UNSEEN_UNITS * math.sqrt(unit_variance) * (1 if error is None else _UNSEEN_ERROR)
     margin = float(stdtrit(units - 1, 0.975)) * math.sqrt(variance)
@@ -81,9 +87,11 @@ def paired_difference(
     stretch = skewness * (_BOUNDED_STRETCH if error is None else _UNBOUNDED_STRETCH)
     low, high = (value + side * max(unseen, margin * math.exp(max(side * stretch, 0))) for side in (-1, 1))
     if error is None:
-        low, high = max(low, -1.0), min(high, 1.0)
+        low = max(low, -1.0)
+        high = min(high, 1.0)
     if groups.bincount(changes).count_nonzero() < _MIN_DIFFERING:
-        low, high = min(low, 0.0), max(high, 0.0)
+        low = min(low, 0.0)
+        high = max(high, 0.0)
     is_narrow = max(-low, high) <= _NARROW * (1.0 if error is None else error)
     outcome: Outcome = "no clear difference" if is_narrow else "too few rows"
     if low > 0 or high < 0:

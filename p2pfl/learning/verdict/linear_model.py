@@ -66,7 +66,8 @@ def _design_function(train: Examples, preparation: Mapping[str, Any]) -> Callabl
 
     def design(samples: Examples) -> Any:
         inputs = samples.inputs.double().numpy()
-        dense, own = np.c_[np.ones(len(inputs)), (inputs[:, :width] - center) / scale], inputs[:, width:]
+        dense = np.c_[np.ones(len(inputs)), (inputs[:, :width] - center) / scale]
+        own = inputs[:, width:]
         if not own.size:
             return dense
         columns = np.searchsorted(tokens, own).clip(max=len(tokens) - 1)

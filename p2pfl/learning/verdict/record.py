@@ -78,16 +78,20 @@ def format_metric(metric: str, value: float | None) -> str:
 
 def conclude(verdict: Verdict) -> Verdict:
     """Return the verdict with the sentence that follows from its scores and differences."""
-    metric, difference = verdict.metric, verdict.versus_alone or verdict.versus_trivial
-    first, other = next(iter(verdict.scores)), "alone" if verdict.versus_alone else "trivial"
+    metric = verdict.metric
+    difference = verdict.versus_alone or verdict.versus_trivial
+    first = next(iter(verdict.scores))
+    other = "alone" if verdict.versus_alone else "trivial"
     finding = (_VERSUS_ALONE if verdict.versus_alone else _VERSUS_TRIVIAL)[difference.outcome]
     ours, theirs = (format_metric(metric, verdict.scores[name][metric]) for name in (first, other))
-    groups = f" in {pluralize(verdict.groups, 'group')}" * (verdict.groups < verdict.rows)
+    groups = f" in {pluralize(verdict.groups, 'group')}" if verdict.groups < verdict.rows else ""
     scale, style, unit = {MAE: (1, "+.3g", ""), "AUC": (1, "+.3f", "")}.get(metric, (100, "+.1f", " points"))
     detail = f"difference {scale * difference.value:{style}}{unit}"
     if difference.low is not None and difference.high is not None:
         detail += f", 95 % confidence interval {scale * difference.low:{style}} to {scale * difference.high:{style}}"
-    sentence = f"{finding}: {metric} {ours} against {theirs}{' alone' * (other == 'alone')}"
+    sentence = f"{finding}: {metric} {ours} against {theirs}"
+    if other == "alone":
+        sentence += " alone"
     sentence += f" on {pluralize(verdict.rows, 'test row')}{groups} ({detail})."
     if first == "alone":
         sentence = f"This peer averaged with no other peer, so nothing was trained together. {sentence}"

@@ -29,7 +29,9 @@ class Scoreboard:
 
     def __init__(self, train: Examples, test: Examples, metadata: ModelMetadata) -> None:
         """Create an empty board. A test sample may have a class beyond `metadata.labels`, which a model cannot know."""
-        self._train, self._test, self._metadata = train, test, metadata
+        self._train = train
+        self._test = test
+        self._metadata = metadata
         self._results: dict[str, torch.Tensor] = {}  # see `_reduce`
         self._weights: dict[str, Weights] = {"trivial": ()}
         self._is_top3 = metadata.preparation.get("kind") == "next word"
@@ -43,12 +45,15 @@ class Scoreboard:
         Args:
             weights: The model's decision weights, unless they are those of the board's metadata.
         """
-        parts, test, classes = [], self._test, len(self._metadata.labels)
+        parts = []
+        test = self._test
+        classes = len(self._metadata.labels)
         if not (test.targets.numel() and self._train.targets.numel()):
             return False  # the targets of a custom Dataset are only read batch by batch
         self._weights[name] = self._metadata.decision_weights if weights is None else weights
         for indices in torch.split(torch.arange(len(test)), _CHUNK):
-            chunk, targets = test.subset(indices), test.targets[indices]
+            chunk = test.subset(indices)
+            targets = test.targets[indices]
             if classes and not self._is_regression and targets.max() >= classes:  # a learner computes its loss too
                 chunk = chunk.with_targets(targets.clamp(max=classes - 1))
             outputs = outputs_and_targets(model, chunk)["outputs"] if isinstance(model, TorchLearner) else model(chunk)
@@ -98,7 +103,8 @@ class Scoreboard:
 
     def verdict(self) -> Verdict:
         """Compare the first model that was added with the others."""
-        test, first = self._test, next(iter(self._results))
+        test = self._test
+        first = next(iter(self._results))
         test_counts = [count for count in class_counts(test)[: 2 if len(self._labels) == 2 else None] if count]
         is_binary = len(self._labels) == 2 and test.targets.ndim == 1
         positive, reason = positive_class(self._labels) if is_binary else (0, "")
@@ -114,17 +120,20 @@ class Scoreboard:
         units = groups if self._is_regression else groups[(test.targets != NO_CLASS).nonzero()[:, 0]]
         strata = test.targets if is_balanced else torch.zeros_like(units)
         if metric == "AUC":
-            units, strata = units[test.targets < 2], strata[test.targets < 2]
+            units = units[test.targets < 2]
+            strata = strata[test.targets < 2]
 
         def versus(name: str) -> Difference:
-            changes, error = scored[first][0] - scored[name][0], scores[name].get(MAE)
+            changes = scored[first][0] - scored[name][0]
+            error = scores[name].get(MAE)
             return paired_difference(changes, units, strata, is_auc=metric == "AUC", error=error)
 
         notes = [*self.notes, describe_decision(self._labels, self._metadata.decision_weights)]
         if is_binary:
             cases = pluralize(int((test.targets == positive).sum()), "test row")
             notes.append(f"The positive class is {self._labels[positive]!r} ({cases}), chosen by {reason}.")
-            notes.append("To choose the other one, use p2pfl evaluate --case CLASS." * (reason == "order"))
+            if reason == "order":
+                notes.append("To choose the other one, use p2pfl evaluate --case CLASS.")
             notes.append("The ideal Brier score is 0, and the ideal ratio of observed to expected cases (O/E) is 1.")
         if self._is_regression and effective_size(groups) < _MIN_ERROR_UNITS:
             notes.append("A test set this small can miss rare, very large errors. The interval is then too narrow.")
@@ -150,14 +159,17 @@ class Scoreboard:
         self, name: str, metric: str, positive: int, has_auc: bool
     ) -> tuple[torch.Tensor, dict[str, float | None]]:
         """Return a model's per-sample scores for `metric` (see `paired_difference`), and its metrics."""
-        result, targets, others = self._results[name], self._test.targets, dict[str, float | None]()
+        result = self._results[name]
+        targets = self._test.targets
+        others: dict[str, float | None] = {}
         if self._is_regression:
             errors = result.abs().mean(1) * float(self._metadata.preparation.get("target_std", 1.0))
             variance = float(targets.var(0, correction=0).mean())
             result = self._train.targets.mean(0) - targets if name == "trivial" else result
             r2 = 1 - float(result.square().mean()) / variance if variance else None
             return errors, {MAE: float(errors.mean()), "R²": r2}
-        is_correct, weights = result, self._weights[name]
+        is_correct = result
+        weights = self._weights[name]
         if result.is_floating_point():
             is_correct = decide(result.double().softmax(1), weights) == targets
             logits, known = result[targets < 2], targets[targets < 2]  # a further class has no place in these metrics

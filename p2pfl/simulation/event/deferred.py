@@ -215,7 +215,9 @@ class DeferredWork:
         """Run all queued work up to and including `round`, raising `TrainingError` if training diverges."""
         for number in sorted(number for number in self._rounds if number <= round):
             work = self._rounds[number]
-            pending, work.pending, work.has_started = work.pending, _PendingWork(), True
+            pending = work.pending
+            work.pending = _PendingWork()
+            work.has_started = True
             if self.is_replaying:
                 self._trainer.skip(number, [task for task in pending.tasks if task.steps])
             else:

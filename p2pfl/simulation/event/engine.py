@@ -147,8 +147,11 @@ class _EventRun:
         self, problem: Problem, recorder: Recorder, begin: InitialState, sink: Sink | None, announces_delays: bool
     ) -> None:
         """Set up a simulation in which all peers start `begin.round` together."""
-        self._problem, self._recorder, self._announces_delays = problem, recorder, announces_delays
-        self._recipe, self._tree = problem.recipe, problem.schedule.at(0)
+        self._problem = problem
+        self._recorder = recorder
+        self._announces_delays = announces_delays
+        self._recipe = problem.recipe
+        self._tree = problem.schedule.at(0)
         self._timetable = problem.recipe.timetable
         self._network_model = NetworkModel(self._recipe, problem.names)
         self._trainer = _make_trainer(problem, recorder)
@@ -183,11 +186,9 @@ class _EventRun:
             self._work, self._trainer, self._peers.index, vectors, sink, self._work.shared
         )
         self._peers.on_slice = reporter.record_slice
-        self._peers.on_event, self._peers.on_mixed, self._peers.on_sent = (
-            reporter.record_event,
-            reporter.record_mixed,
-            reporter.record_sent,
-        )
+        self._peers.on_event = reporter.record_event
+        self._peers.on_mixed = reporter.record_mixed
+        self._peers.on_sent = reporter.record_sent
         self._completed_rounds = begin.round
         self._is_replayable = begin.round == 0  # whether virtual time can be replayed from the start of the run
 
@@ -223,7 +224,9 @@ class _EventRun:
         Raises:
             ModelError: The replay does not arrive at the checkpoint's round, event count and time.
         """
-        recorder, clock, reporter = self._recorder, self._clock, self._reporter
+        recorder = self._recorder
+        clock = self._clock
+        reporter = self._reporter
 
         def should_stop_replay() -> bool:
             while self._peers.completed_rounds > self._completed_rounds < round:
@@ -258,7 +261,10 @@ class _EventRun:
 
     def run_to_end(self) -> FinalState:
         """Process simulated events until the run ends, and return its result."""
-        recorder, clock, peers, reporter = self._recorder, self._clock, self._peers, self._reporter
+        recorder = self._recorder
+        clock = self._clock
+        peers = self._peers
+        reporter = self._reporter
         clock.run(self._close_finished_rounds)
         ended_early = (
             not self._close_finished_rounds() and self._completed_rounds < self._recipe.rounds and not recorder.stopped
@@ -295,7 +301,9 @@ class _EventRun:
 
     def _close_finished_rounds(self) -> bool:
         """Report and checkpoint the rounds that all peers have left, and return whether the run is over."""
-        recipe, recorder, reporter = self._recipe, self._recorder, self._reporter
+        recipe = self._recipe
+        recorder = self._recorder
+        reporter = self._reporter
         while self._peers.completed_rounds > self._completed_rounds < recipe.rounds:
             stopped = recorder.stopped
             exchanges = self._timetable.exchanges_of(self._completed_rounds)

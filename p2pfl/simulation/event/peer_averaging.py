@@ -39,7 +39,9 @@ class AveragerGroup:
             local_loss: Function that computes a model's loss on a peer's local samples, for robust rules that need it.
             attackers: The Byzantine peers, or None if all peers are honest.
         """
-        self._factory, self._ids, self._local_loss = factory, ids, local_loss
+        self._factory = factory
+        self._ids = ids
+        self._local_loss = local_loss
         self._index = {id: peer for peer, id in enumerate(ids)}
         self._attackers = attackers
         self._forged: dict[int, torch.Tensor] = {}  # shares sent by Byzantine peers, by round
@@ -52,7 +54,8 @@ class AveragerGroup:
         own_as_sent = first_averager.method.algorithm.own_as_sent
         self.sends_trained_model = first_averager.sends_trained_model and not own_as_sent and self.shared.is_full_model
         self.is_compressed = first_averager.is_compressed
-        self.max_share_bytes, self.full_model_bytes = first_averager.max_share_bytes, first_averager.full_model_bytes
+        self.max_share_bytes = first_averager.max_share_bytes
+        self.full_model_bytes = first_averager.full_model_bytes
 
     def reset_peer(self, peer: int) -> None:
         """Reset the averaging state of a peer that joins or rejoins."""

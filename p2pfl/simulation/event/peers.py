@@ -452,7 +452,9 @@ class SimulatedPeerGroup:
 
     def _fetch(self, peer: SimulatedPeer, effect: Fetch) -> None:
         """Schedule a simulated model download, which takes one round trip plus the transfer time."""
-        owner, network_model, offer = self.by_id[effect.peer], self._network_model, effect.offer
+        owner = self.by_id[effect.peer]
+        network_model = self._network_model
+        offer = effect.offer
         request_time = self._clock.now + network_model.latency_s(peer.index, owner.index)
         latency_s = network_model.latency_s(owner.index, peer.index)
         peer.fetching.add(offer.token)

@@ -74,12 +74,17 @@ class AlgorithmRows(ModelRows):
         Raises:
             ModelError: The saved state belongs to a different algorithm.
         """
-        recipe, schedule, peers = problem.recipe, problem.schedule, problem.peers
+        recipe = problem.recipe
+        schedule = problem.schedule
+        peers = problem.peers
         algorithm = self.algorithm = recipe.method.algorithm
         layout = share_layout(shared.layout, algorithm)
-        self._full_models, self._shared = models, shared
-        self._models, self._size = shared.extract(models), shared.layout.size
-        self._timetable, self._has_all_peers = recipe.timetable, problem.whole
+        self._full_models = models
+        self._shared = shared
+        self._models = shared.extract(models)
+        self._size = shared.layout.size
+        self._timetable = recipe.timetable
+        self._has_all_peers = problem.whole
         self._steps = torch.from_numpy(steps).to(models).unsqueeze(1)
         self._radius = problem.radius if algorithm.spectral else 0.0
         self._lr_at = recipe.lr_at
@@ -97,10 +102,8 @@ class AlgorithmRows(ModelRows):
         # shares.
         self._honest_row_count = peers if share_compressor is None else 2 * peers
         self._vectors = zeros((self._honest_row_count + (peers if recipe.attack else 0), layout.size))
-        self._local_shares, self._sent_shares = (
-            self._vectors[:peers],
-            self._vectors[self._honest_row_count - peers : self._honest_row_count],
-        )
+        self._local_shares = self._vectors[:peers]
+        self._sent_shares = self._vectors[self._honest_row_count - peers : self._honest_row_count]
         metrics["share_bytes"][:] = layout.framed_bytes
         self._compression: CompressionRows | None = None
         if share_compressor is not None:
@@ -130,15 +133,16 @@ class AlgorithmRows(ModelRows):
             tree = schedule.at(0)
             self._checkpoint_arrays["came"] = zeros((len(tree.links), layout.size))
             self._tree_sums = TreeSumRows(tree, self._checkpoint_arrays["came"], self._trained_shared)
-        self._parameter_count, self._rule = parameter_element_count(shared.layout), recipe.method.rule
+        self._parameter_count = parameter_element_count(shared.layout)
+        self._rule = recipe.method.rule
         mixing_setup = choose_mixing(problem, share_compressor, self._vectors, self._size, self._merge_with_private)
         super().__init__(metrics, mixing_setup.mixing, reset_optimizer)
-        self._checks_divergence, self._excludes_diverged = (
-            not uses_tree_sums and mixing_setup.attackers is None,
-            self._rule is None,
-        )
+        self._checks_divergence = not uses_tree_sums and mixing_setup.attackers is None
+        self._excludes_diverged = self._rule is None
         self._mixer = self._tree_sums or mixing_setup.mixer
-        self._sparse, self._attackers, self._losses = mixing_setup.sparse, mixing_setup.attackers, mixing_setup.losses
+        self._sparse = mixing_setup.sparse
+        self._attackers = mixing_setup.attackers
+        self._losses = mixing_setup.losses
         # Sample counts by which each peer's push-sum state is scaled. See `push_sum`.
         self._sample_counts = (
             torch.from_numpy(problem.counts).to(models).unsqueeze(1) if recipe.method.multiplied else None
@@ -293,7 +297,8 @@ class AlgorithmRows(ModelRows):
 
     def average(self, round: int, begin: int, end: int) -> TaskResult:
         """Mix the model shares for peers `begin` to `end`, and update their models and algorithm state."""
-        start_time, first, last = time.perf_counter(), end, begin
+        start_time = time.perf_counter()
+        first, last = end, begin  # the range of the mixed peers, which is empty so far
         for block in self._mixer(round, begin, end):
             fallback_models = self._remix_diverged_block(round, block)
             recoveries = {
@@ -310,7 +315,8 @@ class AlgorithmRows(ModelRows):
                     self._overwrite_peer(peer, block.mixed[peer - block.begin, : self._size])
                 self._revert_local_training(peer, model)
             self.metrics["neighbor_distance"][block.begin : block.end] = block.distances
-            first, last = min(first, block.begin), block.end
+            first = min(first, block.begin)
+            last = block.end
         if first < last:
             self.metrics["mix_s"][first:last] = (time.perf_counter() - start_time) / (last - first)
         return ()

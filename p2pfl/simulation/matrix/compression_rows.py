@@ -29,7 +29,10 @@ class CompressionRows:
             first_round: Round of the first shares, or None if the run is resumed.
             zeros: Function that allocates zeros of a given shape in the dtype of `sent`.
         """
-        self._codec, self._seats, self._sent, self._first_round = codec, seats, sent, first_round
+        self._codec = codec
+        self._seats = seats
+        self._sent = sent
+        self._first_round = first_round
         zero_share = torch.zeros(sent.shape[1], dtype=sent.dtype)
         _, initial_state = codec.encode("0", 0, zero_share, zero_share, codec.initial_memory(zero_share))
         self.memory = {name: zeros((len(sent), *value.shape)) for name, value in initial_state.items()}

@@ -56,8 +56,12 @@ def choose_mixing(
         size: Number of model elements, which form the first part of a share.
         merge_with_private: Function that builds full models from shared tensors. See `LocalLossEvaluator`.
     """
-    recipe, schedule, weights, peers = problem.recipe, problem.schedule, problem.weights, problem.peers
-    method, honest_row_count = recipe.method, peers if compressor is None else 2 * peers
+    recipe = problem.recipe
+    schedule = problem.schedule
+    weights = problem.weights
+    peers = problem.peers
+    method = recipe.method
+    honest_row_count = peers if compressor is None else 2 * peers
     mixing = cache_per_topology(
         schedule, lambda topology: MixingMatrix(topology, vectors.dtype, weights, problem.whole)
     )
@@ -82,6 +86,7 @@ def choose_mixing(
     elif rule is not None and losses is not None:
         mixer = RobustMixer(rule, vectors, neighbor_index, mixing, losses)
     else:
-        local, sent = vectors[:peers], vectors[honest_row_count - peers : honest_row_count]
+        local = vectors[:peers]
+        sent = vectors[honest_row_count - peers : honest_row_count]
         mixer = MatrixProductMixer(size, sent, None if mixes_sent_share else local, mixing, method.algorithm.counts)
     return MixingSetup(mixer, mixing, sparse, attackers, losses)

@@ -40,7 +40,9 @@ class OverlapRows:
             metrics: Per-peer metric arrays by name. This object writes the steps_before and share_steps entries.
         """
         self._averages = zeros(models.shape).copy_(models)  # full models, including private tensors
-        self._models, self._shared, self._steps = models, shared, steps[:, 0].cpu().double()
+        self._models = models
+        self._shared = shared
+        self._steps = steps[:, 0].cpu().double()
         self._parameter_count = parameter_element_count(shared.layout)
         self._unshared_steps = torch.from_numpy(metrics["steps_before"])
         self._share_steps = torch.from_numpy(metrics["share_steps"])

@@ -152,14 +152,15 @@ class RoundLoop:
         self._pending = pending
         self._latest_traffic: tuple[bytes, ExchangeTraffic] | None = None  # with the share sizes that it is for
         self._adapt = adapt
-        self._problem, self._recorder, self._backend = problem, recorder, backend
-        self._timetable, self._steps = problem.recipe.timetable, steps_per_peer(problem)
+        self._problem = problem
+        self._recorder = recorder
+        self._backend = backend
+        self._timetable = problem.recipe.timetable
+        self._steps = steps_per_peer(problem)
         self._model_bytes = np.full(problem.peers, layout.framed_bytes, dtype=np.int64)
         self._slice_bytes = _slice_sizes(problem, layout)
-        self._has_neighbors, self._needs_algorithm_state = (
-            mixes_with_neighbors(problem),
-            needs_algorithm_state(problem.recipe),
-        )
+        self._has_neighbors = mixes_with_neighbors(problem)
+        self._needs_algorithm_state = needs_algorithm_state(problem.recipe)
         self._mixes = (
             self._has_neighbors or self._needs_algorithm_state
         )  # an algorithm updates even a single peer's model
@@ -215,7 +216,8 @@ class RoundLoop:
         return is_last
 
     def _train_and_exchange(self, round: int) -> RoundOutcome:
-        recipe, peers = self._problem.recipe, self._problem.peers
+        recipe = self._problem.recipe
+        peers = self._problem.peers
         start_time = time.perf_counter()
         steps = self._steps
         if self._timetable.at(round).trains:
@@ -230,7 +232,9 @@ class RoundLoop:
             self._exchange(number, round) for number in self._timetable.exchanges_of(round)
         )
         for exchange in later_exchanges:
-            distances, mix_s, traffic = exchange.distances, mix_s + exchange.mix_s, traffic + exchange.traffic
+            distances = exchange.distances
+            mix_s = mix_s + exchange.mix_s
+            traffic = traffic + exchange.traffic
         return RoundOutcome(round, start_time, steps, losses, train_s, distances, mix_s, traffic)
 
     def _measure(self, outcome: RoundOutcome, is_due: bool) -> RoundReport:
@@ -286,7 +290,9 @@ class RoundLoop:
 
     def _exchange(self, number: int, round: int) -> _ExchangeResult:
         """Run model exchange `number`, which is reported as part of `round`."""
-        peers, share_bytes, copies = self._problem.peers, self._model_bytes, 0
+        peers = self._problem.peers
+        share_bytes = self._model_bytes
+        copies = 0
         if self._mixes:
             mixed = self._backend.mix(number)
             share_bytes = mixed.share_bytes.astype(np.int64)
@@ -297,7 +303,8 @@ class RoundLoop:
         elif self._problem.recipe.algorithm == "fedavg":
             self._average_globally(round)
             copies = peers - 1  # every peer sends to all others, so there are too many arcs to list
-        neighbors, no_arcs = np.full(peers, copies, dtype=np.int64), np.zeros((0, 2), dtype=np.int64)
+        neighbors = np.full(peers, copies, dtype=np.int64)
+        no_arcs = np.zeros((0, 2), dtype=np.int64)
         traffic = ExchangeTraffic(
             no_arcs, int(share_bytes[0]), neighbors, neighbors * share_bytes, neighbors * share_bytes
         )

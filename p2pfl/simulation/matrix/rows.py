@@ -74,7 +74,9 @@ class ModelRows(ABC):
             mixing: Function that returns the mixing matrix of a round.
             reset_optimizer: Function that resets the optimizer of a row whose model has diverged.
         """
-        self.metrics, self._mixing, self._reset_optimizer = metrics, mixing, reset_optimizer
+        self.metrics = metrics
+        self._mixing = mixing
+        self._reset_optimizer = reset_optimizer
         self._checks_divergence = True
         self._excludes_diverged = True  # false if a robust rule filters the received shares instead
 

@@ -34,8 +34,11 @@ def with_poisoned_labels(problem: Problem) -> Problem:
             f"attack {recipe.attack} modifies class labels, but dataset {problem.data.name} has numeric targets. Use "
             "--attack sign-flip."
         )
-    train, parts = problem.data.train, list(problem.parts)
-    indices, targets, offset = [torch.arange(len(train))], [train.targets], len(train)
+    train = problem.data.train
+    parts = list(problem.parts)
+    indices = [torch.arange(len(train))]
+    targets = [train.targets]
+    offset = len(train)
     for peer in np.flatnonzero(select_byzantine_peers(problem.peers, recipe.attackers, recipe.seed)):
         samples = torch.from_numpy(parts[peer])
         indices.append(samples)

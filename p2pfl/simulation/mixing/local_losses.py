@@ -34,7 +34,9 @@ class LocalLossEvaluator:
         self._module = problem.build_as(dtype).to(device).eval()
         self._layout = problem.recipe.model_layout(self._module)
         self._loss = problem.batch_loss(self._module).loss or default_loss
-        self._dtype, self._device, self._merge_with_private = dtype, device, merge_with_private
+        self._dtype = dtype
+        self._device = device
+        self._merge_with_private = merge_with_private
         self._use_vmap = True  # false once the module has failed under `vmap`
 
     def __call__(self, peers: torch.Tensor, models: torch.Tensor) -> torch.Tensor:

@@ -89,7 +89,10 @@ class MatrixProductMixer:
                 unscaled models.
         """
         self._is_scaled = is_scaled
-        self._models, self._sent, self._exact, self._mixing = sent[:, :size], sent, exact, mixing
+        self._models = sent[:, :size]
+        self._sent = sent
+        self._exact = exact
+        self._mixing = mixing
         self._centered: tuple[int, CenteredRows | None] = (-1, None)  # cached for the round being mixed
 
     def __call__(self, round: int, begin: int, end: int) -> Iterator[MixedBlock]:
@@ -129,7 +132,10 @@ class SparseShareMixer:
             losses: Function that returns the losses of models [q, size] on the local data of peers [q], if the rule
                 needs them.
         """
-        self._vectors, self._neighbor_index, self._rule, self._losses = vectors, neighbor_index, rule, losses
+        self._vectors = vectors
+        self._neighbor_index = neighbor_index
+        self._rule = rule
+        self._losses = losses
 
     def __call__(self, round: int, begin: int, end: int) -> Iterator[MixedBlock]:
         neighbor_index = self._neighbor_index(round)
@@ -164,8 +170,11 @@ class RobustMixer:
                 shares.
             losses: Function that returns the losses of models [q, size] on the local data of peers [q].
         """
-        self._rule, self._vectors = rule, vectors
-        self._neighbor_index, self._mixing, self._losses = neighbor_index, mixing, losses
+        self._rule = rule
+        self._vectors = vectors
+        self._neighbor_index = neighbor_index
+        self._mixing = mixing
+        self._losses = losses
         # The block size can affect rounding, so it is the same for all tasks.
         self._block_rows = max(_MIN_BLOCK_PEERS, _BLOCK_ELEMENTS // vectors.shape[1])
 

@@ -97,7 +97,9 @@ def estimate_network(run: Observations) -> NetworkFile:
                 tuple(run.names[i] for i in sorted(s)) for s in (candidate.senders, candidate.receivers)
             )
             name = "all peers" if senders == receivers else f"{_describe(senders)} to {_describe(receivers)}"
-            entries[name + "'" * (name in entries)] = SharedEntry(limit(candidate), (), senders, receivers)
+            if name in entries:
+                name += "'"
+            entries[name] = SharedEntry(limit(candidate), (), senders, receivers)
     model_mb = _rounded(run.model_bytes / BYTES_PER_MB)
     return NetworkFile(round(run.latency_s, 5), model_mb, True, is_partial, peers, entries)
 

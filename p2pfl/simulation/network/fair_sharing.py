@@ -97,12 +97,15 @@ class FairSharing:
     def _update(self) -> None:
         while self._outdated:
             self._update_level(self._outdated.popitem(last=False)[0])
-        now, affected, self._affected = self._clock.now, self._affected, {}
+        now = self._clock.now
+        affected = self._affected
+        self._affected = {}
         for transfer in affected:
             if transfer.on_end is None or isclose(rate := transfer.allowed_rate(), transfer.rate):
                 continue
             transfer.remaining_bytes -= transfer.rate * (now - transfer.updated_at)
-            transfer.rate, transfer.updated_at = rate, now
+            transfer.rate = rate
+            transfer.updated_at = now
             transfer.ends_at = now + transfer.remaining_bytes / rate
             self._clock.call_at(transfer.ends_at, self._end_if_due, transfer)
 

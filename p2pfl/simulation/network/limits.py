@@ -169,15 +169,20 @@ def _match_names(file: NetworkFile, names: Sequence[str], path: str) -> list[str
     unknown = sorted(set(listed).difference(matched), key=listed.index)
     is_numbered = list(names) == [str(peer) for peer in range(len(names))]
     is_scaled = is_numbered and len(names) != len(listed)
-    if not listed or (all(matched) and not is_scaled if file.scalable else not unknown):
+    matches_by_name = (all(matched) and not is_scaled) if file.scalable else not unknown
+    if not listed or matches_by_name:
         return matched
     if is_numbered and (file.scalable or len(unknown) == len(listed) == len(names)):
         return [listed[peer * len(listed) // len(names)] for peer in range(len(names))]
     if file.scalable:
         raise RecipeError(f"network_file: {path} has no peer {names[matched.index('')]!r}. Add a table for that peer.")
-    fix = " If the file describes a network of another size, put scalable = true at its top." * is_numbered
-    raise RecipeError(
+    shown = ", ".join(listed[:_MAX_SHOWN])
+    if len(listed) > _MAX_SHOWN:
+        shown += ", …"
+    message = (
         f"network_file: {path} names the peer {unknown[0]!r}, but the {len(names)} peers are named {names[0]} to "
-        f"{names[-1]}. Check the file's {len(listed)} names: {', '.join(listed[:_MAX_SHOWN])}"
-        f"{', …' * (len(listed) > _MAX_SHOWN)}.{fix}"
+        f"{names[-1]}. Check the file's {len(listed)} names: {shown}."
     )
+    if is_numbered:
+        message += " If the file describes a network of another size, put scalable = true at its top."
+    raise RecipeError(message)

@@ -129,7 +129,9 @@ def _convert_errors(ray: Any) -> Iterator[None]:
 @contextmanager
 def _preserve_process_settings() -> Iterator[None]:
     """Restore the environment, hooks and random generator, which Ray changes when it is imported and connects."""
-    environment, excepthook, record_factory = dict(os.environ), sys.excepthook, logging.getLogRecordFactory()
+    environment = dict(os.environ)
+    excepthook = sys.excepthook
+    record_factory = logging.getLogRecordFactory()
     try:
         with keep_python_rng():
             yield

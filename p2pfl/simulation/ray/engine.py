@@ -164,8 +164,12 @@ class RayBackend:
         learner_state: LearnerStateTable,
         facts: dict[str, Any],
     ) -> None:
-        self._ray, self._actors, self._problem, self._layout = ray, actors, problem, layout
-        self._learner_state, self._facts = learner_state, facts
+        self._ray = ray
+        self._actors = actors
+        self._problem = problem
+        self._layout = layout
+        self._learner_state = learner_state
+        self._facts = facts
         self._needs_algorithm_state = needs_algorithm_state(problem.recipe)
         shared = select_shared_tensors(layout, problem.recipe.share, problem.recipe.buffers)
         self._shared_mask = shared.parameters.mask.numpy()

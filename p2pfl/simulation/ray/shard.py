@@ -104,9 +104,13 @@ class Shard:
             learner_state: The learner state of the shard's peers.
         """
         torch.set_num_threads(1)
-        recipe, (portable, loss, scheduler), peers = spec.recipe, spec.model_and_loss.value, len(spec.parts)
-        placeholder_schedule, names = Schedule.from_topology(Topology("shard", 1, ())), tuple(map(str, range(peers)))
-        module, build = portable.module, partial(copy_module, portable.module)
+        recipe = spec.recipe
+        portable, loss, scheduler = spec.model_and_loss.value
+        peers = len(spec.parts)
+        placeholder_schedule = Schedule.from_topology(Topology("shard", 1, ()))
+        names = tuple(map(str, range(peers)))
+        module = portable.module
+        build = partial(copy_module, portable.module)
         problem = Problem(
             recipe,
             spec.data,
@@ -121,11 +125,14 @@ class Shard:
         )
         layout = recipe.model_layout(module)
         shared = select_shared_tensors(layout, recipe.share, recipe.buffers)
-        self._peers, self._blocks, self._period = list(spec.peers), spec.blocks, members.period
+        self._peers = list(spec.peers)
+        self._blocks = spec.blocks
+        self._period = members.period
         self._shared_mask = slice(None) if shared.parameters.is_full_model else shared.parameters.mask
         self._row_by_peer = {peer: row for row, peer in enumerate(members.peers)}
         local_rows = [self._row_by_peer[peer] for peer in spec.peers]
-        self._local_rows, self._local_ranges = row_index(local_rows), _contiguous_ranges(local_rows)
+        self._local_rows = row_index(local_rows)
+        self._local_ranges = _contiguous_ranges(local_rows)
         self._topologies: dict[int, ShardTopology] = {}  # keyed by schedule phase
         self._learner_state = allocate_learner_states(spec.path, problem, module)
         for name, rows in learner_state.items():
@@ -157,7 +164,8 @@ class Shard:
             )
         else:
             arrays = [models, torch.empty_like(models)] if recipe.averages_models else [models]
-            current, parameters = torch.zeros(1, dtype=torch.int64), parameter_element_count(shared.layout)
+            current = torch.zeros(1, dtype=torch.int64)
+            parameters = parameter_element_count(shared.layout)
             self._rows = PlainRows(
                 arrays, current, parameters, metrics, lambda round: mixing(self._phase(round)), reset_optimizer
             )

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pfl.data.heterogeneity import Heterogeneity
+from p2pfl.printable import pluralize
 from p2pfl.simulation.recommendation.search import SearchResult
 from p2pfl.simulation.recommendation.topologies import TopologyCandidate
 from p2pfl.simulation.recommendation.trials import NUM_FOLDS, Trial
@@ -226,7 +227,7 @@ def _best_trial(trials: Sequence[Trial], rounds: int | None = None, **fixed: str
 
 
 def format_rounds(count: int) -> str:
-    return f"{count} round{'s' * (count != 1)}"
+    return pluralize(count, "round")
 
 
 def format_traffic(bytes: float) -> str:

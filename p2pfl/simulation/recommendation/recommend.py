@@ -102,8 +102,10 @@ class Recommendation:
     @property
     def forecast_lines(self) -> tuple[str, ...]:
         """Lines of text that describe the expected score, traffic and duration of a run."""
-        recipe, sent = self.recipe, self.bytes_per_round
-        rounds, total_s = format_rounds(recipe.rounds), recipe.rounds * self.round_s
+        recipe = self.recipe
+        sent = self.bytes_per_round
+        rounds = format_rounds(recipe.rounds)
+        total_s = recipe.rounds * self.round_s
         speed = (
             f"on the network of {recipe.network_file}"
             if recipe.network_file
@@ -124,7 +126,8 @@ class Recommendation:
             else (f"validation accuracy {100 * self.score:.1f}{error_text} %")
         )
         method = "measured on held-out training samples that also chose the settings, so slightly optimistic"
-        method += " (± is one standard error)" * bool(error_text)
+        if self.error is not None:
+            method += " (± is one standard error)"
         return f"{score_text} after {format_rounds(self.tried_rounds)}, {method}", *cost
 
     @property
@@ -340,13 +343,14 @@ def recommend(
 def _check_positive(allow_zero: bool, **values: object) -> None:
     """Raise `UsageError` unless every value is None or a finite positive number (or 0, if `allow_zero` is true)."""
     for name, value in values.items():
-        is_valid = (
-            isinstance(value, int | float) and math.isfinite(value) and (value > 0 or (allow_zero and value == 0))
-        )
-        if value is not None and not is_valid:
-            raise UsageError(
-                f"{name} must be a {'non-negative' if allow_zero else 'positive'} finite number, got {value!r}"
-            )
+        if value is None:
+            continue
+        is_valid = False
+        if isinstance(value, int | float) and math.isfinite(value):
+            is_valid = value >= 0 if allow_zero else value > 0
+        if not is_valid:
+            expected = "non-negative" if allow_zero else "positive"
+            raise UsageError(f"{name} must be a {expected} finite number, got {value!r}")
 
 
 def _candidate_algorithms(skew: Heterogeneity) -> tuple[str, ...]:

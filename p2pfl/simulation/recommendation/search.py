@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from p2pfl.data.examples import Examples
 from p2pfl.errors import RecipeError, UsageError
 from p2pfl.learning.verdict.difference import effective_size, sample_groups
+from p2pfl.printable import pluralize
 from p2pfl.simulation.recommendation.timing import MIN_TRIAL_ROUNDS, measure_trial_timing, subsample_problem
 from p2pfl.simulation.recommendation.topologies import TopologyCandidate
 from p2pfl.simulation.recommendation.trials import NUM_FOLDS, Trial, TrialConfig, apply_trial_config, hold_out_fold
@@ -208,7 +209,7 @@ class SettingsSearch:
         if self._space.should_stop():
             return False
         rounds = max(1, round(fraction * self._round_fraction * self._space.rounds(trial.choice)))
-        self._space.log(f"training for {rounds} round{'s' * (rounds != 1)}: {trial.choice}")
+        self._space.log(f"training for {pluralize(rounds, 'round')}: {trial.choice}")
         done = trial.train(rounds, self._space.should_stop)
         trial.finished = done and fraction == 1.0
         return done

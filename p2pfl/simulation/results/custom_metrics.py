@@ -56,7 +56,9 @@ class CustomMetricEvaluator:
         Raises:
             UsageError: A metric fails, does not return a number, or has the same name as another column.
         """
-        self._problem, self._layout, self._warn = problem, layout, warn
+        self._problem = problem
+        self._layout = layout
+        self._warn = warn
         self._model_metrics = [metric for metric in problem.metrics if metric.gets == "model"]
         self._network_metrics = [metric for metric in problem.metrics if metric.gets not in SINGLE_PEER_KINDS]
         self._output_metrics = [metric for metric in problem.metrics if metric.gets == "outputs"]

@@ -19,7 +19,10 @@ class ModelSnapshotWriter:
         self, problem: Problem, layout: ModelLayout, folder: Path, rounds: SavedRounds, save_peer_models: bool
     ) -> None:
         """Create the writer. If `save_peer_models` is true, it saves every peer's model as well as the average."""
-        self._problem, self._layout, self._rounds, self._saves_peer_models = problem, layout, rounds, save_peer_models
+        self._problem = problem
+        self._layout = layout
+        self._rounds = rounds
+        self._saves_peer_models = save_peer_models
         self._folder = RunFolder(folder)
 
     def is_selected(self, round: int) -> bool:

@@ -86,13 +86,14 @@ def late_churn_warning(events: Sequence[ChurnEvent], end_s: float) -> str:
 
 
 def _parse_timed_events(item: str, names: Sequence[str]) -> list[ChurnEvent]:
-    timed_kind, equals, peer_list = item.partition("=")
+    timed_kind, _, peer_list = item.partition("=")
     kind, _, time_text = (part.strip() for part in timed_kind.partition("@"))
     try:
         time_s = float(time_text)
     except ValueError:
         time_s = math.nan
-    if kind not in _KINDS or not (math.isfinite(time_s) and time_s >= 0) or not equals or not peer_list.strip():
+    is_valid_time = math.isfinite(time_s) and time_s >= 0
+    if kind not in _KINDS or not is_valid_time or not peer_list.strip():
         raise RecipeError(f"churn: {item!r} is not a valid event. {_SYNTAX_HINT}")
     index = {name: position for position, name in enumerate(names)}
     events = []

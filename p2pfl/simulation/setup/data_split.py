@@ -57,7 +57,8 @@ def split_among_peers(recipe: Recipe, data: Data) -> tuple[Indices, ...]:
                 f"split {spec.name} has no option {option!r}. It accepts "
                 f"{f'only {allowed_option}' if allowed_option else 'no options'}."
             )
-    name, alpha = spec.name, recipe.alpha
+    name = spec.name
+    alpha = recipe.alpha
     if name == "auto":
         name = "dirichlet" if alpha > 0 else "group" if data.groups or data.holders else "iid"
     elif name == "dirichlet":
@@ -73,7 +74,10 @@ def split_among_peers(recipe: Recipe, data: Data) -> tuple[Indices, ...]:
             "split."
         )
     key = derive_seed(recipe.seed_for("data"), "partition")
-    labels, peers, samples, n = labels_of(data), recipe.peers, recipe.samples, len(data.train)
+    labels = labels_of(data)
+    peers = recipe.peers
+    samples = recipe.samples
+    n = len(data.train)
     if peers > n and not samples:
         raise DataError(
             f"{data.name} has only {pluralize(n, 'training sample')} for {pluralize(peers, 'peer')}. Use at most "
@@ -185,9 +189,11 @@ def describe_column_split(recipe: Recipe, data: Data, parts: Sequence[Indices]) 
         return ""
     values = _read_split_column(recipe, data, spec)
     groups = [f"{peer} has {format_names(np.unique(values[part]).tolist(), 3)}" for peer, part in enumerate(parts)]
+    listing = "; ".join(groups[:_MAX_PEERS_LISTED])
+    if len(groups) > _MAX_PEERS_LISTED:
+        listing += "; …"
     return (
-        f"the seed assigns the rows to peers: peer {'; '.join(groups[:_MAX_PEERS_LISTED])}"
-        f"{'; …' * (len(groups) > _MAX_PEERS_LISTED)}. For one named peer per value, use --clients "
+        f"the seed assigns the rows to peers: peer {listing}. For one named peer per value, use --clients "
         f"{shell_quote(spec.options['name'])} instead of --split."
     )
 

@@ -85,9 +85,11 @@ def data_in(
 
     The column that assigns the rows of a table to peers is not an input, because it often gives the target away.
     """
-    key, ignored = "" if legacy_column else client_key(recipe), option_entries(recipe.ignore)
-    if key and (texts := parse_text_source(recipe.data, recipe.target or None)) and texts.text and not texts.writer:
-        recipe = msgspec.structs.replace(recipe, data=f"{recipe.data},writer={key}") if recipe.clients else recipe
+    key = "" if legacy_column else client_key(recipe)
+    ignored = option_entries(recipe.ignore)
+    if key and _is_text_column_without_writer(recipe):
+        if recipe.clients:
+            recipe = msgspec.structs.replace(recipe, data=f"{recipe.data},writer={key}")
     elif key and find_name(key, [recipe.target, *ignored]) is None and is_table(recipe.data, recipe.target):
         try:
             return data_in(
@@ -96,7 +98,7 @@ def data_in(
                 legacy_codes=legacy_codes,
             )
         except DataError as error:
-            if f"{key!r} to ignore" not in str(error):  # the split has its own message for a missing column
+            if error.absent_ignored_column != key:  # the split has its own message for a missing column
                 raise
     settings = msgspec.structs.asdict(recipe)
     options = read_options({**settings, "auto_encoding": recipe.auto_encoding or implies_encoding(settings)})
@@ -117,3 +119,9 @@ def data_in(
             legacy_codes=legacy_codes,
         )
     return data
+
+
+def _is_text_column_without_writer(recipe: Recipe) -> bool:
+    """Return whether the recipe's data names a column of texts, but no column of their writers."""
+    source = parse_text_source(recipe.data, recipe.target or None)
+    return source is not None and bool(source.text) and not source.writer

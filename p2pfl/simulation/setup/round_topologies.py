@@ -69,7 +69,9 @@ def with_round_topologies(problem: Problem, warn: Callable[[str], None] | None =
     For an adaptive topology, a round's graph exists once the engine has called the returned function for that round.
     In the last round, `warn` is called if those graphs together have not connected all peers.
     """
-    recipe, schedule, adapt = problem.recipe, problem.schedule, None
+    recipe = problem.recipe
+    schedule = problem.schedule
+    adapt = None
     if is_adaptive(recipe):
         chosen: dict[int, Topology] = {}
         schedule = Schedule(schedule.name, problem.peers, None, chosen.pop)
@@ -92,7 +94,9 @@ def _among_participants(recipe: Recipe, schedule: Schedule, round: int) -> Topol
     values = 1 / (1 + graph.degrees[graph.links[:, 0]]) if by_samples else mixing_values(graph)[1]
     takes_part = participants(recipe, graph.nodes, round)
     is_kept = takes_part[graph.links].all(axis=1)
-    links, values, nodes = graph.links[is_kept], values[is_kept], np.arange(graph.nodes)
+    links = graph.links[is_kept]
+    values = values[is_kept]
+    nodes = np.arange(graph.nodes)
     own = np.column_stack([nodes, nodes, 1 - np.bincount(links[:, 0], values, graph.nodes)])
     weights = np.concatenate([np.column_stack([links, values]), own])
     edges = graph.pairs[takes_part[graph.pairs].all(axis=1)]

@@ -46,7 +46,9 @@ def unweighted_schedule(
     Raises:
         TopologyError: The topology does not support these peers.
     """
-    spec, peers, seed = recipe.topology, len(parts), recipe.seed_for("topology")
+    spec = recipe.topology
+    peers = len(parts)
+    seed = recipe.seed_for("topology")
     if topology is not None:
         schedule = load_schedule(topology)
     elif named.is_adaptive(spec):

@@ -125,31 +125,21 @@ def read(
         return InitialState(0)
     checkpoint = read_checkpoint_metadata(path)
     saved_recipe = build_recorded_recipe(checkpoint.settings)
-    # Some settings fix the number of rounds: privacy noise is calibrated for it, churn events would be repeated, and
-    # some robust rules tighten their filter over the course of the run.
-    fixing_setting = (
-        "epsilon"
-        if saved_recipe.epsilon
-        else "churn"
-        if saved_recipe.churn
-        else saved_recipe.robust * depends_on_total_rounds(saved_recipe.robust)
-    )
-    is_finished = checkpoint.round >= (saved_recipe.rounds if fixing_setting else recipe.rounds) + allow_finished
+    fixing_setting = _setting_that_fixes_rounds(saved_recipe)
+    total_rounds = saved_recipe.rounds if fixing_setting else recipe.rounds
+    is_finished = checkpoint.round > total_rounds if allow_finished else checkpoint.round >= total_rounds
+    changeable = set(_CHANGEABLE_ON_RESUME)
+    if fixing_setting and not is_finished:
+        changeable.discard("rounds")
     saved_layout = read_layout(path)
     settings = msgspec.structs.asdict(saved_recipe)
     if recipe.share == "*" and not saved_recipe.share and saved_layout == _stacked_layout(layout, peers):
         settings["share"] = "*"  # release 0.1.0 shared all parameters by default
     for name, value in settings.items():
         current = getattr(recipe, name)
-        # only the folder differs
-        only_folder_differs = name in PLUGIN_SETTINGS and plugins.strip_directory(value) == plugins.strip_directory(
-            current
-        )
-        if (
-            current != value
-            and not only_folder_differs
-            and (name not in _CHANGEABLE_ON_RESUME or (name == "rounds" and fixing_setting and not is_finished))
-        ):
+        if name in PLUGIN_SETTINGS and plugins.strip_directory(value) == plugins.strip_directory(current):
+            continue  # at most the folder differs
+        if current != value and name not in changeable:
             raise RecipeError(
                 f"the run in {folder} was started with {name} = {value!r}, but the current value is {current!r}. "
                 "Resume with the original value, or start a new run."
@@ -177,6 +167,17 @@ def read(
     for key, buffer in _frozen_buffers(layout).items():
         buffer.copy_(memory.pop(key, buffer))
     return InitialState(checkpoint.round, vectors, memory)
+
+
+def _setting_that_fixes_rounds(recipe: Recipe) -> str:
+    """Return the setting or robust rule because of which a run's number of rounds cannot change, or "" if none."""
+    if recipe.epsilon:
+        return "epsilon"  # the noise is calibrated for the number of rounds
+    if recipe.churn:
+        return "churn"  # the events would be repeated
+    if depends_on_total_rounds(recipe.robust):
+        return recipe.robust  # the rule tightens its filter over the course of the run
+    return ""
 
 
 def _frozen_buffers(layout: ModelLayout) -> dict[str, torch.Tensor]:

@@ -21,16 +21,13 @@ from p2pfl.simulation.state.learner_state import LEARNER_STATE_PREFIX
 from p2pfl.vectors.layout import Vector
 
 REPLAY_STATE_PREFIX = "moment/"  # prefix of replay state in a run's state tensors, which no algorithm uses
-_CLOCK_KEY, _ROUNDS_KEY = f"{REPLAY_STATE_PREFIX}clock", f"{REPLAY_STATE_PREFIX}rounds"
-_VECTORS_PREFIX, _VECTOR_IDS_PREFIX, _METRICS_PREFIX = (
-    f"{REPLAY_STATE_PREFIX}vectors/",
-    f"{REPLAY_STATE_PREFIX}which/",
-    f"{REPLAY_STATE_PREFIX}figures/",
-)
-_EMITTED_COUNT_KEY, _PENDING_EVENTS_KEY = (
-    f"{REPLAY_STATE_PREFIX}events handed on",
-    f"{REPLAY_STATE_PREFIX}events waiting",
-)
+_CLOCK_KEY = f"{REPLAY_STATE_PREFIX}clock"
+_ROUNDS_KEY = f"{REPLAY_STATE_PREFIX}rounds"
+_VECTORS_PREFIX = f"{REPLAY_STATE_PREFIX}vectors/"
+_VECTOR_IDS_PREFIX = f"{REPLAY_STATE_PREFIX}which/"
+_METRICS_PREFIX = f"{REPLAY_STATE_PREFIX}figures/"
+_EMITTED_COUNT_KEY = f"{REPLAY_STATE_PREFIX}events handed on"
+_PENDING_EVENTS_KEY = f"{REPLAY_STATE_PREFIX}events waiting"
 
 
 _MAX_SAVED_BYTES = 1 << 30  # the size limit for saved vectors is the larger of this number of bytes

@@ -28,7 +28,7 @@ from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
 
-def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, say: Callable[[str], None]) -> list[SweepJob]:
+def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, note: Callable[[str], None]) -> list[SweepJob]:
     """Return the jobs with their current data, and mark the runs in `out` that have used other data or files."""
     current = _CurrentInputs()
     observed = [msgspec.structs.replace(job, observed=current.observe(job)) for job in jobs]
@@ -53,29 +53,29 @@ def check_observed_inputs(jobs: Sequence[SweepJob], out: Path, say: Callable[[st
             _adopt_current_inputs(job, earlier)
             unchecked_runs += 1
     if changes:
-        say(
-            f"note: {format_names(sorted(set(changes)), conjunction='and')} changed since "
+        note(
+            f"{format_names(sorted(set(changes)), conjunction='and')} changed since "
             f"{pluralize(len(changes), 'earlier run')}, which the results and the analysis now leave out. The folders "
             "are kept."
         )
     if unchecked_runs:
-        say(
-            f"note: keeping {pluralize(unchecked_runs, 'run')} of an earlier release, which did not record the files "
+        note(
+            f"keeping {pluralize(unchecked_runs, 'run')} of an earlier release, which did not record the files "
             "that your code opened. To repeat a run, delete its folder."
         )
     if current.has_unchecked_inputs:
-        say(
-            "note: keeping earlier runs whose inputs could not be checked, because the data failed to load, either "
+        note(
+            "keeping earlier runs whose inputs could not be checked, because the data failed to load, either "
             "now or when they started. To repeat a run, delete its folder."
         )
     if current.has_unchecked_samples:
-        say(
-            "note: the data is too large or too random to compare all samples with those of earlier runs. The files "
+        note(
+            "the data is too large or too random to compare all samples with those of earlier runs. The files "
             "that your code was seen to open are unchanged. To repeat a run, delete its folder."
         )
     if current.has_random_model:
-        say(
-            "note: the model differs each time it is built, so it cannot be compared with that of earlier runs. The "
+        note(
+            "the model differs each time it is built, so it cannot be compared with that of earlier runs. The "
             "files that your code was seen to open are unchanged. To repeat a run, delete its folder."
         )
     return observed

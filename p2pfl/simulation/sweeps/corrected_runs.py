@@ -23,7 +23,7 @@ from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, wr
 _IGNORED_DECAY = "f* and the gradient norm under a custom optimizer's weight decay"
 
 
-def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, say: Callable[[str], None]) -> None:
+def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, note: Callable[[str], None]) -> None:
     """Leave the wrong runs in `out` out of the results, and free their folders if `jobs` asks for them again."""
     requested = {Path(job.folder): job for job in jobs}
     faults = []
@@ -46,13 +46,13 @@ def set_aside_wrong_runs(jobs: Sequence[SweepJob], out: Path, say: Callable[[str
             else:
                 set_aside(folder, record)
     if faults:
-        say(
-            f"note: leaving out {pluralize(len(faults), 'run')} of an earlier release, which miscalculated "
+        note(
+            f"leaving out {pluralize(len(faults), 'run')} of an earlier release, which miscalculated "
             f"{'; '.join(sorted(set(faults)))}. Those in this grid are repeated. The folders are kept."
         )
     for fault, names in unchecked.items():
-        say(
-            f"note: earlier releases miscalculated {fault}, which may affect {format_names(names)}. To repeat a run "
+        note(
+            f"earlier releases miscalculated {fault}, which may affect {format_names(names)}. To repeat a run "
             "that such a release started, delete its folder."
         )
 

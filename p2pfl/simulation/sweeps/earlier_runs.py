@@ -36,9 +36,9 @@ def recorded_folders(out: Path) -> Iterator[Path]:
     return (file.parent for root in (out, out / BASELINES_DIR) for file in root.glob(f"*/{SWEEP_RECORD_FILE}"))
 
 
-def find_earlier_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], None]) -> list[Cell]:
+def find_earlier_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], None]) -> list[Cell]:
     """Return the cells with each job in the folder where an earlier release has started it, if one has."""
-    _record_released_runs(out, say)
+    _record_released_runs(out, note)
     records = {folder: record for folder in recorded_folders(out) if (record := read_record(folder))}
     adopted = {record.key: folder for folder, record in records.items() if record.is_adopted and record.key}
     summaries = (RunFolder(folder) for root in (out, out / BASELINES_DIR) for folder in root.glob("*-*/"))
@@ -70,14 +70,14 @@ def find_earlier_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], Non
     if unchecked:
         files = sorted({f"the {key} file" for keys in unchecked.values() for key in keys})
         gaps = format_names([*files, "modules or files that your code loads from other folders"], conjunction="or")
-        say(
-            f"note: keeping {pluralize(len(unchecked), 'run')} of an earlier release, which did not check {gaps}. "
+        note(
+            f"keeping {pluralize(len(unchecked), 'run')} of an earlier release, which did not check {gaps}. "
             "With buffers = mix, its consensus distance also includes buffers. To repeat a run, delete its folder."
         )
     return located
 
 
-def mark_outdated_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], None]) -> None:
+def mark_outdated_runs(cells: Sequence[Cell], out: Path, note: Callable[[str], None]) -> None:
     """Mark the recorded runs that used another version of one of the cells' inputs, and say which input has changed."""
     current = {Path(cell.job.folder) for cell in cells}
     by_settings = {_settings_key(cell.settings): cell.job.identity for cell in cells}
@@ -97,8 +97,8 @@ def mark_outdated_runs(cells: Sequence[Cell], out: Path, say: Callable[[str], No
                 write_record(folder, msgspec.structs.replace(record, is_outdated=True))
     if changed:
         inputs = format_names(sorted({key for keys in changed for key in keys}), conjunction="and") or "an input"
-        say(
-            f"note: {inputs} changed since {pluralize(len(changed), 'earlier run')}, which the results and the "
+        note(
+            f"{inputs} changed since {pluralize(len(changed), 'earlier run')}, which the results and the "
             "analysis now leave out. The folders are kept."
         )
 
@@ -126,7 +126,7 @@ def _misused_column(recipe: Recipe) -> bool:
     return bool(key) and not (is_ignored and is_generator_spec(recipe.topology))
 
 
-def _record_released_runs(out: Path, say: Callable[[str], None]) -> None:
+def _record_released_runs(out: Path, note: Callable[[str], None]) -> None:
     """Write a record for each row that an earlier release has put in results.csv, so that the row is kept."""
     wrong_runs = 0
     with suppress(OSError, csv.Error):
@@ -144,7 +144,7 @@ def _record_released_runs(out: Path, say: Callable[[str], None]) -> None:
                     record = SweepRecord("", settings, time=index, error=row.get("error") or None, is_outdated=is_wrong)
                     write_record(folder, record)
     if wrong_runs:
-        say(
-            f"note: leaving out {pluralize(wrong_runs, 'run')} of an earlier release, which used the column of the "
+        note(
+            f"leaving out {pluralize(wrong_runs, 'run')} of an earlier release, which used the column of the "
             "split as an input, or put the sites on the wrong nodes. The folders are kept."
         )

@@ -202,7 +202,9 @@ def run_job(job: SweepJob, stopped: Callable[[], bool] | None = None) -> Row:
         return saved_result
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    folder, summary, error = RunFolder(Path(job.folder)), None, None
+    folder = RunFolder(Path(job.folder))
+    summary = None
+    error = None
     warnings: list[str] = []
     try:
         register_custom_functions(job.settings)

@@ -138,7 +138,7 @@ def _run_in_spawned_workers(
                     del unfinished[row["folder"]]
                     yield row
     except WorkersUnavailable as warning:
-        warn(f"note: {warning}")
+        warn(str(warning))
     yield from _run_here(unfinished.values(), stopped)
 
 

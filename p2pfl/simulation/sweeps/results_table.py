@@ -74,7 +74,10 @@ class ResultsTable:
     """The sweep's results.csv and plan.json. Shards can share them, because rows come from the runs' records."""
 
     def __init__(self, out: Path, cells: Sequence[Cell], axes: Sequence[str], references: Sequence[str]) -> None:
-        self._out, self._cells, self._axes, self._references = out, cells, [*axes], references
+        self._out = out
+        self._cells = cells
+        self._axes = [*axes]
+        self._references = references
         self._settings = {cell.job.folder: dict(cell.settings) for cell in cells}
         self._ended: dict[Path, _Ended] = {}
         self._unrecorded: dict[Path, _Ended] = {}  # runs whose folder was in use

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -156,10 +157,18 @@ def sweep(
         if not (folder / SWEEP_PLAN_FILE).exists():
             for plan in plans:
                 plan.check_default_model()
-        note = say or (lambda text: warnings.warn(text.removeprefix("note: "), stacklevel=4))
+        note = partial(_show_note, say)
         table, jobs = _prepare(plans, folder, slice(index - 1, None, count), note)
         jobs = [msgspec.structs.replace(job, track=track) if isinstance(track, str) else job for job in jobs]
         return _run_jobs(jobs, table, workers, on, address, progress, say, note)
+
+
+def _show_note(say: Callable[[str], None] | None, text: str) -> None:
+    """Pass a note to the user's callback, or issue it as a warning if there is none."""
+    if say:
+        say(f"note: {text}")
+    else:
+        warnings.warn(text, stacklevel=4)
 
 
 def _parse_shard(shard: str | tuple[int, int] | None) -> tuple[int, int]:
@@ -171,7 +180,7 @@ def _parse_shard(shard: str | tuple[int, int] | None) -> tuple[int, int]:
 
 
 def _prepare(
-    plans: Sequence[Plan], folder: Path, share: slice, say: Callable[[str], None]
+    plans: Sequence[Plan], folder: Path, share: slice, note: Callable[[str], None]
 ) -> tuple[ResultsTable, list[SweepJob]]:
     """Create the sweep's folder and results table, and return the table with this shard's share of the jobs."""
     planned = [(plan, list(plan.cells(folder))) for plan in plans]
@@ -185,15 +194,15 @@ def _prepare(
     for plan, grid_cells in planned:
         known = {cell.job.folder for cell in cells}  # grids may overlap
         cells += [cell for cell in update_released_keys(plan, grid_cells, folder) if cell.job.folder not in known]
-    cells = find_earlier_runs(cells, folder, say)
+    cells = find_earlier_runs(cells, folder, note)
     all_jobs = [*(cell.job for cell in cells), *(job for cell in cells for job in cell.baselines.values())]
     jobs = dict(list({job.folder: job for job in all_jobs}.items())[share])
-    mark_outdated_runs([cell for cell in cells if cell.job.folder in jobs], folder, say)
+    mark_outdated_runs([cell for cell in cells if cell.job.folder in jobs], folder, note)
     for key, reason in {key: reason for job in jobs.values() for key, reason in job.unidentified.items()}.items():
         if key != WEIGHTS:
-            say(f"note: runs with this {key} are never reused, because {reason}")
-    set_aside_wrong_runs(list(jobs.values()), folder, say)
-    observed = check_observed_inputs(list(jobs.values()), folder, say)
+            note(f"runs with this {key} are never reused, because {reason}")
+    set_aside_wrong_runs(list(jobs.values()), folder, note)
+    observed = check_observed_inputs(list(jobs.values()), folder, note)
     axes = list(dict.fromkeys(key for plan in plans for key in plan.axes))
     return ResultsTable(folder, cells, axes, plans[0].sweep.references), observed
 
@@ -277,13 +286,16 @@ class _ProgressReporter:
     """Tracks the finished runs and the elapsed time of a sweep for the `progress` callback."""
 
     def __init__(self, total: int, skipped: int, progress: Callable[[Step], None] | None) -> None:
-        self._total, self._skipped, self._progress = total, skipped, progress
+        self._total = total
+        self._skipped = skipped
+        self._progress = progress
         self._done = skipped
         self._start_time = time.monotonic()
 
     def report(self, row: Row | None) -> None:
         """Report progress after a run has ended, or at the start of the sweep if `row` is None."""
-        self._done += row is not None
+        if row is not None:
+            self._done += 1
         elapsed = time.monotonic() - self._start_time
         executed = self._done - self._skipped
         remaining_s = elapsed / executed * (self._total - self._done) if executed else None

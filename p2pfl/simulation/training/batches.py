@@ -35,7 +35,9 @@ def iter_epoch_indices(
         part: The indices of the peer's samples in the training set, with shape [k].
         steps: The number of steps in the round, or None to use the recipe's number.
     """
-    count, remaining_steps, epoch = len(part), steps_per_round(recipe, len(part)) if steps is None else steps, 0
+    count = len(part)
+    remaining_steps = steps_per_round(recipe, len(part)) if steps is None else steps
+    epoch = 0
     while remaining_steps > 0:
         order = (_cached_permutation if count <= _MAX_CACHED_PARTITION_SIZE else _permutation)(
             count, recipe.seed, seat, round, epoch

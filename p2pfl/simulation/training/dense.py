@@ -158,11 +158,13 @@ class DenseTrainer:
         learner_states: LearnerStateTable | None = None,
     ) -> None:
         """Allocate the training buffers. `learner_states` holds the peers' optimizer state, if there is any."""
-        recipe, train = problem.recipe, problem.data.train
+        recipe = problem.recipe
+        train = problem.data.train
         self._recipe = recipe
         self._parts = [torch.from_numpy(part) for part in problem.parts]
         self._layers = layers
-        self._dtype, self._device = dtype, device
+        self._dtype = dtype
+        self._device = device
         self._targets = train.targets
         self._is_classification = not train.targets.is_floating_point()
         self._batch_size = min(recipe.batch_size, max_chunk_size(recipe, problem.parts) + 1)  # no batch needs more rows
@@ -184,14 +186,18 @@ class DenseTrainer:
             self._dense_targets = self._regression_targets.view(slots, self._batch_size, num_outputs).transpose(1, 2)
         self._class_indices = torch.arange(num_outputs, device=device).view(1, num_outputs, 1)
         self._weights = [self._zeros(layer.outputs, _padded_width(layer)) for layer in layers]
-        self._optimizer_config, self._learner_states = recipe.optimizer_config, learner_states
+        self._optimizer_config = recipe.optimizer_config
+        self._learner_states = learner_states
         is_stateless = self._optimizer_config.optimizer.plain
         self._state_buffers = [
             [torch.zeros_like(w) for w in self._weights] for _ in self._optimizer_config.optimizer.remembers
         ]
         # The update target of each layer is its weights, or a gradient buffer if the optimizer is stateful.
         self._update_targets = self._weights if is_stateless else [torch.zeros_like(weight) for weight in self._weights]
-        self._lr, self._decay_factor, self._gradient_scale = 0.0, 0.0, 1.0  # set for each round (see `_step`)
+        # The next three values are set for each round (see `_step`).
+        self._lr = 0.0
+        self._decay_factor = 0.0
+        self._gradient_scale = 1.0
         self._steps = 0  # optimizer step count of the current peer
         self._hidden_by_size: dict[int, _HiddenBuffers] = {}
         self._full_slots = [self._make_slot(index, self._batch_size) for index in range(slots)]
@@ -275,7 +281,9 @@ class DenseTrainer:
     def _step(self, slot: _BatchSlot) -> None:
         for weight, layer_inputs, outputs, activate in slot.forward:
             activate(torch.mm(weight, layer_inputs, out=outputs))
-        gradient, decay_factor, scale = slot.gradient, self._decay_factor, self._gradient_scale / slot.divisor
+        gradient = slot.gradient
+        decay_factor = self._decay_factor
+        scale = self._gradient_scale / slot.divisor
         torch.mm(*slot.last_layer, out=slot.scores)
         if self._is_classification:
             torch.softmax(slot.scores, 0, out=gradient).sub_(slot.targets)
@@ -325,7 +333,9 @@ class DenseTrainer:
     def _make_slot(self, index: int, size: int) -> _BatchSlot:
         start = index * self._batch_size
         x = self._inputs[start : start + size]
-        hidden, weights, layers = self._hidden_buffers(size), self._weights, self._layers
+        hidden = self._hidden_buffers(size)
+        weights = self._weights
+        layers = self._layers
         layer_inputs = [x.t(), *hidden.inputs]
         activations = [layer.activation for layer in layers]
         divisor = size if self._is_classification else size * layers[-1].outputs / 2

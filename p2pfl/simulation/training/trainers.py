@@ -170,11 +170,9 @@ def allocate_learner_states(
 
     Module buffers are included only if they can change on the path.
     """
-    layout, optimizer_config, peers = (
-        problem.recipe.model_layout(module),
-        problem.recipe.optimizer_config,
-        problem.peers,
-    )
+    layout = problem.recipe.model_layout(module)
+    optimizer_config = problem.recipe.optimizer_config
+    peers = problem.peers
     if optimizer_config.optimizer.own is not None:
         custom_optimizer = ModuleOptimizer(copy_module(module), optimizer_config, schedule=problem.scheduler)
         return LearnerStateTable(module, peers, zeros, custom_optimizer=custom_optimizer)

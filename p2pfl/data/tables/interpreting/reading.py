@@ -332,10 +332,13 @@ def _split_unless_known(text: str, names: Mapping[str, str]) -> list[str]:
 def _absent_column_error(file: TableFile, flag: str, name: str) -> DataError:
     names = [str(header) for header in file.frame.columns]
     purpose = {"--ignore": "to ignore", "--preparation": "that the --preparation file lists"}.get(flag, f"for {flag}")
-    return DataError(
+    error = DataError(
         f"{file.name} has no column {name!r} {purpose}{did_you_mean_suffix(name, names) or '.'} Available columns: "
         f"{format_names(names, _MAX_COLUMNS_LISTED)}."
     )
+    if flag == "--ignore":
+        error.absent_ignored_column = name
+    return error
 
 
 def _find_group(frame: "pd.DataFrame", columns: list[Column], encoding: TablePreprocessing | None) -> str | None:
