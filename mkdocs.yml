@@ -189,6 +189,8 @@ nav:
           - reference/remote_tensors.md
       - Output:
           - reference/run_files.md
+          - reference/saved_models.md
+          - reference/web_page.md
           - reference/events.md
           - reference/reason_codes.md
           - reference/exit_statuses.md

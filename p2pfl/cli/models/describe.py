@@ -1,4 +1,4 @@
-"""Implements `p2pfl describe`, which shows how table files are read, compares them, and writes a schema file."""
+"""Implements `p2pfl describe`, which shows how tables are read, compares them, and writes a preparation file."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -66,7 +66,7 @@ def command(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Write the description as a TOML file, which you can edit and pass to --preparation.",
+            help="Write the description as a preparation file (TOML), which you can edit and pass to --preparation.",
             show_default=False,
             rich_help_panel=OUTPUT,
         ),
@@ -76,7 +76,7 @@ def command(
 ) -> None:
     """Show how the columns of a table are read, without training. With several files, show how they differ."""
     if out is not None and len(files) > 1:
-        raise UsageError("--out writes the schema of one file. Describe each file with a command of its own.")
+        raise UsageError("--out writes the preparation file of one table. Describe each table separately.")
     if out is not None and out.exists() and (not force or out.suffix.lower() != ".toml"):
         raise UsageError(f"{out} already exists. Choose another name, or add --force to replace a .toml file.")
     console, reading = printing.console(json), read_options({"if_present": len(files) > 1, **read_settings})

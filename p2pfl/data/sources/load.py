@@ -128,7 +128,7 @@ def load_data(
         image_size: For a folder of images, the size in pixels that they are reduced to, such as 64 or "128x96".
         encoding: The preprocessing stored in a model file. It replaces the scales, categories or image shape of
             `preparation`, which then only describes the file.
-        preparation: A TOML file, or a mapping with the same keys (see the manual page "Preprocessing file"). For a
+        preparation: A TOML file, or a mapping with the same keys (see the manual page "Preparation file"). For a
             table, it describes the columns. For tables and text, it can also be the `Data.preparation` of another
             dataset, which is then used instead of inferring one from the data.
             For a folder of images, it declares the image shape, such

@@ -29,7 +29,7 @@ class DatasetSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         data: The dataset name or function, or an absolute path.
         folder: The folder in which to look for data functions and torchvision files.
-        reading: The other `ReadOptions`, with the content of the schema file. A table's group and the start of its
+        reading: The other `ReadOptions`, with the content of the preparation file. A table's group and the start of its
             test period are fixed here at publication. None marks a dataset that an earlier release published, which
             is read and split as in that release.
         part: The partition of a random split to use, for experiments. `alpha` and `seed` control the split.

@@ -1,4 +1,4 @@
-"""Applies an owner's flags and schema file to the record of a dataset."""
+"""Applies an owner's flags and preparation file to the record of a dataset."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -64,7 +64,7 @@ def _with_declarations(
 
 
 def _with_preparation(source: DatasetSource, content: Mapping[str, Any]) -> tuple[DatasetSource, Any]:
-    """Move what a schema file has in common with the flags into the record, and return the rest of the file.
+    """Move what a preparation file has in common with the flags into the record, and return the rest of the file.
 
     Later flags can then replace these entries. A mean and std are dropped, because the grid publishes only ranges.
     """

@@ -127,8 +127,8 @@ class RunSettings(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_fie
     preparation: Annotated[
         str,
         _reading(
-            "TOML file that describes the columns of a table, as written by p2pfl describe --out. It can also declare "
-            "scales, categories or an image shape, which --epsilon requires.",
+            "Preparation file (TOML) that describes the columns of a table, as written by p2pfl describe --out. It can "
+            "also declare scales, categories or an image shape, which --epsilon requires.",
             "FILE",
             shown=("describe", "evaluate", "predict"),
         ),

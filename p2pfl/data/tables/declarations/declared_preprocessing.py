@@ -68,12 +68,12 @@ def read_preprocessing_file(file: Path) -> Mapping[str, JSON]:
         text = read_text(file)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-        raise DataError(f"cannot read the preprocessing file {file}: {reason}") from error
+        raise DataError(f"cannot read the preparation file {file}: {reason}") from error
     try:
         preprocessing = _with_kind(parse_toml(text))
     except InvalidTomlError as error:
         hint = toml_hint(text)
-        message = f"cannot read the preprocessing file {file}: {error}"
+        message = f"cannot read the preparation file {file}: {error}"
         raise DataError(f"{message}. Hint: {hint}." if hint else message) from error
     if preprocessing.get("kind") not in ("image", "array"):  # `load_data` validates these two kinds
         try:

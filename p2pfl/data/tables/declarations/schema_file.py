@@ -100,7 +100,7 @@ class ColumnOption(NamedTuple):
 
 
 def decode_table_schema(settings: Mapping[str, Any]) -> TableSchema:
-    """Validate the content of a schema file, or raise `DataError` with the key that is wrong."""
+    """Validate the content of a preparation file, or raise `DataError` with the key that is wrong."""
     try:
         schema = msgspec.convert(settings, TableSchema)
     except msgspec.ValidationError as error:
