@@ -120,7 +120,7 @@ def without_period(message: object) -> str:
 
 def pluralize(count: int, noun: str) -> str:
     """Format a count with a noun that has a regular plural, as in "0 rounds", "1 round" or "2 rounds"."""
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def format_names(

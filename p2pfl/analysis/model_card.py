@@ -35,7 +35,9 @@ _TABLE_CONTENTS = "all column names, classes and categories, and the center and 
 def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> str:
     """Return the card of a model file. Like the release gate, it withholds exact totals of private data."""
     run = next((RunFolder(each.parent) for each in file.resolve().parents[:2] if each.name == MODELS_DIR), None)
-    summary, settings, samples = run.summary_or_empty() if run else {}, {}, None
+    summary = run.summary_or_empty() if run else {}
+    settings = {}
+    samples = None
     if any(summary.get(key, getattr(facts, key)) != getattr(facts, key) for key in ("network", "peer")):
         run, summary = None, {}  # the file was copied into the folder of another run
     with suppress(OSError, DataError, KeyError):
@@ -44,7 +46,8 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     is_private = withholds_totals(trained_on, privacy)
     with suppress(OSError, DataError, KeyError):
         samples = run.read_table(PARTITION_FILE)["count"].sum() if run and not is_private else None
-    table, site = facts.preparation, "this site" if "peer" in summary else "all sites"
+    table = facts.preparation
+    site = "this site" if "peer" in summary else "all sites"
     members = [*summary.get("members" if "peer" in summary else "by_peer", ())]
     units = {name: f" ({unit})" for name, unit in table.get("units", ())}
     columns = [column["name"] + units.get(column["name"], "") for column in table.get("columns", ())]
@@ -58,9 +61,12 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
     rule = "" if is_private else describe_decision(facts.labels, facts.decision_weights)
     best = summary.get("best") if file.resolve().parent.name == MODELS_DIR else None
     source = _selected_round(best, is_secure_result=bool(settings.get("secure") and facts.common_model))
-    source = source or (f"from round {facts.round}, " if facts.round < facts.rounds_done else "")
+    if not source and facts.round < facts.rounds_done:
+        source = f"from round {facts.round}, "
     is_live = bool(summary.get("common_model"))
     saved = f"saved after round {facts.rounds_done or _UNKNOWN}"
+    simulation_note = ", simulated on one machine" if "engine" in summary else ""
+    has_ended_early = any(map(summary.get, ("error", "stopped", "stopped_by")))
     sections: dict[str, list[Any]] = {
         "Data": [
             f"Dataset: {Path(facts.data).name or _UNKNOWN}",
@@ -72,7 +78,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
             rule and f"{rule} This rule follows from the class frequencies in training, and may not suit another site.",
         ],
         "Sites": [
-            f"Peers: {summary.get('peers', _UNKNOWN)}{', simulated on one machine' * ('engine' in summary)}",
+            f"Peers: {summary.get('peers', _UNKNOWN)}{simulation_note}",
             f"Names: {format_names(members, _MAX_NAMES) or _UNKNOWN} (saved by: {facts.peer or _UNKNOWN})",
             f"Agreed result: {facts.common_model}" if facts.common_model else is_live and _NO_COMMON_MODEL,
         ],
@@ -92,7 +98,7 @@ def model_card(file: Path, facts: ModelMetadata, trained_on: ReleaseSource) -> s
         ],
         "Results": ["withheld, because epsilon does not cover test scores"] if is_private else _results(file, summary),
         "Limits": [
-            "The run ended early." * any(map(summary.get, ("error", "stopped", "stopped_by"))),
+            "The run ended early." if has_ended_early else "",
             "Test results hold for data like the test samples. Test the model again for another site, period or group.",
             columns and "The ONNX file has no warnings: it ignores unknown categories, and accepts a wrong unit.",
         ],

@@ -108,7 +108,10 @@ def audit(
     canary_set = CanarySet.select(problem, loop, learner.plan, held, canaries)
     single_sample_attacks = [attack for attack in attacks if attack in _SINGLE_SAMPLE_ATTACKS]
     pairs = canary_set.pairs() if "joint" in attacks else []
-    budget = TimeBudget(seconds, canaries * len(single_sample_attacks) + len(pairs) + ("membership" in attacks))
+    attack_count = canaries * len(single_sample_attacks) + len(pairs)
+    if "membership" in attacks:
+        attack_count += 1
+    budget = TimeBudget(seconds, attack_count)
     inferred_targets, reconstructions = _attack_each_canary(canary_set, single_sample_attacks, budget, say)
     for pair in pairs:
         say(f"running the joint attack on samples {pair[0] + 1} and {pair[1] + 1} …")

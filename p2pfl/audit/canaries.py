@@ -84,12 +84,10 @@ class CanarySet:
 
     def compare(self, index: int, inferred_target: torch.Tensor, reconstructions: Mapping[str, torch.Tensor]) -> Canary:
         """Compare one canary sample with each attack's reconstruction, and return the results as a `Canary`."""
-        class_names, target, original, units = (
-            self.problem.data.labels,
-            self.targets[index],
-            self.inputs[index],
-            self.units,
-        )
+        class_names = self.problem.data.labels
+        target = self.targets[index]
+        original = self.inputs[index]
+        units = self.units
         label = class_names[int(target)] if class_names else ", ".join(f"{number:.4g}" for number in target.tolist())
         inferred_label = class_names[int(inferred_target)] if class_names else None
         return Canary(

@@ -49,8 +49,11 @@ class PlainLoop(_BaselineLoop):
         self.steps_per_s()
 
     def _train(self, peer: int) -> int:
-        module, optimizer, (inputs, targets) = self._modules[peer], self._optimizers[peer], self._peer_data[peer]
-        order, size = torch.randperm(len(inputs)), self._recipe.batch_size
+        module = self._modules[peer]
+        optimizer = self._optimizers[peer]
+        inputs, targets = self._peer_data[peer]
+        order = torch.randperm(len(inputs))
+        size = self._recipe.batch_size
         starts = range(0, len(order), size)
         for start in starts:
             batch = order[start : start + size]
@@ -74,7 +77,9 @@ class OptimizedLoop(_BaselineLoop):
         self.steps_per_s()
 
     def _train(self, peer: int) -> int:
-        module, part, size = self._modules[peer], self._partitions[peer], self._recipe.batch_size
+        module = self._modules[peer]
+        part = self._partitions[peer]
+        size = self._recipe.batch_size
         order = part[torch.randperm(len(part))]
         parameters = list(module.parameters())
         batches = list(

@@ -80,11 +80,9 @@ class LogReservations:
             self._append(msgspec.structs.replace(latest, recipients=recipients, count=count, reserved=change))
             for key in keys:
                 counter = self._counters[key]
-                counter.unlogged, counter.reserved, counter.expires_s = (
-                    0,
-                    reservations[key],
-                    self._clock() + _RENEWAL_INTERVAL_S,
-                )
+                counter.unlogged = 0
+                counter.reserved = reservations[key]
+                counter.expires_s = self._clock() + _RENEWAL_INTERVAL_S
 
 
 class RecipientSummary(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -177,4 +175,5 @@ def _update_summary(summary: RecipientSummary, entry: ReleaseLogEntry) -> None:
     summary.count += entry.count + entry.reserved
     summary.unsure += entry.reserved
     summary.last = max(summary.last, entry.time)
-    summary.last_round = max(summary.last_round, entry.round + (entry.what == "update"))
+    rounds_done = entry.round + 1 if entry.what == "update" else entry.round
+    summary.last_round = max(summary.last_round, rounds_done)

@@ -55,18 +55,29 @@ class ModelCaller:
         """
         has_fields = isinstance(targets, Fields)
         if self.targets_name == "y" and self.passes_targets and not self._confirmed_modes:
-            count = len(targets) if has_fields else len(inputs) if isinstance(inputs, tuple | list) else 1
+            if has_fields:
+                count = len(targets)
+            elif isinstance(inputs, tuple | list):
+                count = len(inputs)
+            else:
+                count = 1
             if count == self._max_inputs + 1:  # in forward(x, y), `y` is the second input
-                self.targets_name, self.passes_targets, self._unpacks = "", False, True
+                self.targets_name = ""
+                self.passes_targets = False
+                self._unpacks = True
                 self._required_inputs = self._max_inputs = count
         if not has_fields and (self._required_inputs < 2 or targets is None or not isinstance(inputs, torch.Tensor)):
             return inputs, targets
         elements = (inputs, *targets) if has_fields else (inputs, targets)
         accepts_all_but_last = self._required_inputs < len(elements) <= self._max_inputs + 1
         count = len(elements) - 1 if accepts_all_but_last else max(1, self._required_inputs)
-        self._unpacks |= count > 1
+        if count > 1:
+            self._unpacks = True
+            inputs = elements[:count]
         remaining = elements[count:]
-        return elements[:count] if count > 1 else inputs, remaining[0] if len(remaining) == 1 else remaining or None
+        if len(remaining) == 1:
+            return inputs, remaining[0]
+        return inputs, remaining or None
 
     def __call__(self, inputs: Any, targets: Any = None) -> Any:
         """Run the model and return its output."""

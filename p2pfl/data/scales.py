@@ -53,4 +53,5 @@ def scale_mismatch(
     if units_may_differ(scale, reference) and (is_declared or least_distance > 4 or shortfall > margin):
         return "error"
     is_unusual = abs(scale[0] - reference[0]) > reference[1] or not 1 / 3 <= scale[1] / reference[1] <= 3
-    return "warning" if is_unusual and (is_declared or distance > 1 or shortfall > margin / 2) else ""
+    is_confirmed = is_declared or distance > 1 or shortfall > margin / 2
+    return "warning" if is_unusual and is_confirmed else ""

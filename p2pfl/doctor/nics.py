@@ -40,7 +40,9 @@ class Nic:
     @property
     def is_usable(self) -> bool:
         """Whether the interface can reach other machines, meaning that it is physical, connected and has an address."""
-        return self.up and self.carrier and bool(self.addresses) and not self.is_loopback and not self.is_virtual
+        is_physical = not self.is_loopback and not self.is_virtual
+        is_connected = self.up and self.carrier
+        return is_physical and is_connected and bool(self.addresses)
 
     def first_address(self, version: int) -> str | None:
         """Return the interface's first address of IP version `version` (4 or 6), or None if it has none."""

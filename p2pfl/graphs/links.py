@@ -49,7 +49,11 @@ def link_statistics(schedule: Schedule) -> LinkStatistics:
 
 def count_links(topologies: Iterable[Topology]) -> LinkStatistics:
     """Compute the link statistics of one or more topologies, keeping only one topology in memory at a time."""
-    edge_counts, min_degrees, max_degrees, directed, models_sent = [], [], [], False, np.zeros(1, dtype=np.int64)
+    edge_counts = []
+    min_degrees = []
+    max_degrees = []
+    directed = False
+    models_sent = np.zeros(1, dtype=np.int64)
     for topology in topologies:
         edge_counts.append(len(topology.pairs))
         min_degrees.append(int(topology.degrees.min()))

@@ -66,12 +66,15 @@ def edges_from_weights(nodes: int, receivers: Ints, senders: Ints, values: Float
     self_weights = 1 - _sum_by_node(receivers, values, nodes)
     outgoing_sums = _sum_by_node(senders, values, nodes)
     order = np.argsort(receivers * nodes + senders)
-    receivers, senders, values = receivers[order], senders[order], values[order]
+    receivers = receivers[order]
+    senders = senders[order]
+    values = values[order]
     reverse_index = np.argsort(senders * nodes + receivers)  # index of each link's reverse, if every link has one
     is_bidirectional = np.array_equal(receivers[reverse_index], senders) and np.array_equal(
         senders[reverse_index], receivers
     )
-    if symmetric := is_bidirectional and bool((np.abs(values - values[reverse_index]) <= _SYMMETRY_TOLERANCE).all()):
+    symmetric = is_bidirectional and bool((np.abs(values - values[reverse_index]) <= _SYMMETRY_TOLERANCE).all())
+    if symmetric:
         values = (values + values[reverse_index]) / 2
         self_weights = 1 - _sum_by_node(receivers, values, nodes)
     drifting = not symmetric and bool((np.abs(self_weights + outgoing_sums - 1) > _SUM_TOLERANCE).any())
@@ -116,7 +119,10 @@ def _nonzero_entries(matrix: Any) -> tuple[int, Ints, Ints, Floats]:
     if hasattr(matrix, "tocoo"):
         coo = matrix.tocoo(copy=True)
         coo.sum_duplicates()
-        shape, rows, columns, values = coo.shape, coo.row, coo.col, coo.data
+        shape = coo.shape
+        rows = coo.row
+        columns = coo.col
+        values = coo.data
     else:
         try:
             array = np.asarray(matrix, dtype=np.float64)
@@ -132,7 +138,9 @@ def _nonzero_entries(matrix: Any) -> tuple[int, Ints, Ints, Floats]:
             f"the topology matrix is {' × '.join(map(str, shape)) or 'a single number'}, but it must be square, with "
             "one row and one column per node"
         )
-    rows, columns, values = rows.astype(np.int64), columns.astype(np.int64), values.astype(np.float64)
+    rows = rows.astype(np.int64)
+    columns = columns.astype(np.int64)
+    values = values.astype(np.float64)
     if not np.isfinite(values).all():
         index = int(np.flatnonzero(~np.isfinite(values))[0])
         raise TopologyError(

@@ -135,7 +135,7 @@ def simulate_noise(
         seed: Random seed for the noise.
     """
     nodes = schedule.nodes
-    step = _NUM_BATCHES * (schedule.period or 1)
+    step = _NUM_BATCHES * schedule.period if schedule.period else _NUM_BATCHES
     rounds = step * math.ceil((rounds or _default_rounds(nodes)) / step)
     burn_in = rounds // 5 if burn_in is None else burn_in
     generator = np.random.default_rng((seed, nodes))

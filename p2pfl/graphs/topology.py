@@ -450,13 +450,16 @@ class Topology:
         self._check_in_range(indices)
         keys = indices[:, 0] * self.nodes + indices[:, 1]
         order = np.argsort(keys, kind="stable")
-        keys, indices, values = keys[order], indices[order], values[order]
+        keys = keys[order]
+        indices = indices[order]
+        values = values[order]
         if (keys[1:] == keys[:-1]).any():
             raise TopologyError(f"{prefix}list the same edge twice. Remove the duplicate.")
         if not np.isfinite(values).all():
             raise TopologyError(f"{prefix}contain NaN or infinite values")
         off_diagonal = indices[:, 0] != indices[:, 1]
-        link_keys, weight_keys = self.links[:, 0] * self.nodes + self.links[:, 1], keys[off_diagonal]
+        link_keys = self.links[:, 0] * self.nodes + self.links[:, 1]
+        weight_keys = keys[off_diagonal]
         if not np.array_equal(link_keys, weight_keys):
             receiver, sender = divmod(int(np.setxor1d(link_keys, weight_keys)[0]), self.nodes)
             mismatch = (

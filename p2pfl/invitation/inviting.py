@@ -96,7 +96,8 @@ class Invitation:
         machines: int,
     ) -> None:
         """Open the invitation, which takes about one second. Use `invite` instead of calling this directly."""
-        self.network, self.machines = ring.name, machines
+        self.network = ring.name
+        self.machines = machines
         self._group = GroupAdmission(machines, ring) if machines > 1 else None
         self.code = self.line = self.note = ""
         self.number = 0
@@ -105,7 +106,10 @@ class Invitation:
         self.state: InvitationState = "open"
         self.newcomer_name = ""
         self.newcomer_id: PeerId = ""
-        self._ring, self._interface, self._peer, self._announce = ring, interface, peer, announce
+        self._ring = ring
+        self._interface = interface
+        self._peer = peer
+        self._announce = announce
         running_here = local_members(ring.name)
         if port is None and announce and not peer and not running_here:
             port = DEFAULT_PORT
@@ -333,16 +337,20 @@ class Invitation:
                     if self._attempt is not None:
                         self._attempt.cancel()  # a stalled attempt with the short code must not block the line
                     # Set before replying, so that disconnecting still uses up the attempt.
-                    self._attempt, self._is_line_tried = asyncio.current_task(), bool(code.ticket_digits)
+                    self._attempt = asyncio.current_task()
+                    self._is_line_tried = bool(code.ticket_digits)
                     try:
                         newcomer = await send_network_key(channel, opening, str(code), self.network, is_member_port)
-                        self.newcomer_name, self.newcomer_id, self.state = newcomer.name, newcomer.peer, "used"
+                        self.newcomer_name = newcomer.name
+                        self.newcomer_id = newcomer.peer
+                        self.state = "used"
                         await channel.wait_for_eof()
                     except P2pflError as error:
                         self._error_message = "" if isinstance(error, ProtocolError) else str(error)
                     finally:
                         if code.ticket_digits or not self.line or self.state == "used" or self._error_message:
-                            self.state = "spent" if self.state == "open" else self.state
+                            if self.state == "open":
+                                self.state = "spent"
                             ended.set()
                         elif not self._is_line_tried:
                             self.note = "A machine entered a wrong short code. Only the line is still valid."

@@ -335,7 +335,9 @@ class _Server:
 
     async def _stream_run(self, request: web.Request) -> web.StreamResponse:
         view = await self._find_run(request)
-        loop, changed, cursor = asyncio.get_running_loop(), asyncio.Event(), None
+        loop = asyncio.get_running_loop()
+        changed = asyncio.Event()
+        cursor = None
         is_owner = self.guard.is_owner(request)
 
         async def next_update() -> bytes | None:
@@ -413,7 +415,9 @@ class _Server:
 
     async def _handle_action(self, request: web.Request) -> web.StreamResponse:
         assert self._console is not None
-        act, part, action = self._console.act, request.match_info["part"], request.match_info["action"]
+        act = self._console.act
+        part = request.match_info["part"]
+        action = request.match_info["action"]
         return await self._respond_json(
             request, lambda arguments: run_in_daemon_thread(lambda: act(part, action, arguments))
         )

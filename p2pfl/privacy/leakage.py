@@ -75,7 +75,9 @@ def compute_leakage(
         else [mixing_matrix(schedule.at(round)) for round in range(rounds)]
     )
     recovered = np.zeros((nodes, nodes))
-    mean, worst, known = np.zeros(rounds), np.zeros(rounds), np.zeros(rounds)
+    mean = np.zeros(rounds)
+    worst = np.zeros(rounds)
+    known = np.zeros(rounds)
     for observer in range(nodes):
         observations = (
             _static_observations(matrices[0], observer, rounds, sums)
@@ -127,9 +129,8 @@ def _time_varying_observations(matrices: list[Floats], observer: int, sums: bool
     """
     nodes = len(matrices[0])
     basis = np.eye(nodes)[[observer]]
-    coefficients = np.eye(
-        nodes
-    )  # row i is peer i's value at the start of the round, as a combination of the initial values
+    # Row i is peer i's value at the start of the round, as a combination of the initial values.
+    coefficients = np.eye(nodes)
     observations: list[Floats] = []
     for matrix in matrices:
         weights = matrix[observer] * (np.arange(nodes) != observer)

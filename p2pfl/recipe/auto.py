@@ -61,7 +61,8 @@ def _for_tables(data: DataProfile, is_private: bool) -> dict[str, Setting]:
         if is_regression or not data.is_current:
             return private
         # The gradient of a misclassified row has a norm of about the root of twice its number of columns.
-        clip = float(max(5, round(1.55 * sqrt(1 + (data.columns or data.input_shape[0])))))
+        columns = data.columns or data.input_shape[0]
+        clip = float(max(5, round(1.55 * sqrt(1 + columns))))
         return private | {"lr": float(f"{7.5 / clip**2:.2g}"), "clip": clip}
     lr = 0.004 if is_regression else 0.01
     if data.is_current:  # Adam moves every weight by about the same amount, so the outputs move more in a wide table

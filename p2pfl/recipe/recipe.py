@@ -230,7 +230,8 @@ class NetworkRecipe(NetworkSettings, frozen=True, kw_only=True, forbid_unknown_f
     @property
     def is_plain_dpsgd(self) -> bool:
         """Whether the recipe is plain D-PSGD, in which peers train and then average entire models with neighbors."""
-        return self.method.plain and not self.overlap and not self.prox and not self.share and self.buffers != "local"
+        averages_entire_model = not self.share and self.buffers != "local"
+        return self.method.plain and averages_entire_model and not self.overlap and not self.prox
 
     @property
     def averages_models(self) -> bool:

@@ -37,7 +37,12 @@ class SavedRounds:
 
         `best` indicates that the round has the best validation score so far.
         """
-        return [f"round-{round}"] * (round in self) + [BEST] * (best and self.best)
+        names = []
+        if round in self:
+            names.append(f"round-{round}")
+        if best and self.best:
+            names.append(BEST)
+        return names
 
 
 def parse_keep_setting(text: str, validation: float) -> SavedRounds:
@@ -49,7 +54,9 @@ def parse_keep_setting(text: str, validation: float) -> SavedRounds:
     Raises:
         RecipeError: The string is malformed, or it contains `best` and there is no validation set.
     """
-    rounds, every, best = set(), 0, False
+    rounds = set()
+    every = 0
+    best = False
     for part in split_names(text):
         match = _EVERY.fullmatch(part.lower())
         if part.lower() == BEST:

@@ -225,7 +225,9 @@ def peek_settings(recipe: Path | None, overrides: Mapping[str, Any]) -> dict[str
     Raises:
         UsageError: The file or one of the values exceeds a limit.
     """
-    path, text, settings = Path(), "", {}
+    path = Path()
+    text = ""
+    settings = {}
     if recipe is not None:
         with suppress(OSError, TextDecodeError, InvalidTomlError):
             path = recipe.expanduser()

@@ -192,7 +192,8 @@ def recipe_template(sweep: bool = False) -> str:
                 break_on_hyphens=False,  # values such as catch-up must stay on one line
             )
             is_automatic = not sweep and name in AUTOMATIC_SETTINGS
-            lines += ["", *text, f"{'# ' * is_automatic}{name} = {_format_value(value)}"]
+            prefix = "# " if is_automatic else ""
+            lines += ["", *text, f"{prefix}{name} = {_format_value(value)}"]
     return "\n".join(lines) + "\n"
 
 

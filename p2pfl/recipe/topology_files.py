@@ -246,7 +246,7 @@ def _read_topology(path: Path, nodes: int | None, connected: bool) -> Topology:
             sizes_text = ", ".join(sizes if len(sizes) <= 20 else [*sizes[:20], "…"])
             direction_note = " along its directed edges" if topology.directed else ""
             pair = [topology.labels[node] for node in topology.components[-1]] if topology.labels else []
-            header_hint = f" If {','.join(pair)} is a header, write from,to instead." * (len(pair) == 2)
+            header_hint = f" If {','.join(pair)} is a header, write from,to instead." if len(pair) == 2 else ""
             raise TopologyError(
                 f"the graph is not connected{direction_note}. Its components have {sizes_text} nodes. Add edges that "
                 f"connect them.{header_hint}"

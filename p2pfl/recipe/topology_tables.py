@@ -250,11 +250,14 @@ def _parse_header(lines: Sequence[_Line]) -> Mapping[str, int] | None:
 
 def _parse_edge(line: _Line, header_columns: Mapping[str, int] | None) -> _Edge:
     """Parse one line of an edge list. Extra columns are ignored if the file has a header."""
-    cells, columns = dict(enumerate(line.cells)), header_columns or {"sender": 0, "receiver": 1, "weight": 2}
+    cells = dict(enumerate(line.cells))
+    columns = header_columns or {"sender": 0, "receiver": 1, "weight": 2}
     nodes = (cells.get(columns["sender"], ""), cells.get(columns["receiver"], ""))
     text = cells.get(columns["weight"], "")
     weight = _parse_number(text) if text else None
-    if not all(nodes) or (header_columns is None and len(cells) > len(columns)) or (text and weight is None):
+    has_extra_cells = header_columns is None and len(cells) > len(columns)
+    has_invalid_weight = bool(text) and weight is None
+    if not all(nodes) or has_extra_cells or has_invalid_weight:
         raise TopologyError(
             f"line {line.number}: expected two nodes and an optional weight, such as 'a b' or 'a b 0.25', got "
             f"{line.text.strip()!r}"

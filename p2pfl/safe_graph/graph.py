@@ -197,7 +197,9 @@ def _describe_call(index: int, call: GraphCall) -> str:
 
 def _parse_index(text: str, limit: int) -> int | None:
     """Parse a canonical decimal integer from 0 to `limit` - 1. Return None for any other string."""
-    if not text.isascii() or not text.isdigit() or len(text) > 6 or (text[0] == "0" and len(text) > 1):
+    if not text.isascii() or not text.isdigit() or len(text) > 6:
+        return None
+    if text[0] == "0" and len(text) > 1:
         return None
     return int(text) if int(text) < limit else None
 

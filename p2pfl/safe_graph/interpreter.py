@@ -109,7 +109,8 @@ class GraphInterpreter:
                 arguments[position] = items
             if step.rows is not None:
                 position, count = step.rows
-                arguments[position] = arguments[position].clamp(0, (count or len(arguments[0])) - 1)
+                row_count = count or len(arguments[0])
+                arguments[position] = arguments[position].clamp(0, row_count - 1)
             if not training:
                 for position, value in step.training:
                     arguments[position] = value
@@ -137,19 +138,22 @@ def _lookup_bounds(call: GraphCall, graph: SafeGraph) -> tuple[int, int]:
 def _prepare_call(call: GraphCall, value_indices: Mapping[str, int], first_result_index: int) -> PreparedCall:
     operation = OPERATIONS[call.operation]
     if call.operation in _SIZE_FUNCTIONS:
-        function, schema_arguments = _SIZE_FUNCTIONS[call.operation], ()
-        positional, needs_device = len(call.arguments), False
+        function = _SIZE_FUNCTIONS[call.operation]
+        schema_arguments = ()
+        positional = len(call.arguments)
+        needs_device = False
     else:
         function = aten_overload(call.operation)
         schema_arguments = function._schema.arguments
         positional = sum(not argument.kwarg_only for argument in schema_arguments)
-        needs_device = any(argument.name == "device" for argument in schema_arguments) and not operation.arguments[
-            0
-        ].kind.startswith("tensor")
+        accepts_device = any(argument.name == "device" for argument in schema_arguments)
+        needs_device = accepts_device and not operation.arguments[0].kind.startswith("tensor")
     if "hx" in (argument.name for argument in operation.arguments):
         function = make_vectorizable(call.operation, function)
     constants: list[Any] = []
-    slots, lists, training = [], [], []
+    slots = []
+    lists = []
+    training = []
     for position, (argument, value) in enumerate(zip(operation.arguments, call.arguments, strict=False)):
         if isinstance(value, str) and argument.kind in ("tensor", "size"):
             slots.append((position, _resolve_slot(value, value_indices, first_result_index)))

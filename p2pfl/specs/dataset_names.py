@@ -1,6 +1,9 @@
 """Lists the names of the built-in datasets, for modules that must not import PyTorch or the datasets' loaders."""
 
-QUADRATIC, HEART, SPOKEN_DIGITS, CHATS = "quadratic", "heart", "spoken-digits", "chats"
+QUADRATIC = "quadratic"
+HEART = "heart"
+SPOKEN_DIGITS = "spoken-digits"
+CHATS = "chats"
 TORCHVISION_NAMES = (
     "mnist",
     "fashion-mnist",

@@ -1,6 +1,7 @@
 """Formats events as short messages that follow a peer's name on the web page and in the terminal."""
 
 from p2pfl.events import PeerGone, RoundFinished, RoundsSkipped, RunEvent, ShareRejected, Warned
+from p2pfl.printable import pluralize
 
 
 def event_message(event: RunEvent, other_name: str = "") -> str:
@@ -17,9 +18,7 @@ def event_message(event: RunEvent, other_name: str = "") -> str:
         case RoundsSkipped(after=after, next=next_round):
             return f"fell behind and skipped from round {after + 1} to round {next_round + 1}"
         case RoundFinished(reduced=True, steps=steps, round=round) if steps:
-            return (
-                f"slower than its neighbors, so it trained only {steps} step{'s' * (steps != 1)} in round {round + 1}"
-            )
+            return f"slower than its neighbors, so it trained only {pluralize(steps, 'step')} in round {round + 1}"
         case Warned(text=text):
             return text
         case _:

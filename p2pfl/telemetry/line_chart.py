@@ -9,7 +9,11 @@ from p2pfl.printable import escape_html
 _COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
 _DASHES = ("", "7 3", "2 3", "9 3 2 3")
 _WIDTH, _HEIGHT = 670, 260
-_LEFT, _RIGHT, _TOP, _BOTTOM = 52, 240, 12, 40  # margins for the ticks and, on the right, the legend
+# Margins for the ticks and, on the right, the legend.
+_LEFT = 52
+_RIGHT = 240
+_TOP = 12
+_BOTTOM = 40
 _LINE_HEIGHT = 16  # vertical spacing of legend entries
 _MAX_POINTS = 300  # maximum points drawn per curve
 _MAX_NAME_LENGTH = 22  # maximum characters of a curve name

@@ -149,7 +149,9 @@ class _LogFile:
             _terminate_last_line(file)
         self._lines = AppendOnlyFiles(path.parent, (path.name,), warn, {path.name: rotation})
         self._lines.open()
-        self.write, self.flush, self.close = self._lines[path.name].write, self._lines.flush, self._lines.close
+        self.write = self._lines[path.name].write
+        self.flush = self._lines.flush
+        self.close = self._lines.close
 
 
 def _terminate_last_line(file: BinaryIO) -> None:
@@ -218,7 +220,9 @@ def configure_logging(
         UsageError: The file is not writable.
     """
     logger = logging.getLogger(LOGGER)
-    level, propagates, handlers = logger.level, logger.propagate, list[logging.Handler]()
+    level = logger.level
+    propagates = logger.propagate
+    handlers: list[logging.Handler] = []
     stream: TextIO | _LogFile | None = None
     sinks: list[Sink] = [log_refusals()]
     if json is not None:

@@ -33,11 +33,15 @@ class EscapingStream:
         complete lines.
         """
         if _CURSOR_MOVES.fullmatch(text):
-            start, middle, end = text, "", ""
+            start = text
+            middle = ""
+            end = ""
         elif progress := _PROGRESS.fullmatch(text):
             start, middle, end = progress.groups()
         else:
-            start, middle, end = "\r" * text.startswith("\r"), text.removeprefix("\r"), ""
+            start = "\r" if text.startswith("\r") else ""
+            middle = text.removeprefix("\r")
+            end = ""
         self.target.write(
             start + _CODES.sub(lambda code: "" if code["dropped"] else escape_control_characters(code[0]), middle) + end
         )

@@ -127,15 +127,18 @@ def to_latex(
         lines.append(rf"\caption{{{escape(caption)}}}")
     if label:
         lines.append(rf"\label{{{label}}}")
-    lines += [latex_layout.COMPACT_STYLE] * compact
+    if compact:
+        lines.append(latex_layout.COMPACT_STYLE)
     for number, part in enumerate(parts):
         body = []
         for row in range(len(table)):
             if sections and (row == 0 or sections[row] != sections[row - 1]):
-                body += [r"\midrule"] * (row > 0)
+                if row > 0:
+                    body.append(r"\midrule")
                 body.append(rf"\multicolumn{{{len(part)}}}{{l}}{{\emph{{{escape(sections[row])}}}}} \\")
             body.append(" & ".join(cells[column_index][row] for column_index in part) + r" \\")
-        lines += [r"\par\medskip"] * (number > 0)
+        if number > 0:
+            lines.append(r"\par\medskip")
         lines += [
             rf"\begin{{tabular}}{{{''.join(alignments[column_index] for column_index in part)}}}",
             r"\toprule",

@@ -63,7 +63,9 @@ _LOG_SCALE_METRICS = {
 }
 _PREDICTION_STYLE: Mapping[str, Any] = {"color": "black", "linestyle": "--", "marker": None, "linewidth": 1}
 _LEGEND_ABOVE: Mapping[str, Any] = {"loc": "lower center", "bbox_to_anchor": (0.5, 1), "borderaxespad": 0}
-_LEGEND_ROW_INCHES, _LEGEND_HANDLE_INCHES, _PANEL_MARGIN_INCHES = 0.15, 0.35, 0.25
+_LEGEND_ROW_INCHES = 0.15
+_LEGEND_HANDLE_INCHES = 0.35
+_PANEL_MARGIN_INCHES = 0.25
 _INTEGER_COSTS = ("rounds", "steps")
 _MARKERS_PER_LINE = 7  # markers per line
 _BAND_OPACITY = 0.15  # opacity of the standard deviation bands

@@ -137,13 +137,13 @@ def _plot_distances(
     differing = curves.apart(means)
     if not any((mean["consensus_distance"] > 0).any() for mean in differing.values()):
         return []
-    column, caption, omitted_note = "consensus_distance", "Consensus distance after averaging", ""
+    column = "consensus_distance"
+    caption = "Consensus distance after averaging"
+    omitted_note = ""
     if max(mean[column].count() for mean in means.values()) < 2 <= max(map(len, means.values())):
-        column, caption, differing = (
-            "neighbor_distance",
-            ("Mean squared distance between neighbors' models before averaging"),
-            dict(means),
-        )
+        column = "neighbor_distance"
+        caption = "Mean squared distance between neighbors' models before averaging"
+        differing = dict(means)
     elif identical := [label for label, mean in means.items() if label not in differing and mean[column].notna().any()]:
         omitted_note = f" Not shown because all models are identical: {', '.join(identical)}."
     costs, cost_note = x_axes.choose_x_axes(list(differing.values()), use_wall_time=not simulated)

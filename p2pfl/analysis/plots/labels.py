@@ -31,17 +31,15 @@ def legend_below(fig: Figure, handles: Sequence[Any], labels: Sequence[str]) -> 
     short_labels = [shortened(label, max_width - handle_width) for label in labels]
     widths = [handle_width + width_of(label) for label in short_labels]
     columns = _max_legend_columns(widths, gap, max_width)
-    if -(-len(short_labels) // columns) > _MAX_ORDERED_ROWS:  # grouping long labels may allow more columns
+    if ceil(len(short_labels) / columns) > _MAX_ORDERED_ROWS:  # grouping long labels may allow more columns
         order = sorted(range(len(short_labels)), key=lambda index: -widths[index])
         sorted_columns = _max_legend_columns([widths[index] for index in order], gap, max_width)
         if sorted_columns > columns:
-            columns, handles, short_labels = (
-                sorted_columns,
-                [handles[index] for index in order],
-                [short_labels[index] for index in order],
-            )
-    rows = -(-len(short_labels) // columns)
-    columns = -(-len(short_labels) // rows)  # balance the rows
+            columns = sorted_columns
+            handles = [handles[index] for index in order]
+            short_labels = [short_labels[index] for index in order]
+    rows = ceil(len(short_labels) / columns)
+    columns = ceil(len(short_labels) / rows)  # balance the rows
     fig.set_figheight(fig.get_figheight() + rows * _LEGEND_ROW_HEIGHT * em)
     fig.legend(handles, short_labels, loc="outside lower center", ncols=columns)
 
@@ -115,5 +113,6 @@ def _legend_width(widths: Sequence[float], columns: int, gap: float) -> float:
     per_column, remainder = divmod(len(widths), columns)
     starts = [0]
     for column in range(columns):
-        starts.append(starts[-1] + per_column + (column < remainder))
+        entries = per_column + 1 if column < remainder else per_column
+        starts.append(starts[-1] + entries)
     return sum(max(widths[a:b]) for a, b in pairwise(starts)) + gap * (columns - 1)

@@ -59,14 +59,13 @@ def draw_network(
     pairs = topology.pairs[:: math.ceil(len(topology.pairs) / _MAX_EDGES) or 1]
     widths = np.full(len(pairs), max(0.05, 0.7 * min(1.0, 250 / max(len(pairs), 1))))
     if volume:
-        traffic = np.array(
-            [volume.get((i, j), 0.0) + volume.get((j, i), 0.0) * (not topology.directed) for i, j in pairs]
-        )
+        traffic = np.array([volume.get((i, j), 0.0) for i, j in pairs], dtype=np.float64)
+        if not topology.directed:
+            traffic += [volume.get((j, i), 0.0) for i, j in pairs]
         widths = 0.3 + 2.7 * traffic / max(traffic.max(initial=0), 1e-300)
     edge_color = str(_DARKEST_GRAY + (_LIGHTEST_GRAY - _DARKEST_GRAY) * min(1.0, len(pairs) / _EDGES_FOR_LIGHTEST_GRAY))
-    has_center = topology.nodes > 2 and np.allclose(
-        coordinates[1:], circular_layout(topology.nodes - 1)
-    )  # one central node, as in a star
+    # One central node, as in a star.
+    has_center = topology.nodes > 2 and np.allclose(coordinates[1:], circular_layout(topology.nodes - 1))
     on_circle = has_center or np.allclose(coordinates, circular_layout(topology.nodes))
     size = min(13.0, 180 / topology.nodes if on_circle else 48 / math.sqrt(topology.nodes)) * scale
     size = max(size, 0.8)

@@ -120,7 +120,9 @@ class SweepOverview:
     @property
     def notes(self) -> str:
         """The sentences that explain the table's columns, its test and the family of the correction."""
-        unit, compared, tests = self._unit, self.study.compared, [c.test for c in self._family]
+        unit = self._unit
+        compared = self.study.compared
+        tests = [c.test for c in self._family]
         if any(len(group.runs) > 1 for group in self._cells):
             notes = [f"Mean ± standard deviation over {unit}s"]
         else:
@@ -176,7 +178,9 @@ class SweepOverview:
 
     def plot(self) -> CaptionedFigure:
         """Plot the learning curves of all groups. Use `with plots.width(...)` to set the width of the figure."""
-        study, styles, panels = self.study, groups.group_line_styles(self.study), []
+        study = self.study
+        styles = groups.group_line_styles(self.study)
+        panels = []
         for look in list(styles.values())[1::2]:
             look["markerfacecolor"] = "white"  # separates overlapping lines in grayscale
         for within, cells in study.cells.items():

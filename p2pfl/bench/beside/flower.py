@@ -64,7 +64,10 @@ def train(message: Message, context: Context) -> Message:
 
 def main(path: str) -> None:
     """Run all rounds and print the result as JSON, excluding the first round from the timing."""
-    workload, round_end_times, steps, summary = _load_workload(path), [], [], {}
+    workload = _load_workload(path)
+    round_end_times: list[float] = []
+    steps: list[int] = []
+    summary: dict[str, float | str] = {}
     peers = len(workload["parts"])
 
     def record_round_end(round: int, arrays: ArrayRecord) -> None:

@@ -29,12 +29,10 @@ def main(path: str) -> None:
     torch.set_num_threads(1)
     with np.load(path) as file:
         workload = {name: torch.from_numpy(file[name]) for name in file.files}
-    inputs, targets, peers, rounds = (
-        workload["inputs"],
-        workload["targets"],
-        len(workload["parts"]),
-        int(workload["rounds"]),
-    )
+    inputs = workload["inputs"]
+    targets = workload["targets"]
+    peers = len(workload["parts"])
+    rounds = int(workload["rounds"])
     steps = 0
 
     def loss(outputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:

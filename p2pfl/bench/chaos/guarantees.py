@@ -40,7 +40,10 @@ GRACE_S = 6.0  # time after a fault during which its effects may still be report
 _NETWORK_FAULTS = frozenset({"link", "split", "pair", "loss", "bandwidth", "renumber"})
 _WARM_UP_S = 10.0  # initial period in which a process loads libraries and allocates buffers and connections
 _MIN_OBSERVATION_S = 40.0  # minimum observation time needed to detect a resource leak
-_MAX_GROWTH_MB, _MAX_GROWTH_FRACTION, _MAX_EXTRA_FDS, _MAX_EXTRA_TASKS = 16.0, 0.06, 6, 8
+_MAX_GROWTH_MB = 16.0
+_MAX_GROWTH_FRACTION = 0.06
+_MAX_EXTRA_FDS = 6
+_MAX_EXTRA_TASKS = 8
 _INBOUND_TASKS = (
     2  # extra tasks of an inbound connection; a restarted peer turns outbound connections into inbound ones
 )

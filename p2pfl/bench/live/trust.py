@@ -151,13 +151,16 @@ async def _time_handshake(transport: Any, address: str, identity: Any, incarnati
     signed_record = sign_record(record, "bench", identity)
     await link.send(encode(Hello(PROTOCOL_VERSIONS, "bench", f"{incarnation:026d}", signed_record, 1 << 40, {})))
     await link.send(encode(Ping(1)))
-    verified, got_hello, got_ack = RecordVerifier("bench"), False, False
+    verifier = RecordVerifier("bench")
+    got_hello = False
+    got_ack = False
     while not (got_hello and got_ack):
         message = decode(await link.receive())
         if isinstance(message, Hello):
-            verified.verify(message.me)
+            verifier.verify(message.me)
             got_hello = True
-        got_ack |= isinstance(message, Ack)
+        elif isinstance(message, Ack):
+            got_ack = True
     seconds = time.perf_counter() - start_time
     departure_record = MemberRecord(identity.peer, "1", "caller", transport.addresses, incarnation, "left", until=0)
     await link.send(encode(Goodbye(sign_record(departure_record, "bench", identity))))

@@ -128,9 +128,14 @@ def command(
     check_finite_rounds(settings)
     if scenario.lower() not in (DIGITS, *SCENARIOS) and is_project_path(scenario):
         project = read_project(Path(scenario), context, settings, read_settings)
-        data, read_settings = project.data, project.read_settings
-        metrics, validation, keep = metrics or project.metrics, validation or project.validation, keep or project.keep
-        peers, settings, scenario = project.peers, {"alpha": 0.0, **project.settings}, DIGITS
+        data = project.data
+        read_settings = project.read_settings
+        metrics = metrics or project.metrics
+        validation = validation or project.validation
+        keep = keep or project.keep
+        peers = project.peers
+        settings = {"alpha": 0.0, **project.settings}
+        scenario = DIGITS
         if peers > _MAX_PEERS:
             raise UsageError(f"{peers} peers are too many for a demo. Set --peers to at most {_MAX_PEERS}.")
     selected = scenario_named(scenario)
@@ -154,11 +159,11 @@ def command(
     from p2pfl.telemetry.trackers.tracker_sink import TrackerSink
 
     # The peers represent the scenario's data holders only if the data is split by holder.
-    holder_scenario = (
-        selected
-        if selected and selected.owns(data) and len(selected.holders) == peers and not settings.get("alpha")
-        else None
-    )
+    holder_scenario = None
+    if selected and selected.owns(data):
+        is_split_by_holder = len(selected.holders) == peers and not settings.get("alpha")
+        if is_split_by_holder:
+            holder_scenario = selected
     names = holder_scenario.names if holder_scenario else default_peer_names(peers)
     with ExitStack() as stack:
         folder = stack.enter_context(_run_folder(out))
@@ -207,7 +212,8 @@ def command(
             print_results(console, summary, holder_scenario, demo.next_commands())
         unsaved = [name for name in demo.survivors if not demo.model_path(name).exists()]
         if unsaved:
-            models = f"the model{'s' * (len(unsaved) > 1)} of {', '.join(unsaved)}"
+            noun = "models" if len(unsaved) > 1 else "model"
+            models = f"the {noun} of {', '.join(unsaved)}"
             raise P2pflError(f"{models} could not be saved to {demo.folder / MODELS_DIR}. See the messages above.")
         if not json:
             if ending and holder_scenario and summary["members"]:

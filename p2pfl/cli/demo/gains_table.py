@@ -77,7 +77,8 @@ def _print_member_table(console: Console, members: Sequence[Mapping[str, Any]], 
         row += [member["verdict"]] if verdicts_differ else []
         row += [_format_change(metrics, name) for name in ("auc", "sensitivity", "specificity") if is_binary]
         rows.append(row)
-    print_prose(console, f"Each cell shows: {'model trained alone → ' * has_baseline}{model}.")
+    contents = f"model trained alone → {model}" if has_baseline else model
+    print_prose(console, f"Each cell shows: {contents}.")
     print_table(console, columns, rows, keys=1)
 
 

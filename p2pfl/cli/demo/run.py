@@ -189,7 +189,9 @@ class Demo:
             if len(alone_specs) == len(specs)
             else f"{', '.join(spec.name for spec in alone_specs)} alone"
         )
-        status_text = f"training baselines: {status_text}{', and one model on all data' * with_pooled} …"
+        if with_pooled:
+            status_text += ", and one model on all data"
+        status_text = f"training baselines: {status_text} …"
         with self.console.status(status_text) as status:
 
             def report_progress(count: int) -> None:

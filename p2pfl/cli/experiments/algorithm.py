@@ -180,7 +180,7 @@ def _print_choice(console: Console, choice: ComponentInfo) -> None:
         "memory": "no extra state"
         if not choice.memory
         else f"{_format_multiple(choice.memory)} the model size, stored between "
-        f"rounds{' for each neighbor' * choice.each}",
+        f"rounds{' for each neighbor' if choice.each else ''}",
     }
     rows = {
         "options": option_list or "none",

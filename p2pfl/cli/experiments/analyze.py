@@ -118,8 +118,11 @@ def command(
         inputs = stamp_inputs(runs)
         search_result = search_run_folders(runs, lambda text: console.print(Text(text)))
         loaded_runs = search_result.runs
-        folder, is_single = out or _default_folder(runs), len(loaded_runs) == 1 and not (best or color or panel)
-        html = html if is_single else html or folder / "report.html"
+        folder = out or _default_folder(runs)
+        wants_comparison = bool(best or color or panel)
+        is_single = len(loaded_runs) == 1 and not wants_comparison
+        if html is None and not is_single:
+            html = folder / "report.html"
         record = FigureRecord(inputs, folder, html, (runs, target, best, color, panel, format, width))
         analyzer = _Analyzer(folder, format, target, width, html, console, status, record)
         if is_single:
@@ -144,7 +147,9 @@ def command(
     console.print()
     if "overview" in results:
         printing.print_line(console, f"Overview: {', '.join(results['overview']['files'])}")
-    count = len(results["figures"]) + len(results["tables"]) + bool(html)
+    count = len(results["figures"]) + len(results["tables"])
+    if html:
+        count += 1
     files = pluralize(count, "file")
     outcome = f"Up to date: {files} in {folder}" if record.was_up_to_date else f"Wrote {files} to {folder}"
     printing.print_line(console, outcome)

@@ -108,15 +108,17 @@ def render_recipe(settings: Mapping[str, str | int | float], *, has_user_data: b
         has_user_data: Whether the data setting refers to the user's own file or folder.
     """
     is_built_in = not has_user_data and ".py:" not in str(settings["data"])
-    lines = [
-        f"{'# ' * (name in SUGGESTED_SETTINGS)}{name} = {_format_toml_value(value)}" for name, value in settings.items()
-    ]
+    lines = []
+    for name, value in settings.items():
+        assignment = f"{name} = {_format_toml_value(value)}"
+        lines.append(f"# {assignment}" if name in SUGGESTED_SETTINGS else assignment)
     width = max(len(line) for line in lines if len(line) <= 40)
-    comments = {
-        **{name: SETTINGS[name].about.text for name in settings},
-        **_SETTING_COMMENTS,
-        **({"data": _USER_DATA_COMMENT} if has_user_data else {"data": _BUILT_IN_DATA_COMMENT} if is_built_in else {}),
-    }
+    comments = {name: SETTINGS[name].about.text for name in settings}
+    comments.update(_SETTING_COMMENTS)
+    if has_user_data:
+        comments["data"] = _USER_DATA_COMMENT
+    elif is_built_in:
+        comments["data"] = _BUILT_IN_DATA_COMMENT
     if ".py:" not in str(settings.get("model", ".py:")):
         comments["model"] = "auto also chooses how to train; to use your own model, write 'model.py:Model'"
     commented = []

@@ -211,26 +211,30 @@ def describe_run(recipe: "Recipe") -> str:
     topology = recipe.topology if len(recipe.topology) <= 60 else recipe.topology[:57] + "…"
     alpha_text = f", alpha {recipe.alpha:g}" if recipe.alpha else ""
     attack_text = ""
-    peers, data = pluralize(recipe.peers, "peer"), recipe.data
+    peers = pluralize(recipe.peers, "peer")
+    data = recipe.data
     if recipe.clients:  # their number is not known yet
-        peers, data = f"clients {recipe.clients[:60]}", data if client_key(recipe) else "their data"
-        attack_text = f", attack {recipe.attack}" * bool(recipe.attack)
+        peers = f"clients {recipe.clients[:60]}"
+        if not client_key(recipe):
+            data = "their data"
+        if recipe.attack:
+            attack_text = f", attack {recipe.attack}"
     elif recipe.attack:
         from p2pfl.averaging.attacks.selection import select_byzantine_peers
 
         attacker_count = int(select_byzantine_peers(recipe.peers, recipe.attackers, recipe.seed).sum())
-        attack_text = f", attack {recipe.attack} by {attacker_count} peer{'s' * (attacker_count > 1)}"
+        attack_text = f", attack {recipe.attack} by {pluralize(attacker_count, 'peer')}"
     if is_auto(recipe.model):
         return f"{peers}: {data}{alpha_text}, seed {recipe.seed}{attack_text}"
     from p2pfl.learning.models.named import default_model_for
 
     is_quadratic = recipe.data.partition(":")[0] == "quadratic"  # the quadratic dataset ignores the model setting
     model = "" if is_quadratic else f"{default_model_for(recipe.data, recipe.model, recipe.target or None)} on "
+    averaging_text = f", {recipe.averaging_summary}" if recipe.averaging_summary else ""
     return (
         f"{peers}, {topology}: {model}{data}{alpha_text}, "
         f"{recipe.rounds_summary} of {local_work}, {recipe.optimizer_summary}, batch {recipe.batch_size}, "
-        f"seed {recipe.seed}"
-        f"{f', {recipe.averaging_summary}' if recipe.averaging_summary else ''}{attack_text}"
+        f"seed {recipe.seed}{averaging_text}{attack_text}"
     )
 
 

@@ -285,11 +285,11 @@ def _is_generated(name: str) -> bool:
 def model_size_bytes(parameters: int | None, dtype: str, model_mb: float | None) -> int:
     if parameters is not None and model_mb is not None:
         raise UsageError("--parameters and --model-mb both set the model size. Use only one of them.")
-    return (
-        round(model_mb * 1e6)
-        if model_mb is not None
-        else (8 if dtype == "float64" else 4) * (parameters or _DEFAULT_PARAMETERS)
-    )
+    if model_mb is not None:
+        return round(model_mb * 1e6)
+    bytes_per_parameter = 8 if dtype == "float64" else 4
+    parameter_count = parameters or _DEFAULT_PARAMETERS
+    return bytes_per_parameter * parameter_count
 
 
 def check_plot_options(file: Path | None, width: float | None) -> None:

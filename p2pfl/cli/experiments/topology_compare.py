@@ -144,18 +144,21 @@ def command(
     limits = {name: value for name, value in {**given, "step_s": step_s}.items() if value is not None}
     budget = NetworkBudget(seconds, bandwidth, latency)
     if data is not None or "clients" in provided:
-        if parameters or model_mb or plot or width is not None or dtype != "float32":
+        has_size_option = parameters or model_mb or dtype != "float32"
+        has_plot_option = plot or width is not None
+        if has_size_option or has_plot_option:
             raise UsageError(
                 "--parameters, --dtype, --model-mb, --width and --plot cannot be combined with --data or --clients. "
                 "Remove these options. To plot a designed graph, save it with p2pfl topology save."
             )
-        provided |= {
-            **({"data": data} if data is not None else {}),
-            "seed": seed,
-            **limits,
-            **({"peers": peers} if peers else {}),
-        }
-        provided |= {"mixing": mixing} if mixing != "auto" else {}
+        if data is not None:
+            provided["data"] = data
+        provided["seed"] = seed
+        provided |= limits
+        if peers:
+            provided["peers"] = peers
+        if mixing != "auto":
+            provided["mixing"] = mixing
         report = {"topologies": _compare_on_data(names, provided, json)} if names else {}
         if limit or not names:
             report |= run_recommendation(provided, names or (), budget, limit, json)
@@ -194,7 +197,7 @@ def command(
 
 def _reject_trial_options(names: Sequence[str]) -> None:
     for name in names:
-        hint = " To rank by time without a dataset, use --upload-limit." * (name in ("bandwidth", "latency"))
+        hint = " To rank by time without a dataset, use --upload-limit." if name in ("bandwidth", "latency") else ""
         raise UsageError(
             f"--{name.replace('_', '-')} applies only to training trials, which need a dataset. Add --data.{hint}"
         )

@@ -34,13 +34,13 @@ def predict_times(prediction: "Prediction", network: NetworkOptions, model_bytes
 
     if network.steps < 0:
         raise UsageError(f"--steps is {network.steps}, but it must be positive")
-    schedule, file = prediction.schedule, read_network_file(network.network_file)
+    schedule = prediction.schedule
+    file = read_network_file(network.network_file)
     labels = schedule.at(0).labels
     is_named = not {name.casefold() for name in file.names}.isdisjoint(map(str.casefold, labels))
     limits = NetworkLimits(network, labels if is_named else [str(peer) for peer in range(schedule.nodes)])
-    training_s = [
-        step_s * (network.steps or steps or 1) for step_s, steps in zip(limits.step_s, limits.steps, strict=True)
-    ]
+    steps_by_peer = [network.steps or steps or 1 for steps in limits.steps]
+    training_s = [step_s * steps for step_s, steps in zip(limits.step_s, steps_by_peer, strict=True)]
     latency_s = network.latency or file.latency_s or 0.0
     time = predict_round_time(schedule, limits, latency_s, RoundWork(training_s, model_bytes))
     rounds = prediction.mixing_time
@@ -56,5 +56,8 @@ def predict_times(prediction: "Prediction", network: NetworkOptions, model_bytes
 
 def format_times(row: dict[str, Any]) -> list[str]:
     """Return the table cells for the entries of `predict_times`."""
-    prefix = "≤ " * row["times_are_upper_bounds"]
-    return [prefix * (row[key] is not None) + format_number(row[key], 3) for key in ("round_s", "consensus_s")]
+    cells = []
+    for seconds in (row["round_s"], row["consensus_s"]):
+        prefix = "≤ " if row["times_are_upper_bounds"] and seconds is not None else ""
+        cells.append(prefix + format_number(seconds, 3))
+    return cells

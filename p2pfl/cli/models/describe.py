@@ -111,8 +111,11 @@ def _describe(path: Path, reading: ReadOptions) -> _Description:
     notes: list[str] = []
     if labels := read_label_table(path, reading):
         notes.append(f"column {labels.column!r} names image files. To train on the images, do not ignore that column.")
-    own_ignored, reading = reading.get("ignore", ()), reading | infer_table_options(path, reading, notes)
-    table, data, error = read_with_schema(path, reading, detect_group=True), None, ""
+    own_ignored = reading.get("ignore", ())
+    reading = reading | infer_table_options(path, reading, notes)
+    table = read_with_schema(path, reading, detect_group=True)
+    data = None
+    error = ""
     if table.schema.target:
         try:
             data = load_data(path, **reading | ReadOptions(auto_encoding=True), one_class=True)

@@ -300,11 +300,10 @@ def _check_compatibility(file: Path, metadata: "ModelMetadata", data: "Data") ->
         ModelError: The task, shapes or classes of the model and the dataset do not match.
     """
     regression = data.task == "regression"
-    if (
-        (metadata.task and metadata.task != data.task)
-        or (metadata.input_shape and metadata.input_shape != data.input_shape)
-        or (metadata.outputs and regression and metadata.outputs != data.outputs)
-    ):
+    task_differs = metadata.task and metadata.task != data.task
+    shape_differs = metadata.input_shape and metadata.input_shape != data.input_shape
+    outputs_differ = metadata.outputs and regression and metadata.outputs != data.outputs
+    if task_differs or shape_differs or outputs_differ:
         raise ModelError(
             f"{file} and {data.name} are incompatible. The model expects inputs of shape "
             f"{_format_shape(metadata.input_shape or ('any',))} for {_describe_task(metadata)}, but the dataset has "
@@ -406,16 +405,18 @@ def _binary_metrics(
     from p2pfl.learning.verdict.difference import effective_size
 
     index, reason = positive_class(labels) if case is None else (case, "")
-    target, label = metadata.preparation.get("target"), labels[index]
+    target = metadata.preparation.get("target")
+    label = labels[index]
     metrics = binary.compute_binary_metrics(outputs, true, index, metadata.decision_weights)
     sample_counts = {
         "sensitivity": effective_size(groups[true == index]),
         "specificity": effective_size(groups[true != index]),
     }
-    intervals = {
-        f"{name}_range": binary.wilson_interval(min(count, round((getattr(metrics, name) or 0) * count, 6)), count)
-        for name, count in sample_counts.items()
-    }
+    intervals = {}
+    for name, count in sample_counts.items():
+        rate = getattr(metrics, name) or 0
+        successes = min(count, round(rate * count, 6))
+        intervals[f"{name}_range"] = binary.wilson_interval(successes, count)
     case_label = f"{printable(str(target))} = {label}" if target else label
     brier_score, ratio = binary.calibration(outputs, true, index)
     others = {"case_reason": reason, "brier_score": brier_score, "observed_to_expected": ratio}

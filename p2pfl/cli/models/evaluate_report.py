@@ -58,14 +58,17 @@ def print_report(report: Mapping[str, Any], unit_name: str, console: Console) ->
 
 
 def _format_binary_metrics(metrics: Mapping[str, Any]) -> str:
-    auc, ratio = format_metric("AUC", metrics["auc"]), format_metric("O/E ratio", metrics["observed_to_expected"])
+    auc = format_metric("AUC", metrics["auc"])
+    ratio = format_metric("O/E ratio", metrics["observed_to_expected"])
     sensitivity, specificity = (printing.format_percent(metrics[name]) for name in ("sensitivity", "specificity"))
-    choice = f"\nThe positive class is chosen by {metrics['case_reason']}. To choose it yourself, add --case CLASS."
-    return (
+    text = (
         f"AUC {auc}   sensitivity {sensitivity}   specificity {specificity}\n{metrics['cases']} cases "
         f"({metrics['case']}), {metrics['others']} others{_format_confidence_intervals(metrics)}\n"
         f"calibration: Brier score {metrics['brier_score']:.3f} (ideal: 0), observed/expected cases {ratio} (ideal: 1)"
-    ) + choice * bool(metrics["case_reason"])
+    )
+    if metrics["case_reason"]:
+        text += f"\nThe positive class is chosen by {metrics['case_reason']}. To choose it yourself, add --case CLASS."
+    return text
 
 
 def _format_confidence_intervals(metrics: Mapping[str, Any]) -> str:

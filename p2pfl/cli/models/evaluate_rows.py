@@ -39,7 +39,8 @@ def select_evaluation_rows(
     record = TrainingRecord(_warn)
     has_record = record.include_model(file, metadata)
     if not record.ids and metadata.data in BUNDLED and not metadata.fold:  # these are not recorded during the run
-        source, has_record = load_data(metadata.data), True
+        source = load_data(metadata.data)
+        has_record = True
         record_split(record, source.train, source.test)
     matches = match_rows(record, data.test)
     is_seen = (matches.trained & ~matches.ambiguous) | matches.same_group
@@ -57,7 +58,7 @@ def select_evaluation_rows(
         )
     noun = row_noun(data)
     by_group = int(matches.same_group.sum())
-    detail = f", {by_group} of them through other rows of their group (see --group)" * bool(by_group)
+    detail = f", {by_group} of them through other rows of their group (see --group)" if by_group else ""
     if is_seen.all():
         raise DataError(
             f"no {noun} of {name} is left to evaluate, because {file} was trained on all "
@@ -68,7 +69,8 @@ def select_evaluation_rows(
         _warn(f"left out {entries['left_out']} of {len(is_seen)} {noun}s that the model was trained on{detail}")
     if is_seen.any():
         data = replace(data, test=select(data.test, ~is_seen))
-    if data.test.rows is not None and (groups := data.test.rows.groups) is not None and len({*groups}) < len(groups):
+    groups = None if data.test.rows is None else data.test.rows.groups
+    if groups is not None and len({*groups}) < len(groups):
         _warn(
             f"the {len(groups)} {noun}s belong to {pluralize(len({*groups}), 'group')}. The scores are less certain "
             f"than the number of {noun}s suggests. Confidence intervals count each group as one unit."

@@ -35,14 +35,20 @@ def command(
 
     if file.is_dir():
         files = RunFolder(file).model_files()
-        if len(files := [each for each in files if each.stem == MEAN_MODEL] or files) != 1:
+        mean_models = [each for each in files if each.stem == MEAN_MODEL]
+        files = mean_models or files
+        if len(files) != 1:
             found = format_names([*map(str, files)]) or "none"
             raise UsageError(f"{file} does not contain exactly one final model (found: {found}). Pass a model file.")
         file = files[0]
-    saved, out = open_saved_model(file, model), out or file.parent
-    out = out / f"{file.stem}.onnx" if out.is_dir() else out
+    saved = open_saved_model(file, model)
+    out = out or file.parent
+    if out.is_dir():
+        out = out / f"{file.stem}.onnx"
     check_output_file(out, ".onnx", [file])
-    source, ledger, card = resolve_model_source(file, saved.facts), Ledger(), out.with_suffix(".card.md")
+    source = resolve_model_source(file, saved.facts)
+    ledger = Ledger()
+    card = out.with_suffix(".card.md")
     if reason := model_refusal_reason(source, ledger):
         typer.echo(printable(f"p2pfl: keep this model on this machine. {reason}"), err=True)
     write_output(card, model_card(file, saved.facts, source).encode())

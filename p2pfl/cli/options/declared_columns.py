@@ -28,7 +28,8 @@ def parse_column_declarations(declarations: Iterable[str]) -> dict[str, tuple[fl
     for text in declarations:
         name, quoted, values = text.partition('="')
         if quoted:
-            values, low, colon, high = f'"{values}', "", "", ""
+            values = f'"{values}'
+            low = colon = high = ""  # quoted values are categories, never a range
         else:
             name, _, values = text.rpartition("=")
             low, colon, high = values.partition(":")
@@ -90,7 +91,9 @@ def declared_preprocessing(
     )
     from p2pfl.data.tables.declarations.specification import MISSING
 
-    target, preparation, missing = options.get("target"), options.get("preparation"), options.get("missing")
+    target = options.get("target")
+    preparation = options.get("preparation")
+    missing = options.get("missing")
     if image_shape is not None:
         levels = resolve_preparation(preparation) or {}  # only `black` and `white` can complement the shape
         if column or (levels and (levels.get("kind") != "image" or has_shape(levels))):

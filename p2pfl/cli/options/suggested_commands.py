@@ -115,7 +115,8 @@ def predict_command(model: str, kind: object, model_spec: str, options: Mapping[
         return ""
     model_arguments = ["--model", model_spec] if is_function_reference(model_spec) else []
     conversions = read_arguments({name: options.get(name) for name in _CONVERSION_SETTINGS if kind == "table"})
-    conversions += ["--if-present"] * bool({"--rename", "--recode", "--factor", "--missing-code"} & {*conversions})
+    if any(flag in conversions for flag in ("--rename", "--recode", "--factor", "--missing-code")):
+        conversions.append("--if-present")
     return shell_join(["p2pfl", "predict", model, example_input, *model_arguments, *conversions])
 
 

@@ -218,7 +218,10 @@ def _join_cells(parts: Sequence[Text], widths: Sequence[int], align_right: Seque
     line = Text()
     for index, (part, column_width) in enumerate(zip(parts, widths, strict=True)):
         space = " " * (column_width - cell_len(part.plain))
-        line.append(" " * _COLUMN_GAP * (index > 0) + space * align_right[index]).append_text(part).append(
-            space * (not align_right[index])
-        )
+        if index > 0:
+            line.append(" " * _COLUMN_GAP)
+        if align_right[index]:
+            line.append(space).append_text(part)
+        else:
+            line.append_text(part).append(space)
     return line

@@ -50,6 +50,7 @@ from p2pfl.storage.run_lock import lock_run_folder
 from p2pfl.telemetry.run_folder.summary import PeerSummary
 
 if TYPE_CHECKING:
+    from p2pfl.data.examples import Data
     from p2pfl.learning.training.learner_builder import LearnerBuilder
     from p2pfl.live.peer import Peer
     from p2pfl.live.result import Result
@@ -91,7 +92,9 @@ class _PeerStart:
     _files: "RunFolderSink"
 
     def __init__(self, options: StartOptions) -> None:
-        self._options, self._context, self._console = options, options.context, printing.console(options.json)
+        self._options = options
+        self._context = options.context
+        self._console = printing.console(options.json)
         self._shape = None if options.image_shape is None else parse_image_shape(options.image_shape)
         self._read_flags = read_options(options.read_settings)  # without those of a project
         if options.study is not None:
@@ -121,15 +124,20 @@ class _PeerStart:
     def _apply_project(self, study: Path) -> None:
         options = self._options
         project = read_project(study, self._context, options.settings, options.read_settings)
-        options.data, options.read_settings, options.settings = project.data, project.read_settings, project.settings
+        options.data = project.data
+        options.read_settings = project.read_settings
+        options.settings = project.settings
         options.metrics = [*(options.metrics or ()), *project.metrics]
-        options.validation, options.keep = options.validation or project.validation, options.keep or project.keep
+        options.validation = options.validation or project.validation
+        options.keep = options.keep or project.keep
         if options.part is None and self._context.params.get("alpha") is None:
             options.settings.pop("alpha", None)  # `alpha` only applies to partitioned data
 
     def run(self) -> None:
         """Join the network, load the data, and run the peer or install it as a service."""
-        options, console, out = self._options, self._console, self._options.out
+        options = self._options
+        console = self._console
+        out = self._options.out
         if out is not None and not options.service:  # with --service, the service locks the folder when it starts
             advice = "Add --resume to continue that run, or choose another folder with --out."
             self._context.with_resource(lock_new_run_folder(out, advice) if self._is_new_run else lock_run_folder(out))
@@ -184,7 +192,9 @@ class _PeerStart:
         return ring.name
 
     def _create_builder(self, metric_functions: Sequence[str]) -> "LearnerBuilder":
-        options, settings, part = self._options, self._options.settings, self._part
+        options = self._options
+        settings = self._options.settings
+        part = self._part
         with self._console.status("loading PyTorch …"):
             import_with_torch("p2pfl.live.peer", "p2pfl.learning.training.learner_builder")
             if settings.keys() & {"epsilon", "noise"}:
@@ -222,7 +232,9 @@ class _PeerStart:
         from p2pfl.recipe.from_settings import build_network_recipe
         from p2pfl.telemetry.run_folder.folder import RunFolder
 
-        options, builder, data = self._options, self._builder, self._options.data
+        options = self._options
+        builder = self._builder
+        data = self._options.data
         folder_name = "-".join(safe_file_name(text) for text in (self._network, options.run_name, self._name) if text)
         folder = options.out or Path("runs", folder_name)
         has_checkpoint = not self._is_new_run and any(folder.glob("checkpoints/*"))
@@ -306,7 +318,9 @@ class _PeerStart:
         )
         peer.request_settings(**options.settings)
         for extension in self._extensions:
-            extension.peer, extension.folder, extension.network = peer, self._folder, self._network
+            extension.peer = peer
+            extension.folder = self._folder
+            extension.network = self._network
         return peer
 
     def _install_service(self, peer: "Peer") -> None:
@@ -431,13 +445,21 @@ def _print_finished_run(console: Console, folder: Path, model: Path, json: bool)
     print_line(console, f"model: {model}")
 
 
+def _describe_targets(data: "Data") -> str:
+    if not getattr(data.train, "is_standard", True):
+        return "custom targets"
+    if data.preparation.get("predicts") == "next word":
+        return "the next word"
+    if len(data.labels) == 1:
+        return "1 class (other peers may have more)"
+    if data.labels:
+        return f"{len(data.labels)} classes"
+    return pluralize(data.outputs, "numeric value")
+
+
 def _print_dataset_summary(console: Console, builder: "LearnerBuilder") -> None:
     """Print a summary of the local dataset before the peer announces itself to the network."""
     data = builder.read()
-    classes = "1 class (other peers may have more)" if len(data.labels) == 1 else f"{len(data.labels)} classes"
-    kind = classes if data.labels else f"{data.outputs} numeric value{'s' * (data.outputs > 1)}"
-    kind = "the next word" if data.preparation.get("predicts") == "next word" else kind
-    kind = kind if getattr(data.train, "is_standard", True) else "custom targets"
     training = (
         "a training stream"
         if getattr(data.train, "is_stream", False)
@@ -446,7 +468,7 @@ def _print_dataset_summary(console: Console, builder: "LearnerBuilder") -> None:
     part, parts = builder.part or (0, 0)
     partition_note = f" (this peer uses partition {part}/{parts})" if part else ""
     sample_counts = f"{training}{partition_note}, {pluralize(len(data.test), 'test sample')}"
-    console.print(Text(f"{data.name}: {sample_counts}, {kind} to predict"))
+    console.print(Text(f"{data.name}: {sample_counts}, {_describe_targets(data)} to predict"))
     print_column_summary(console, data)
     if data.preparation.get("kind") != "table":  # the table summary above already includes the notes
         for note in data.notes:

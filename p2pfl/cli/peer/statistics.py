@@ -86,7 +86,8 @@ def command(
 
     To query datasets that owners have published, without data of your own, use `p2pfl ask` instead.
     """
-    console, column = printing.console(json), column or []
+    console = printing.console(json)
+    column = column or []
     request = fits.parse_fit_options(fit, formula, times, save, has_columns=bool(column or bins))
     if request is None and not column:
         raise UsageError("nothing to compute. Add --column NAME, or --fit METHOD with --formula.")
@@ -99,8 +100,15 @@ def command(
         from p2pfl.runtime.run_sync import make_sync
         from p2pfl.storage.keys.known_peers import load_join_addresses
 
-    shared: dict[str, Sequence[str | None]] = {"--column": column, "--bins": bins or (), "--fit": [fit]}
-    shared |= {"--formula": [formula], "--times": [times], "--missing": [missing] * (missing == "drop")}
+    shared: dict[str, Sequence[str | None]] = {
+        "--column": column,
+        "--bins": bins or (),
+        "--fit": [fit],
+        "--formula": [formula],
+        "--times": [times],
+    }
+    if missing == "drop":
+        shared["--missing"] = [missing]
     arguments: dict[str, Any] = {
         "min_peers": min_peers,
         "key": ring,

@@ -288,12 +288,13 @@ def _summary_lines(result: dict[str, Any], report: "Report") -> list[str]:
             f"membership inference: AUC {auc:.3f} (chance level: 0.5), true positive rate "
             f"{printing.format_percent(tpr)} at {fpr} false positives (chance level: {fpr})"
         )
-    privacy, ledger, request = result["privacy"], result["ledger"], result.get("request")
-    epsilon_text = (
-        ("unbounded (no noise is added)")
-        if privacy is None
-        else (f"{privacy['epsilon']:.2f} at delta {privacy['delta']:g} for each {privacy['unit']}")
-    )
+    privacy = result["privacy"]
+    ledger = result["ledger"]
+    request = result.get("request")
+    if privacy is None:
+        epsilon_text = "unbounded (no noise is added)"
+    else:
+        epsilon_text = f"{privacy['epsilon']:.2f} at delta {privacy['delta']:g} for each {privacy['unit']}"
     subject = "recipe" if request is None else "request"
     lines.append(
         f"epsilon of this {subject}: {epsilon_text}. Privacy budget spent so far: {ledger['epsilon']:.2f} of "

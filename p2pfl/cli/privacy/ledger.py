@@ -43,7 +43,9 @@ def ledger(json: options.Json = False) -> None:
     from p2pfl.desk.shared.budgets import budget_usage, format_remaining_budget
     from p2pfl.storage.keys.known_peers import known_peer_names
 
-    privacy_ledger, budget_limits, peers = Ledger(), limits(), known_peer_names()
+    privacy_ledger = Ledger()
+    budget_limits = limits()
+    peers = known_peer_names()
     names = dict.fromkeys(
         map(strip_reader_options, [*(release.data for release in privacy_ledger.releases), *budget_limits])
     )
@@ -62,7 +64,9 @@ def ledger(json: options.Json = False) -> None:
         return
     rows = []
     for budget in budgets:
-        spent, limit_text, delta = f"{budget['epsilon']:.2f}", f"{budget['limit']:g}", f"{budget['delta']:g}"
+        spent = f"{budget['epsilon']:.2f}"
+        limit_text = f"{budget['limit']:g}"
+        delta = f"{budget['delta']:g}"
         rows.append((printable(budget["data"]), spent, limit_text, delta, str(budget["runs"]), str(budget["rounds"])))
     console.print(Text("epsilon spent per sample (Rényi accounting, neighboring datasets: add or remove one)"))
     print_table(console, ("data", *map(number_column, ("spent", "limit", "delta", "runs", "rounds"))), rows)

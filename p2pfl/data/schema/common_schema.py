@@ -138,8 +138,10 @@ def _build_table_preprocessing(
         if name in scales:
             columns.append(NumericColumn(name, *scales[name], **traits))
             continue
-        absent = [Column(name=name, kind="category", categories=(MISSING,))] * (len(own) < len(column_maps))
-        merged = merge_column([*(column.to_column() for column in own), *absent])
+        versions = [column.to_column() for column in own]
+        if len(own) < len(column_maps):  # a member without the column has only missing values
+            versions.append(Column(name=name, kind="category", categories=(MISSING,)))
+        merged = merge_column(versions)
         columns.append(CategoricalColumn(name, merged.categories or (), traits["is_code"]))
     first = schemas[0]
     mean, std = scales.get(first.target, (0.0, 1.0)) if first.task == "regression" else (0.0, 1.0)

@@ -209,20 +209,24 @@ def _convert_table(data: Data, common: TablePreprocessing) -> ConvertedData:
     if common.columns == with_column_digest(decode_table_preprocessing(as_numbers.preparation)).columns:
         data = as_numbers
     data = with_codes_as_numbers(data, common.numeric_columns)
-    data, is_own_task = with_task(data, common.task), data.task == common.task
+    is_own_task = data.task == common.task
+    data = with_task(data, common.task)
     local = decode_table_preprocessing(data.preparation)
     if common.columns == with_column_digest(local).columns:
         common = msgspec.structs.replace(common, columns=without_guesses(local).columns)
     if local == common and is_own_task:
         return ConvertedData(data)
-    local, findings = _respell_table(local, common), [*check_scales(data, common)]
+    local = _respell_table(local, common)
+    findings = [*check_scales(data, common)]
     own = _describe_table(local, with_names(declared_units(data), local.numeric_columns))
     differences = find_differences(own, _describe_table(common, dict(common.units or ())), "this peer")
     reasons = [found.describe("the network") for found in differences if found.is_error]
-    reasons += _class_errors(data, common.labels) if local.task == common.task else []
+    if local.task == common.task:
+        reasons += _class_errors(data, common.labels)
     misfits = [repr(finding.column) for finding in findings if finding.is_error]
     if reasons or misfits:
-        lines = [f"this peer{join_reasons(reasons)}"] * bool(reasons) + [finding.text for finding in findings]
+        lines = [f"this peer{join_reasons(reasons)}"] if reasons else []
+        lines += [finding.text for finding in findings]
         refusal = (
             f" left, because its values do not fit the network's scale in column {format_names(misfits)}. If the units "
             "differ, convert the column on one side with --factor COLUMN=NUMBER."

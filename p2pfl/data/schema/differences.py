@@ -99,13 +99,15 @@ def recode_advice(column: str, own: Sequence[str], other: Sequence[str], name: s
         column: The column that has the values, or "" for the classes of data that is not a table.
         is_suspect: Whether to give advice for dissimilar values too.
     """
-    extra, lacking = (_without(first, {*second, MISSING}) for first, second in ((own, other), (other, own)))
+    extra = _without(own, {*other, MISSING})
+    lacking = _without(other, {*own, MISSING})
     pairs = pair_names(extra, lacking, SIMILAR)
     if is_suspect and len(own) == len(other) and all(map(is_finite_number, (*own, *other))):
         pairs = dict(zip(sorted(own, key=float), sorted(other, key=float), strict=True))
     elif is_suspect:
-        unpaired, free = _without(extra, pairs), _without(lacking, pairs.values())
-        is_last_pair = len(unpaired) == len(free) == 1 < len(own)
+        unpaired = _without(extra, pairs)
+        free = _without(lacking, pairs.values())
+        is_last_pair = len(unpaired) == len(free) == 1 and len(own) > 1
         pairs |= dict.fromkeys(unpaired[:12], free[0] if is_last_pair else "NEW")
     if not pairs:
         return ""
@@ -113,13 +115,15 @@ def recode_advice(column: str, own: Sequence[str], other: Sequence[str], name: s
         renamings = format_names([f"{old} to {new}" for old, new in pairs.items()])
         return f"If they mean the same, rename the classes of {name}: {renamings}."
     options = _options("--recode", {f"{column}:{old}": new for old, new in pairs.items() if old != new})
-    placeholder = ", where NEW is the matching value" * ("NEW" in pairs.values())
+    placeholder = ", where NEW is the matching value" if "NEW" in pairs.values() else ""
     return f"If they mean the same, start {name} with {options}{placeholder}."
 
 
 def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterator[Difference]:
-    columns, other_columns = ({column.name: column for column in schema.columns} for schema in (own, other))
-    extra, lacking = _without(columns, {*other_columns, other.target}), _without(other_columns, {*columns, own.target})
+    columns = {column.name: column for column in own.columns}
+    other_columns = {column.name: column for column in other.columns}
+    extra = _without(columns, {*other_columns, other.target})
+    lacking = _without(other_columns, {*columns, own.target})
     pairs: dict[str, str] = {}
     if extra and lacking:
         pairs = pair_names(extra, lacking, 0.5, lambda old, new: _column_similarity(columns[old], other_columns[new]))
@@ -127,12 +131,14 @@ def _column_differences(own: PeerSchema, other: PeerSchema, name: str) -> Iterat
             old = [column for column in _without(extra, pairs) if (columns[column].categories is None) == is_numeric]
             free = _without(lacking, pairs.values())
             new = [column for column in free if (other_columns[column].categories is None) == is_numeric]
-            pairs |= {old[0]: new[0]} if len(old) == len(new) == 1 else {}
+            if len(old) == len(new) == 1:
+                pairs[old[0]] = new[0]
         ignored = [shell_join(("--ignore", column)) for column in extra]
         unpaired = [option for column, option in zip(extra, ignored, strict=True) if column not in pairs]
         options = " ".join([_options("--rename", pairs), *unpaired]) if pairs else "--rename OLD=NEW"
+        noun = "columns" if len(extra) > 1 else "column"
         yield Difference(
-            f"has the column{'s' * (len(extra) > 1)} {', '.join(map(repr, extra))}",
+            f"has the {noun} {', '.join(map(repr, extra))}",
             f"has {', '.join(map(repr, lacking))} instead",
             f"If only the names differ, start {name} with {options}. Otherwise, start it with {' '.join(ignored)}.",
         )
@@ -155,9 +161,13 @@ def _code_differences(column: str, own: CodeSummary, other: CodeSummary) -> Iter
 def _column_similarity(own: InputColumnSchema, other: InputColumnSchema) -> float:
     """Rate two columns by their names, their types and their common categories."""
     shared = {*map(match_key, own.categories or ())} & {*map(match_key, other.categories or ())} - {MISSING}
-    return similarity(own.name, other.name) + 0.3 * (
-        bool(shared) - ((own.categories is None) != (other.categories is None))
-    )
+    have_same_type = (own.categories is None) == (other.categories is None)
+    score = similarity(own.name, other.name)
+    if not have_same_type:
+        return score - 0.3
+    if shared:
+        return score + 0.3
+    return score
 
 
 def _value_differences(own: InputColumnSchema, other: InputColumnSchema, name: str) -> Iterator[Difference]:

@@ -26,18 +26,20 @@ def drift_warnings(inputs: npt.NDArray[np.float32], table: TablePreprocessing) -
             known = np.any(inputs[:, offset : offset + len(column.categories)] != 0, axis=1)
             if not known.all():
                 rows = "this row" if len(known) == 1 else f"{int((~known).sum())} of {len(known)} rows"
-                messages.append(
+                message = (
                     f"column {column.name!r} is ignored in {rows}, because its value is missing or is not one of the "
                     f"categories that the model knows ({format_names(column.categories)})"
-                    + ". If it uses other names, add --recode."
-                    * (len(known) > 1 and not known.any())
                 )
+                if len(known) > 1 and not known.any():
+                    message += ". If it uses other names, add --recode."
+                messages.append(message)
             continue
         cells = inputs[:, offset].astype(np.float64)
         values = cells[cells != 0] * column.std + column.mean
         if not len(values) or np.isin(values.round(4), (0, 1)).all():
             continue  # binary columns have no unit
-        observed, trained = (float(values.mean()), float(values.std())), (column.mean, column.std)
+        observed = (float(values.mean()), float(values.std()))
+        trained = (column.mean, column.std)
         if _has_drifted(values, observed, trained):
             messages.append(
                 f"column {column.name!r} has mean {observed[0]:.3g}, but the training data had mean {trained[0]:.3g} "

@@ -132,12 +132,13 @@ def _disclosable_columns(data: Data, table: TablePreprocessing, disclose_all: bo
     """Return the column schemas to disclose to other peers, omitting rare categories unless `disclose_all` is true."""
     if disclose_all:
         return [*map(InputColumnSchema.of, table.columns)]
-    schemas, values = [], summable_values(data, column_scales(table))
+    schemas = []
+    values = summable_values(data, column_scales(table))
     for column, offset in table.offsets():
         schema = InputColumnSchema.of(column)
         if isinstance(column, NumericColumn):
             own = values[column.name]
-            traits = schema.traits + (SCARCE,) * (len(own) < MIN_ROWS_TO_DISCLOSE)
+            traits = (*schema.traits, SCARCE) if len(own) < MIN_ROWS_TO_DISCLOSE else schema.traits
             schemas.append(replace(schema, constant=bool((own == own[0]).all()), traits=traits))
         else:
             rows = sum(

@@ -14,6 +14,7 @@ from p2pfl.data.schema.schema import (
 )
 from p2pfl.data.tables.declarations.specification import (
     CategoricalColumn,
+    NumericColumn,
     TablePreprocessing,
     decode_table_preprocessing,
 )
@@ -52,24 +53,25 @@ def schema_differences(model: ModelMetadata, data: Data, *, exact: bool) -> list
     if any(not find_name(label, model.labels) for label in disclosable_classes(data)) or exact:
         differences += _differ("the classes", *(format_names(side.labels, _MAX_NAMES) for side in (model, data)))
     if kinds != ["table", "table"]:
-        return differences + (_differ("the input shape", model.input_shape, data.input_shape) if exact else [])
+        if exact:
+            differences += _differ("the input shape", model.input_shape, data.input_shape)
+        return differences
     data = with_codes_as_numbers(data, decode_table_preprocessing(model.preparation).numeric_columns)
     saved, local = (decode_table_preprocessing(source.preparation) for source in (model, data))
     differences += _differ("the target", match_key(saved.target), match_key(local.target))
     old, new = ({match_key(column.name): column for column in table.columns} for table in (saved, local))
-    lacking, extra = ([one[key].name for key in one if key not in other] for one, other in ((old, new), (new, old)))
+    lacking = [column.name for key, column in old.items() if key not in new]
+    extra = [column.name for key, column in new.items() if key not in old]
     if (lacking and extra) or exact:
-        differences += [f"the data lacks the columns {format_names(lacking, _MAX_NAMES)}"] * bool(lacking)
-        differences += [f"the model lacks the columns {format_names(extra, _MAX_NAMES)}"] * bool(extra)
+        if lacking:
+            differences.append(f"the data lacks the columns {format_names(lacking, _MAX_NAMES)}")
+        if extra:
+            differences.append(f"the model lacks the columns {format_names(extra, _MAX_NAMES)}")
     for key in (key for key in old if key in new):
-        contents = [
-            (format_names(column.categories, _MAX_NAMES) if exact else "text")
-            if isinstance(column, CategoricalColumn)
-            else "numbers"
-            for column in (old[key], new[key])
-        ]
-        traits = [" and ".join(InputColumnSchema.of(table[key]).traits) or "plain" for table in (old, new)]
-        differences += _differ(f"column {old[key].name!r}", *(traits if exact and len({*contents}) == 1 else contents))
+        descriptions = [_describe_contents(table[key], exact=exact) for table in (old, new)]
+        if exact and descriptions[0] == descriptions[1]:
+            descriptions = [" and ".join(InputColumnSchema.of(table[key]).traits) or "plain" for table in (old, new)]
+        differences += _differ(f"column {old[key].name!r}", *descriptions)
     return differences
 
 
@@ -83,9 +85,18 @@ def encoding_differences(model: ModelMetadata, data: Data) -> tuple[list[str], l
         {match_key(name): f"mean {mean:.6g}, std {std:.6g}" for name, (mean, std) in column_scales(table).items()}
         for table in tables
     )
-    order = ["the columns are in another order"] * (names[0] != names[1] and sorted(names[0]) == sorted(names[1]))
+    is_reordered = names[0] != names[1] and sorted(names[0]) == sorted(names[1])
+    order = ["the columns are in another order"] if is_reordered else []
     return order, [text for name in old if name in new for text in _differ(f"column {name!r}", old[name], new[name])]
 
 
+def _describe_contents(column: NumericColumn | CategoricalColumn, *, exact: bool) -> str:
+    if isinstance(column, CategoricalColumn):
+        return format_names(column.categories, _MAX_NAMES) if exact else "text"
+    return "numbers"
+
+
 def _differ(subject: str, in_model: object, in_data: object) -> list[str]:
-    return [printable(f"{subject}: {in_model} in the model, {in_data} here")] * (in_model != in_data)
+    if in_model == in_data:
+        return []
+    return [printable(f"{subject}: {in_model} in the model, {in_data} here")]

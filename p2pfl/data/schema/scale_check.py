@@ -30,21 +30,27 @@ class ScaleFinding(NamedTuple):
 
 def check_scales(data: Data, common: TablePreprocessing) -> Iterator[ScaleFinding]:
     """Compare each numeric column of a table with the agreed scale, unless both declare the same unit for it."""
-    scales, agreed_scales = local_scales(data), column_scales(common)
+    scales = local_scales(data)
+    agreed_scales = column_scales(common)
     unitless = {*common.date_columns, *(column.name for column in common.columns if column.is_code)}
-    columns, units, agreed_units = summable_values(data, scales), declared_units(data), dict(common.units or ())
+    columns = summable_values(data, scales)
+    units = declared_units(data)
+    agreed_units = dict(common.units or ())
     factors = {column.name: column.factor for column in data.train.rows.schema.columns} if data.train.rows else {}
     for own_name, name in zip(scales, respell([*scales], [*agreed_scales]), strict=True):
         if name not in agreed_scales or name in unitless or (name in agreed_units and own_name in units):
             continue  # `find_differences` compares the declared units
-        local, agreed, values = scales[own_name], agreed_scales[name], columns[own_name]
+        local = scales[own_name]
+        agreed = agreed_scales[name]
+        values = columns[own_name]
         if not len(values):
             continue
         mismatch = scale_mismatch(values, local, agreed, is_declared="columns" not in data.measured)
         factor = factors.get(own_name, 1.0)
-        if advice := _coding_advice(name, values, agreed) or (
-            mismatch and _unit_advice(name, local[0], agreed, factor)
-        ):
+        advice = _coding_advice(name, values, agreed)
+        if mismatch and not advice:
+            advice = _unit_advice(name, local[0], agreed, factor)
+        if advice:
             text = (
                 f"column {name!r} has mean {local[0]:.3g} (std {values.std():.3g}) on this peer, but mean "
                 f"{agreed[0]:.3g} (std {agreed[1]:.3g}) in the network. {advice}"
@@ -90,7 +96,8 @@ def _unit_advice(name: str, mean: float, agreed: Scale, current: float) -> str:
     is_close = abs(log(factors[conversion] / ratio)) < 0.15
     # --factor replaces the current factor.
     option = shell_quote(f"{name}={factors[conversion] * current:g}" if is_close else f"{name}=NUMBER")
-    option += f" ({conversion})" * (is_close and conversion in _CONVERSIONS)
+    if is_close and conversion in _CONVERSIONS:
+        option += f" ({conversion})"
     return (
         f"If the units differ, convert the column with --factor {option}. "
         "If they are the same, declare that unit for the column in the --preparation file of each peer."

@@ -169,7 +169,7 @@ def encode_schema(schema: PeerSchema | AgreedSchema, facts: NetworkFacts | None 
 def _gap_placeholder(column: InputColumn) -> list[InputColumn]:
     """Return a column that stands for the input that marks gaps, so that an earlier release builds the same model."""
     marks_gaps = isinstance(column, NumericColumn) and column.marks_gaps
-    return [CategoricalColumn(f"{column.name} (is empty)", ("yes",))] * marks_gaps
+    return [CategoricalColumn(f"{column.name} (is empty)", ("yes",))] if marks_gaps else []
 
 
 def without_scales(common: AgreedSchema) -> AgreedSchema:

@@ -97,7 +97,9 @@ def _load_spoken_digits(name: str, fold: int, train_per_speaker: int) -> Data:
         (importlib.resources.files("p2pfl.data.sources") / "spoken_digits.npz").open("rb") as file,
         np.load(file, allow_pickle=False) as arrays,
     ):
-        x, y, voices = arrays["x"].astype(np.float32), arrays["y"], arrays["voice"]
+        x = arrays["x"].astype(np.float32)
+        y = arrays["y"]
+        voices = arrays["voice"]
     # Standardize the coefficients: their magnitudes differ by a factor of 20, and the first is the loudness.
     x = (x - x.mean((0, 1))) / x.std((0, 1))
     train, test = hold_back((recording.tobytes() for recording in x), fold)

@@ -29,7 +29,10 @@ _MAX_ROUNDINGS = 5
 _TYPE_PROBE_CELLS = 100  # number of cells inspected to detect the type of a column
 
 # Precision levels of `HashedColumn`. The level of a number is its count of decimal places, so numbers rank above dates.
-_TEXT, _TIME, _DAY, _DAY_AND_TIME = -1004, -1003, -1002, -1001
+_TEXT = -1004
+_TIME = -1003
+_DAY = -1002
+_DAY_AND_TIME = -1001
 
 _EXCEL_EPOCH = np.datetime64("1899-12-30")
 _EXCEL_DAYS = (1_000, 73_000)  # the years 1902 to 2099
@@ -150,10 +153,16 @@ def _parse_date(text: str) -> Sequence[float]:
 
     Missing components are NaN.
     """
-    text, minute = text.casefold(), math.nan
+    text = text.casefold()
+    minute = math.nan
     if clock := _CLOCK.search(text):
-        hour = int(clock[1]) if clock[3] is None else int(clock[1]) % 12 + 12 * (clock[3] == "pm")
-        text, minute = text[: clock.start()], 60 * hour + int(clock[2])
+        hour = int(clock[1])
+        if clock[3] is not None:  # a 12-hour clock
+            hour %= 12
+        if clock[3] == "pm":
+            hour += 12
+        text = text[: clock.start()]
+        minute = 60 * hour + int(clock[2])
     date = _DATE.fullmatch(text) or _DATE.fullmatch(_MONTH.sub(lambda month: f" {month.lastindex} ", text).strip())
     if date is None:
         return (math.nan, math.nan, math.nan, math.nan if text else minute)

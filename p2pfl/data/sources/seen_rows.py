@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 Mask: TypeAlias = npt.NDArray[np.bool_]
 
 _EXACT = -1000  # the precision level of cells that are not numbers
-_CELLS, _INPUTS, _FILE = -1, 0, 1  # what identifies a sample; the last two serve as column IDs
+# What identifies a sample. `_INPUTS` and `_FILE` also serve as column IDs.
+_CELLS = -1
+_INPUTS = 0
+_FILE = 1
 _MAX_ROUNDED_CELLS = 1 << 18  # a larger table is recorded at its finest precision only
 _MAX_CELLS, _MIN_COLUMNS = 1 << 21, 8  # a larger table is recorded by the columns with the most distinct values
 # Limits for the expected number of other people with the same inputs, and with the same inputs except for one.
@@ -136,7 +139,12 @@ def _identities(examples: Examples) -> list[int]:
     """Return the properties by which the samples can be recognized."""
     if examples.checksums is None and examples.rows is not None:
         return [_CELLS]
-    return [_INPUTS] * (not isinstance(examples, LazyExamples)) + [_FILE] * (examples.checksums is not None)
+    identities = []
+    if not isinstance(examples, LazyExamples):
+        identities.append(_INPUTS)
+    if examples.checksums is not None:
+        identities.append(_FILE)
+    return identities
 
 
 def _hash_split(stages: tuple[str, ...], parts: list[Examples], identity: int, hasher: CellHasher) -> HashedSplit:

@@ -126,7 +126,9 @@ def select_rows(
         one_class: Whether to leave out entirely empty columns, which other peers may have, instead of rejecting them.
         skip_other_classes: Whether to drop rows whose class is not in the table's encoding.
     """
-    schema, encoding, target = table.schema, table.encoding, table.schema.target
+    schema = table.schema
+    encoding = table.encoding
+    target = table.schema.target
     frame = table.frame[[column.name for column in schema.columns if column.role in ("input", "target")]]
     notes = [*table.notes]
     if encoding is not None:

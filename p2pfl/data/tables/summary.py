@@ -86,10 +86,13 @@ def optional_input_notes(table: Table, ignored: Sequence[str]) -> Iterator[str]:
 
 
 def _summarize_column(column: Column, cells: "pd.Series[Any]") -> ColumnSummary:
-    known, categories = cells.dropna(), ()
+    known = cells.dropna()
+    categories: tuple[str, ...] = ()
     kind = column_kind(known.infer_objects()) if len(known) else "empty"
     if kind == "number":
-        values = f"{known.min():.6g} to {known.max():.6g}{f' {column.unit}' * bool(column.unit)}"
+        values = f"{known.min():.6g} to {known.max():.6g}"
+        if column.unit:
+            values += f" {column.unit}"
     elif is_date_column(known):
         kind, values = "date", pluralize(known.nunique(), "date")
     elif known.nunique() <= MAX_CATEGORIES and column.role in ("input", "target"):

@@ -159,7 +159,9 @@ class OwnerNodes:
         return [ring.name for ring in networks()] if self._context.network is None else [self._context.network]
 
     def _network_state(self, network: str) -> dict[str, Any]:
-        served_by, page, error_message = "", "", ""
+        served_by = ""
+        page = ""
+        error_message = ""
         member_tracker = (
             self._member_tracker
             if self._member_tracker is not None and self._member_tracker.network == network
@@ -174,11 +176,8 @@ class OwnerNodes:
                 error_message = str(started[0].failure)
         if not served_by and (other_page := _other_owner_page_address(network)):
             served_by, page = "other", other_page
-        if (
-            not served_by
-            and time.monotonic()
-            < self._service_installed_at.get(network, -_SERVICE_START_TIMEOUT_S) + _SERVICE_START_TIMEOUT_S
-        ):
+        installed_at = self._service_installed_at.get(network)
+        if not served_by and installed_at is not None and time.monotonic() < installed_at + _SERVICE_START_TIMEOUT_S:
             served_by = "service"
         return {
             "network": network,

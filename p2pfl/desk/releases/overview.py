@@ -59,19 +59,15 @@ class ReleaseOverview:
         """
         log, ledger = self._load_log_and_ledger()
         cost = make_epsilon_lookup(ledger)
-        requests, runs, datasets = (
-            RequestQueue().all(),
-            summarize_sent_models(log.entries, cost),
-            read_published_datasets(),
-        )
+        requests = RequestQueue().all()
+        runs = summarize_sent_models(log.entries, cost)
+        datasets = read_published_datasets()
         names = load_display_names(requests, log.entries, runs)
         states = _request_states(requests, log.entries)
         releases = summarize_releases(log.entries, runs, names, cost)
         released_ids = {item.id for item in releases}
-        now, unreleased_requests = (
-            datetime.now(UTC),
-            [item for item in reversed(requests) if item.id not in released_ids],
-        )
+        now = datetime.now(UTC)
+        unreleased_requests = [item for item in reversed(requests) if item.id not in released_ids]
         unreleased_notes = [
             _explain_no_release(item, request_stage(item, (), now), names) for item in unreleased_requests[:_MAX_LISTED]
         ]

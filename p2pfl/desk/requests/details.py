@@ -61,7 +61,9 @@ def privacy_loss_by_recipient(
 def request_details(
     request: TrainingRequest, log: Sequence[ReleaseLogEntry], privacy_losses: Sequence[RecipientPrivacyLoss]
 ) -> list[LabeledText]:
-    terms, proposal, approval = request.asked, request.proposal, request.approval
+    terms = request.asked
+    proposal = request.proposal
+    approval = request.approval
     num_parameters = sum(math.prod(shape) for shape in request.shapes.values())
     shapes = [f"{name} {'×'.join(map(str, shape))}" for name, shape in request.shapes.items()]
     suffix = f", and {len(shapes) - _MAX_LISTED_SHAPES} more" if len(shapes) > _MAX_LISTED_SHAPES else ""

@@ -101,11 +101,9 @@ def request_stage(request: TrainingRequest, log: Sequence[ReleaseLogEntry], now:
 
 def summarize_request(request: TrainingRequest, records: OwnerRecords) -> RequestSummary:
     """Summarize a training request for the data owner. Raises `UsageError` if a file is corrupt."""
-    proposer_name, policy, dataset = (
-        proposer_display_name(request),
-        request.policy,
-        records.published.get(request.dataset),
-    )
+    proposer_name = proposer_display_name(request)
+    policy = request.policy
+    dataset = records.published.get(request.dataset)
     training = read_training(request.id)
     stage = _compute_stage(request, records.log, records.now, training)
     summary = RequestSummary(
@@ -268,9 +266,11 @@ def _data_usage_rows(request: TrainingRequest, dataset: PublishedDataset | None)
     if dataset is None:
         yield "Your data", f"{request.dataset} is no longer published, so no model can be trained on it."
         return
-    schema, sample_count = dataset.schema, f"{request.asked.samples:,} {_sample_noun(dataset)}s"
+    schema = dataset.schema
+    sample_count = f"{request.asked.samples:,} {_sample_noun(dataset)}s"
     if not schema.columns:
-        yield "Data used", f"{sample_count}{' with their class labels' * bool(schema.labels)}."
+        labels_note = " with their class labels" if schema.labels else ""
+        yield "Data used", f"{sample_count}{labels_note}."
         return
     unused = [*(column.name for column in schema.columns if not column.width), *dataset.source.ignore]
     used = format_names(

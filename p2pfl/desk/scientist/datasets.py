@@ -148,17 +148,23 @@ def describe_group(
     """
     compatible = compatible_datasets(group)
     schema = compatible_schema(compatible) or compatible[0].schema
+    if schema.columns:
+        kind = "table"
+    elif schema.is_image:
+        kind = "images"
+    else:
+        kind = "numbers"
     return {
         "id": group_id,
         "title": group_title(group),
         "holds": _describe_contents(schema),
         "rows": sum(card.samples for card in group),
-        "kind": "table" if schema.columns else "images" if schema.is_image else "numbers",
+        "kind": kind,
         "columns": _queryable_columns(schema),
         "members": [
             {
                 "id": dataset_id(card),
-                "owner": (card.owner_name or card.owner[:8]) + (" (this machine)" if card.owner in local_ids else ""),
+                "owner": _owner_label(card, is_local=card.owner in local_ids),
                 "name": card.name,
                 "here": card.owner in online_owners,
                 "rows": card.samples,
@@ -174,6 +180,11 @@ def describe_group(
         "differ": [] if len(compatible) == len(group) else schema_differences(group),
         "tags": sorted({tag for card in group for tag in card.tags}),
     }
+
+
+def _owner_label(card: DatasetCard, *, is_local: bool) -> str:
+    name = card.owner_name or card.owner[:8]
+    return f"{name} (this machine)" if is_local else name
 
 
 def _describe_contents(schema: Schema) -> str:

@@ -145,7 +145,10 @@ class ScientistTab:
         """Start searching for datasets, switching to the payload's "network" if it names one."""
         network = payload.get("network")
         if network and network != self._network:
-            self._network, self._groups, self._last_search_result, self._search_error = str(network), None, None, ""
+            self._network = str(network)
+            self._groups = None
+            self._last_search_result = None
+            self._search_error = ""
         self._is_open = True
         self._search_poller.keep_alive()
         self._search_poller.wake()
@@ -242,11 +245,9 @@ class ScientistTab:
         """Send the payload's "text" as the answer to a question that "owner" asked about the training run "id"."""
         from p2pfl.grid.training.owner_questions import answer_owner
 
-        record, text, owner = (
-            _requested_run(payload),
-            str(payload.get("text", "")),
-            str(payload.get("owner", "")) or None,
-        )
+        record = _requested_run(payload)
+        text = str(payload.get("text", ""))
+        owner = str(payload.get("owner", "")) or None
         session = self._session(record)
         session.run_coroutine(lambda: answer_owner(session.node, record, text, owner))
         self._status_poller.keep_alive(poll_now=True)
@@ -356,7 +357,8 @@ class ScientistTab:
         network = self._network
         try:
             session = self._context.session(network)
-            online, cards = _online_owners(session), tuple(session.search())
+            online = _online_owners(session)
+            cards = tuple(session.search())
             if (network, online, cards) == self._last_search_result:
                 return
             local_ids = frozenset(local_peer_ids(network).values())
@@ -364,11 +366,15 @@ class ScientistTab:
                 describe_group(group_id, group, online, local_ids)
                 for group_id, group in group_similar_datasets(cards).items()
             ]
-            self._last_search_result, error_message = (network, online, cards), ""
+            self._last_search_result = (network, online, cards)
+            error_message = ""
         except (P2pflError, OSError) as error:
-            self._last_search_result, group_states, error_message = None, None, printable(str(error))
+            self._last_search_result = None
+            group_states = None
+            error_message = printable(str(error))
         if network == self._network:  # the user may have switched networks during the search
-            self._groups, self._search_error = _sanitize(group_states), error_message
+            self._groups = _sanitize(group_states)
+            self._search_error = error_message
 
 
 def _online_owners(session: "Network") -> frozenset[PeerId]:

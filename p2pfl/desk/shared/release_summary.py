@@ -131,7 +131,10 @@ def release_table(
     """Return the release log as (header, rows), with one row per entry and per recipient of a run, by time."""
 
     def format_peers(peers: Iterable[PeerId], public: bool = False) -> str:
-        return ", ".join([*(f"{names.peer(peer)} ({peer})" for peer in peers), *["any member"] * public])
+        labels = [f"{names.peer(peer)} ({peer})" for peer in peers]
+        if public:
+            labels.append("any member")
+        return ", ".join(labels)
 
     rows = []
     for entry in entries:

@@ -149,15 +149,19 @@ def _validate_and_save(
     if not NAME_PATTERN.fullmatch(name):
         raise UsageError(f"{name!r} is not a valid dataset name. Use lowercase letters, digits, '.', '_' and '-'.")
     policy_toml = None if policy is None else policy_text(policy)
-    previous, source = read_published_datasets().get(name), msgspec.structs.replace(source, preparation=None)
+    previous = read_published_datasets().get(name)
+    source = msgspec.structs.replace(source, preparation=None)
     rules = None if policy_toml is None or policy is None else parse_policy(policy_toml, policy)
     examples: tuple[Examples, ...] = ()
     if _needs_no_target(source, rules, previous) and mock in (None, "auto"):
         source, schema, table = infer_schema_without_target(source)
-        notes, samples, mock_samples = table.notes, len(table.frame), None
+        notes = table.notes
+        samples = len(table.frame)
+        mock_samples = None
     else:
         source, schema, data = infer_schema(source)
-        notes, examples = data.notes, (data.train, data.test)
+        notes = data.notes
+        examples = (data.train, data.test)
         samples = len(data.train) if source.part is None else len(source.load().train)
         mock_samples = _choose_mock(mock, source, data, previous)
     if on_note is not None:

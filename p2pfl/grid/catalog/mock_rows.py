@@ -41,7 +41,9 @@ def mock_table(entry: DatasetCard, rows: int) -> MockTable:
     schema = entry.schema
     mock = get_mock_data(entry, rows)
     inputs = mock.inputs[:rows].double().numpy()
-    columns, cells, offset = [], [], 0
+    columns = []
+    cells = []
+    offset = 0
     for column in schema.columns:
         if column.width:
             columns.append(column.name)

@@ -28,7 +28,9 @@ from p2pfl.types import PeerId
 if TYPE_CHECKING:
     from p2pfl.data.examples import JSON, Data, Examples
 
-DATASET_RECORD_FILE, POLICY_FILE, MOCK_FILE = "dataset.json", "policy.toml", "mock.safetensors"
+DATASET_RECORD_FILE = "dataset.json"
+POLICY_FILE = "policy.toml"
+MOCK_FILE = "mock.safetensors"
 MODEL_RECORD_FILE = "model.json"
 
 

@@ -85,7 +85,9 @@ def model_cards(owner: PeerId, owner_name: str = "") -> tuple[ModelCard, ...]:
 
 def check_catalog_size(datasets: Iterable[PublishedDataset], models: Iterable[ModelCard]) -> None:
     """Raise `UsageError` if a catalog of these datasets and models would be larger than other nodes accept."""
-    owner, name, model_list = "a" * 52, "a" * MAX_NAME_LENGTH, tuple(models)
+    owner = "a" * 52
+    name = "a" * MAX_NAME_LENGTH
+    model_list = tuple(models)
     if len(model_list) > MAX_MODELS:
         raise UsageError(
             f"{MAX_MODELS} models are already published, which is the limit. Withdraw one with 'p2pfl model remove "

@@ -58,11 +58,14 @@ class TableRows:
 
 def read_table_rows(published: PublishedDataset) -> TableRows:
     """Read a published table. Raises `DataError` if it is missing or its columns have changed."""
-    source, schema, is_legacy = published.source, published.schema, published.source.reading is None
+    source = published.source
+    schema = published.schema
+    is_legacy = published.source.reading is None
     encoding = decode_table_preprocessing(source.preparation) if source.preparation else None
     table = read_with_schema(Path(source.data), source.options | {"task": None}, encoding, legacy=is_legacy)
     names = [column.name for column in schema.columns if column.width or column.is_date]
-    names += [schema.target] * bool(schema.target)
+    if schema.target:
+        names.append(schema.target)
     if not {*names} <= {*table.frame.columns}:
         raise DataError("the columns of the dataset have changed since it was published")
     cells = table.frame
@@ -94,16 +97,23 @@ def with_row_version(
         has_answered: Whether any statistic or fit has been released from the table.
     """
     rows = read_table_rows(dataset)
-    hashes, amendments = rows.column_hashes(), 0
+    hashes = rows.column_hashes()
+    amendments = 0
     # Without an answer to compare with, the ID stays that of earlier releases, unless they covered fewer rows.
     content_id = hashlib.blake2b(msgspec.json.encode(hashes), digest_size=16).hexdigest()
     rows_id = dataset.source_id if rows.is_trained.all() else content_id
     if previous is not None and has_answered:
-        earlier, earlier_id = previous.column_hashes, previous.rows_id or previous.source_id
+        earlier = previous.column_hashes
+        earlier_id = previous.rows_id or previous.source_id
         if not previous.rows_id and previous.fingerprint == dataset.fingerprint and rows.is_trained.all():
             earlier_rows = read_table_rows(previous)
             earlier = earlier_rows.column_hashes() if earlier_rows.is_trained.all() else {}
         is_same = bool(earlier) and all(earlier.get(name, value) == value for name, value in hashes.items())
-        hashes, rows_id = (earlier | hashes, earlier_id) if is_same else (hashes, content_id)
-        amendments = previous.amendments + (not is_same)
+        if is_same:
+            hashes = earlier | hashes
+            rows_id = earlier_id
+            amendments = previous.amendments
+        else:
+            rows_id = content_id
+            amendments = previous.amendments + 1
     return msgspec.structs.replace(dataset, rows_id=rows_id, column_hashes=hashes, amendments=amendments)

@@ -169,7 +169,8 @@ class Roster:
                     lambda peer: self._handle_message(link, peer, message, now),
                 )
             case LinkOpened():
-                return self._membership.start_handshake(event, now - (self._start_time or now))
+                uptime_s = now - self._start_time if self._start_time else 0.0
+                return self._membership.start_handshake(event, uptime_s)
             case LinkLost(link):
                 peer = self._membership.messenger.remove_link(link, now)
                 if peer is not None:
@@ -182,9 +183,9 @@ class Roster:
                 since = (
                     self._unreachable_since.setdefault(key, now) if self._membership.table.get(key) is not None else now
                 )
-                if now - since >= UNREACHABLE_TIMEOUT_S or (
-                    refused and since < now and not self._membership.links.is_dial_outdated(key)
-                ):
+                if now - since >= UNREACHABLE_TIMEOUT_S:
+                    return self._declare_dead(key)
+                if refused and since < now and not self._membership.links.is_dial_outdated(key):
                     return self._declare_dead(key)
             case PeerDiscovered() | LocalKeyChange() | PeersAdmitted() | LinksPinned() | PostNotice():
                 return self._membership.handle(event, now)

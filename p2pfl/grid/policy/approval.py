@@ -217,7 +217,9 @@ class ApprovedRun(ReleasePolicy):
         return ""
 
     def _model_refusal(self, entry: ReleaseLogEntry) -> str:
-        policy, approval, [recipient] = self._request.policy, self._request.approval, entry.recipients
+        policy = self._request.policy
+        approval = self._request.approval
+        [recipient] = entry.recipients
         if policy.model == "owners" or (policy.model == "proposer" and recipient != self._proposer):
             return f"the owner's policy releases the trained model only to {_AUDIENCE_DESCRIPTIONS[policy.model]}"
         if approval is None or approval.revoked:

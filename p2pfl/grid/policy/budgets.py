@@ -56,7 +56,9 @@ def compute_budget_usage(
     Args:
         approved: Approved requests that may still release models. Their full cost counts as earlier usage.
     """
-    terms, policy, linked_datasets = request.asked, request.policy, ledger.budget_names(request.data)
+    terms = request.asked
+    policy = request.policy
+    linked_datasets = ledger.budget_names(request.data)
     other_requests = [item for item in approved if item.id != request.id and item.data in linked_datasets]
     if not terms.noise:
         pending_models = sum(item.asked.rounds - count_releases(log, item.id).models for item in other_requests)

@@ -136,7 +136,9 @@ def check_privacy_budget(run: ApprovedRunState) -> str:
 
 def check_clipping_and_noise(run: ApprovedRunState, outcome: TrainedRound) -> str:
     """Check that a round used the approved gradient clipping, noise, batch size and number of steps."""
-    terms, policy, applied = run.terms, run.request.policy, outcome.applied
+    terms = run.terms
+    policy = run.request.policy
+    applied = outcome.applied
     if applied is None:
         return "the model of this round was not prepared for release by the release gate"
     if applied.samples < policy.min_samples or applied.batch < max(2, policy.min_batch):

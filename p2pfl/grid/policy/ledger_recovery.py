@@ -59,7 +59,9 @@ def _reconstruct_release(entry: ReleaseLogEntry, queue: RequestQueue) -> Release
         build_network_recipe,  # imports PyTorch, which an owner's node otherwise avoids
     )
 
-    rate, delta, recipients = 1.0, DELTA, [*entry.recipients, entry.proposer]
+    rate = 1.0
+    delta = DELTA
+    recipients = [*entry.recipients, entry.proposer]
     try:
         request = queue.get(entry.request)
     except UsageError:

@@ -273,7 +273,8 @@ class RequestQueue:
                     f"the policy of {old.dataset} expired on {old.policy.expires}. Update the policy, and ask the "
                     f"proposer to resubmit request {old.id[:8]}."
                 )
-            count = released.models + (releases or default_release_limit(old.asked.rounds))
+            further_releases = releases or default_release_limit(old.asked.rounds)
+            count = released.models + further_releases
             return msgspec.structs.replace(
                 old, approval=Approval(by="owner", given=now, expires=expiry, releases=count)
             )

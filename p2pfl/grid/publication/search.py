@@ -49,13 +49,22 @@ class FoundModels(Sequence[ModelCard]):
         yield ("name", "owner", "data", "trained by", "accuracy", "epsilon", "takes", "tags")
         for card in self._cards:
             accuracy = card.metrics.get("accuracy")
+            owner = card.owner_name or card.owner[:8]
+            if card.owner in self.away:
+                owner += " (offline)"
+            if card.epsilon:
+                epsilon = f"{card.epsilon:g}"
+            elif card.privacy:
+                epsilon = "none"
+            else:
+                epsilon = "no noise"
             cells = (
                 card.name,
-                (card.owner_name or card.owner[:8]) + (" (offline)" if card.owner in self.away else ""),
+                owner,
                 card.data or "–",
                 pluralize(card.owners, "owner"),
                 "–" if accuracy is None else f"{100 * accuracy:.0f} %",
-                f"{card.epsilon:g}" if card.epsilon else "none" if card.privacy else "no noise",
+                epsilon,
                 "×".join(map(str, card.shape)),
                 " ".join(f"#{tag}" for tag in card.tags),
             )

@@ -214,7 +214,9 @@ class FoundDatasets:
         """Yield the search results as table rows of strings, starting with the header row."""
         yield ("owner", "name", "samples", "schema", "tags", "offers")
         for entry in self._entries:
-            owner = (entry.owner_name or entry.owner[:8]) + (" (offline)" if entry.owner in self.away else "")
+            owner = entry.owner_name or entry.owner[:8]
+            if entry.owner in self.away:
+                owner += " (offline)"
             samples = f"{entry.samples:,}" if entry.samples else "< 10"
             tags = " ".join(f"#{tag}" for tag in entry.tags)
             yield tuple(map(printable, (owner, entry.name, samples, str(entry.schema), tags, entry.policy)))

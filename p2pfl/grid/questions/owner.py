@@ -83,10 +83,13 @@ class _QueryService:
         return replace(report, notes=(*flow, *report.notes))
 
     async def _run_study(self, order: FitJob) -> StudyReport:
-        reply, plan = await self._run_worker(order), order.question.study.plan
+        reply = await self._run_worker(order)
+        plan = order.question.study.plan
         assert isinstance(reply, FitReply)
         subject = printable(f"the results of the study {plan.title!r}") if plan.title else plan.describe(plan.fits[0])
-        self._report(order, "the refusal of " * bool(reply.report.refusal) + subject)
+        if reply.report.refusal:
+            subject = f"the refusal of {subject}"
+        self._report(order, subject)
         return reply.report
 
     def _report(self, order: StatisticsJob | FitJob, answer: str) -> None:

@@ -134,10 +134,10 @@ def answer_limit_refusal(
     """
     if count_answers(open_release_log().entries, published.ledger_name, scientist) + answers <= policy.releases:
         return ""
-    return (
-        f"the owner's limit of {policy.releases} statistics queries and fits per scientist has been reached"
-        + f", or the {answers} fits of the plan would exceed it" * (answers > 1)
-    )
+    reason = f"the owner's limit of {policy.releases} statistics queries and fits per scientist has been reached"
+    if answers > 1:
+        reason += f", or the {answers} fits of the plan would exceed it"
+    return reason
 
 
 def group_history_keys(published: PublishedDataset, columns: Sequence[str]) -> list[str]:

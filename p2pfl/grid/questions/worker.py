@@ -178,7 +178,9 @@ async def answer_query(
 
 async def answer_fit(order: FitJob, emit: Callable[[RunEvent], None], listen: CommandListener) -> StudyReport:
     """Compute the fits of a plan with the other owners. The arguments and errors are as in `answer_query`."""
-    published, plan, parts = get_published_dataset(order.dataset), order.question.study.plan, order.question.parts
+    published = get_published_dataset(order.dataset)
+    plan = order.question.study.plan
+    parts = order.question.parts
     columns = parse_plan(plan).columns
     table, history = _load_table_and_history(order, published, columns)
     min_owners = required_owners(parse_policy(published.policy, str(published.policy_path)))

@@ -177,10 +177,13 @@ class MessageReader:
                 if not count:
                     return None
                 self._bytes_read += count
-            data, in_body = self._buffer, self._in_body
+            data = self._buffer
+            in_body = self._in_body
             length = _LENGTH_PREFIX.size if in_body else _LENGTH_PREFIX.unpack(data)[0]
             if length > max_bytes:
                 raise ProtocolError("message too long", f"{length} bytes")
-            self._buffer, self._bytes_read, self._in_body = bytearray(length), 0, not in_body
+            self._buffer = bytearray(length)
+            self._bytes_read = 0
+            self._in_body = not in_body
             if in_body:
                 return data

@@ -119,7 +119,9 @@ class Placement:
             values = fetch_tensors(source.workers[:1], tuple(handle.id for handle in handles))[0]
         for handle, value in zip(handles, values, strict=True):
             handle.free()
-            handle.id, handle.location, handle.value = new_tensor_id(), self.location, None if new_workers else value
+            handle.id = new_tensor_id()
+            handle.location = self.location
+            handle.value = None if new_workers else value
             handle.kind = tensor_type(value)
         for worker in new_workers:
             worker.send_tensors([handle.id for handle in handles], values)

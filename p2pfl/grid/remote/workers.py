@@ -94,7 +94,9 @@ class RemoteWorker:
         # Collect the freed IDs before the calls, so that no later call needs them.
         freed = [self.freed_ids.popleft() for _ in range(len(self.freed_ids))]
         message = encode((self._pending_values, self._pending_templates, self._pending_calls, requested_ids, freed))
-        self._pending_values, self._pending_templates, self._pending_calls = [], [], []
+        self._pending_values = []
+        self._pending_templates = []
+        self._pending_calls = []
         return message
 
 

@@ -81,7 +81,9 @@ class AveragingCounter:
                 self._record_received()
 
     def _record_received(self) -> None:
-        received, self._received, self._expected = self._received, {}, set()
+        received = self._received
+        self._received = {}
+        self._expected = set()
         if self.averaged is None:
             return
         counts = {other: (count.rounds, count.spans) for other, count in self.averaged.items()}

@@ -173,13 +173,15 @@ class StatusReader:
 
         The summary determines the state, unless the run was resumed after the summary was written.
         """
-        events_stamp, summary_stamp = self._stamps[EVENTS_FILE], self._stamps[SUMMARY_FILE]
+        events_stamp = self._stamps[EVENTS_FILE]
+        summary_stamp = self._stamps[SUMMARY_FILE]
         event_state = _final_state_from_events(_parse_events(read_tail(self.folder / EVENTS_FILE, _EVENT_WINDOW_BYTES)))
-        if summary and (
-            event_state is not None or (events_stamp and summary_stamp and summary_stamp[1] >= events_stamp[1])
-        ):
-            return "stopped" if summary.get("stopped") or summary.get("stopped_by") else "finished"
-        return event_state
+        if not summary:
+            return event_state
+        is_summary_current = events_stamp and summary_stamp and summary_stamp[1] >= events_stamp[1]
+        if event_state is None and not is_summary_current:
+            return None
+        return "stopped" if summary.get("stopped") or summary.get("stopped_by") else "finished"
 
     def _is_active(self, status: RunStatus, now: float) -> bool:
         """Return whether a process may still be writing the run's files, allowing for long rounds."""

@@ -132,7 +132,9 @@ class EdgesTableReader:
             for round, block in _split_by_round(lines):
                 if round != self._round:
                     self._add_round()
-                    self._round, self._previous_lines, self._round_lines = round, self._round_lines, b""
+                    self._round = round
+                    self._previous_lines = self._round_lines
+                    self._round_lines = b""
                 prefix = b"\n%d," % round
                 self._round_lines += (b"\n" + block).replace(prefix, b"\n")[1:]
                 if self._round_lines.count(b"\n") > 2 * MAX_EDGES_PER_ROUND:

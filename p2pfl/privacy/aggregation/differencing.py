@@ -65,9 +65,10 @@ def are_safe_to_compare(first: Set[str], second: Set[str]) -> bool:
         first: The IDs of the peers in the first total, in the form PEER/PART if a peer's data can change.
         second: The IDs of the peers in the second total, in the same form.
     """
-    removed, added = (
-        {member.partition("/")[0] for member in difference} for difference in (first - second, second - first)
-    )
+    removed = {member.partition("/")[0] for member in first - second}
+    added = {member.partition("/")[0] for member in second - first}
     # The comparing member accounts for one ID if its data changed, or for two IDs if it left and rejoined.
-    num_known = max(bool(removed & added), bool(removed - added) + bool(added - removed))
+    only_removed = removed - added
+    only_added = added - removed
+    num_known = 2 if only_removed and only_added else 1
     return first == second or len(removed | added) - num_known >= MIN_SENDERS_FOR_TOTALS

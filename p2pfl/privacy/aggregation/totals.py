@@ -152,9 +152,12 @@ class ColumnStatisticsQuery:
         peer_count, *fields = (int.from_bytes(packed[start:end], "little") for start, end in pairwise(ends))
         if peer_count != num_peers:
             raise ValueError(f"the total contains contributions from {peer_count} peers, expected {num_peers}")
-        column_totals, remaining = {}, iter(fields)
+        column_totals = {}
+        remaining = iter(fields)
         for name, bins in self.columns.items():
-            rows, total, squares = next(remaining), next(remaining) - num_peers * _SUM_OFFSET, next(remaining)
+            rows = next(remaining)
+            total = next(remaining) - num_peers * _SUM_OFFSET
+            squares = next(remaining)
             histogram = tuple(next(remaining) for _ in range(bins.count if bins else 0))
             if not rows or sum(histogram) > rows or squares * rows < total**2:
                 raise ValueError(f"the totals of column {name!r} are inconsistent and cannot come from real data")

@@ -117,7 +117,9 @@ def _unique_name(name: str, function: Callable[..., Any]) -> str:
     function_name = getattr(function, "__name__", "")
     if function_name.isidentifier() and function_name == getattr(function, "__qualname__", ""):
         return name
-    candidate, count, digest = name, 1, hash_function_code(function)
+    candidate = name
+    count = 1
+    digest = hash_function_code(function)
     while plugins.was_passed_as_object(candidate) and hash_function_code(plugins.get_function("", candidate)) != digest:
         count += 1
         candidate = f"{name}{count}"

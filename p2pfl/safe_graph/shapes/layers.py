@@ -147,11 +147,9 @@ def make_transposed_convolution_rule(num_axes: int) -> ShapeRule:
             tensor.dtype == weight.dtype and tensor.is_floating_point,
             f"the input and weight must have the same floating-point dtype, but got {tensor.dtype} and {weight.dtype}",
         )
-        strides, paddings, dilations = (
-            expand_per_axis(stride, num_axes),
-            expand_per_axis(padding, num_axes),
-            expand_per_axis(dilation, num_axes),
-        )
+        strides = expand_per_axis(stride, num_axes)
+        paddings = expand_per_axis(padding, num_axes)
+        dilations = expand_per_axis(dilation, num_axes)
         output_paddings = expand_per_axis(output_padding, num_axes)
         require(
             min(strides) > 0 and min(dilations) > 0 and min(paddings) >= 0 and min(output_paddings) >= 0,
@@ -202,7 +200,9 @@ def make_pooling_rule(num_axes: int, dilated: bool) -> ShapeRule:
         ):
             slack = size + 2 * axis_padding - axis_dilation * (window - 1) - 1
             output_size = (slack + (axis_stride - 1 if ceil_mode else 0)) // axis_stride + 1
-            sizes.append(output_size - (ceil_mode and (output_size - 1) * axis_stride >= size + axis_padding))
+            if ceil_mode and (output_size - 1) * axis_stride >= size + axis_padding:
+                output_size -= 1  # the last window would start beyond the input
+            sizes.append(output_size)
         require(min(sizes) > 0, f"the output would be empty for input shape {operand.shape}")
         return TensorSpec(
             (*operand.shape[:-num_axes], *sizes),

@@ -58,7 +58,9 @@ class TrainingRecord:
 
     def __init__(self, warn: Callable[[str], None], ids: Iterable[str] = ()) -> None:
         self.ids = frozenset(ids)
-        self._warn, self._folder, self.has_failed = warn, home() / "training", False
+        self._warn = warn
+        self._folder = home() / "training"
+        self.has_failed = False
 
     @cached_property
     def _key(self) -> bytes:

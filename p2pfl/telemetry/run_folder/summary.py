@@ -188,12 +188,11 @@ def comparison_table(summary: Mapping[str, Any]) -> tuple[list[str], list[tuple[
 
 def describe_run(summary: Mapping[str, Any]) -> str:
     """Return a one-line description of a run with its peer count, topology, dataset and number of rounds."""
-    peers, rounds = summary["peers"], summary["rounds"]
     parts = [
-        f"{peers} peer{'s' * (peers != 1)}",
+        pluralize(summary["peers"], "peer"),
         str(summary.get("topology") or ""),
         str(summary.get("data") or ""),
-        f"{rounds} round{'s' * (rounds != 1)}",
+        pluralize(summary["rounds"], "round"),
         str(summary.get("ended_early") or summary.get("error") or ""),
     ]
     return ", ".join(part for part in parts if part)

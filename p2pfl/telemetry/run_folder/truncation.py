@@ -114,8 +114,11 @@ def _filter_events(lines: Iterable[bytes], round: int, events: int | None) -> It
                 yield line  # keep the corrupt line, so that readers report it
             continue
         if events is None or event.peer == SIMULATION:
-            should_keep = event.round < round + (event.event == "Finished")  # a Finished event stores the next round
+            # A Finished event stores the next round.
+            event_round = event.round - 1 if event.event == "Finished" else event.round
+            should_keep = event_round < round
         else:
-            should_keep, events = events > 0, events - 1
+            should_keep = events > 0
+            events = events - 1
         if should_keep and line.endswith(b"\n"):
             yield line

@@ -236,7 +236,7 @@ class RunFolderSink:
             case Started():
                 recipe = build_network_recipe(event.settings)
                 self._flush_round = recipe.rounds - 1 if recipe.overlap else None
-                local = b"auto_encoding = true\n" * self.is_auto_encoded()
+                local = b"auto_encoding = true\n" if self.is_auto_encoded() else b""
                 self._writer.replace(RECIPE_FILE, format_recipe_file(recipe) + local)
             case RoundFinished():
                 self._write_metrics_row(event)
@@ -247,7 +247,9 @@ class RunFolderSink:
 
     def _write_edge(self, event: ShareReceived | ShareSent, sender: str, receiver: str) -> None:
         """Write a model transfer to edges.csv, unless the peer at the other end has already reported it."""
-        round, size, exchange_index = event.round, event.bytes, 0
+        round = event.round
+        size = event.bytes
+        exchange_index = 0
         if round == self._flush_round:
             exchange_index = min(1, self._flush_edge_counts[type(event), sender, receiver])
             self._flush_edge_counts[type(event), sender, receiver] += 1

@@ -21,7 +21,9 @@ class TrackerSink:
             warn: A callback that receives tracker errors from another thread. Such errors do not affect the peers.
             folder: The peers' run folder. Its name is the prefix of each tracked run's name.
         """
-        self._tracker, self._warn, self._folder = tracker, warn, folder
+        self._tracker = tracker
+        self._warn = warn
+        self._folder = folder
         self._names: dict[PeerId, str] = {}
         self._runs: dict[PeerId, TrackerThread] = {}
 

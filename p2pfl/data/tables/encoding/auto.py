@@ -144,13 +144,16 @@ def _is_numeric_code(name: str, rows: "pd.DataFrame", encoding: TablePreprocessi
 
 def _is_count(encoding: TablePreprocessing, rows: "pd.DataFrame") -> bool:
     """Return whether a target is named like a count, or the inputs differ between its values mainly by a trend."""
-    words, (indices, levels) = split_column_name(encoding.target), rows[encoding.target].factorize()
+    words = split_column_name(encoding.target)
+    indices, levels = rows[encoding.target].factorize()
     if words & (_CLASS_WORDS | _COUNT_WORDS) or len(levels) < _MIN_COUNT_LEVELS:
         return bool(words & _COUNT_WORDS and not words & _CLASS_WORDS)
     inputs = encode_inputs(rows, encoding)[:, : encoding.width - encoding.code_width]
     inputs = inputs[:, inputs.std(0) > 0]
     totals = np.eye(len(levels), dtype=np.float32)[indices].T @ ((inputs - inputs.mean(0)) / inputs.std(0))
-    values, sizes, columns = np.asarray(levels, np.float64), np.bincount(indices), inputs.shape[1]
+    values = np.asarray(levels, np.float64)
+    sizes = np.bincount(indices)
+    columns = inputs.shape[1]
     values = values - np.average(values, weights=sizes)
     # Both sums of squares are reduced by their expected value for unrelated inputs.
     trend = np.square(values @ totals).sum() / (sizes @ values**2) - columns

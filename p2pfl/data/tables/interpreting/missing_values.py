@@ -41,7 +41,9 @@ def check_rows_have_target(frame: "pd.DataFrame", table: Table) -> list[str]:
             f"one row per {ids[0]}, for example in pandas with table.groupby({ids[0]!r}).first(). Leave out the inputs "
             "that are only known at the time of the outcome. Alternatively, you can "
         )
-    text += f"{'You can ' * (not ids)}{ignore_column_hint(names[0])}."
+    else:
+        text += "You can "
+    text += f"{ignore_column_hint(names[0])}."
     if table.schema.missing == "category" and all(is_categorical(frame[name]) for name in names):
         return [text]
     raise DataError(text)

@@ -99,7 +99,8 @@ def match_replacements(cells: "pd.Series[str]", values: "pd.Series[Any]", new: M
 
 def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Cleaning:
     """Return how to read the text of a column."""
-    is_text, is_target = name in roles.text, name == roles.target
+    is_text = name in roles.text
+    is_target = name == roles.target
     sample = [cell for cell in cells.iloc[:: 1 + len(cells) // _SAMPLE_CELLS].unique() if not is_missing_marker(cell)]
     others = [cell for cell in sample if not is_amount(cell)]
     quantities = [match for match in map(_QUANTITY.fullmatch, others) if match and is_number(match["number"])]
@@ -110,16 +111,25 @@ def clean_column(name: str, cells: "pd.Series[str]", roles: ColumnRoles) -> Clea
         note = f"column {name!r} is read as text. If {' and '.join(units.values())} are measurements, use one unit."
         return Cleaning(notes=(note,))
     has_unit = name in roles.numeric or (is_measured and len(units) == 1)
-    is_numeric = not is_text and 2 * (len(others) - has_unit * len(quantities)) <= len(sample)
+    non_numbers = len(others) - len(quantities) if has_unit else len(others)
+    is_numeric = not is_text and 2 * non_numbers <= len(sample)
     counts = Counter(cells.tolist() if is_numeric or is_target else ())
     pattern = _QUANTITY if has_unit and quantities else _AMOUNT
     cleaning = _clean_numbers(name, counts, pattern, name in roles.numeric) if is_numeric else None
-    if is_target and (cleaning is None or (cleaning.notes and not cleaning.edits and not cleaning.invalid_cell)):
+    if is_target and (cleaning is None or _has_only_notes(cleaning)):
         classes = _clean_classes(name, counts, roles.classes)
         return replace(classes, notes=classes.notes + (cleaning or Cleaning()).notes, is_text=is_text)
-    if cleaning == Cleaning() and name in roles.stored_as and sample and not (name in roles.numeric or is_target):
+    if cleaning is None:
+        return Cleaning(is_text=is_text)
+    has_plain_numbers = bool(sample) and cleaning == Cleaning()
+    may_stay_text = name not in roles.numeric and not is_target
+    if has_plain_numbers and may_stay_text and name in roles.stored_as:
         return _keep_stored_text(name, counts, roles.stored_as[name])
-    return cleaning or Cleaning(is_text=is_text)
+    return cleaning
+
+
+def _has_only_notes(cleaning: Cleaning) -> bool:
+    return bool(cleaning.notes) and not cleaning.edits and not cleaning.invalid_cell
 
 
 def _clean_numbers(
@@ -146,8 +156,10 @@ def _clean_numbers(
         )
         is_measurement = distinct > 2 * _MAX_LEVELS and len(word) > 2 and not any(map(str.isdigit, word))
         return Cleaning({}, (note,), word if is_measurement or len(counts) > MAX_CATEGORIES else "")
-    has_fractions = any((parse_number(cell) or 0) % 1 for cell in counts) if is_ordinal else False
-    if (levels and is_ordinal and not has_fractions) or not (distinct or is_declared):
+    has_fractions = is_ordinal and any((parse_number(cell) or 0) % 1 for cell in counts)
+    if levels and is_ordinal and not has_fractions:
+        return None
+    if not distinct and not is_declared:
         return None
     edits = {cell: ("-" if match["open"] or match["sign"] else "") + match["number"] for cell, match in amounts.items()}
     units = {match_key(unit): cell for cell, match in amounts.items() if (unit := match["currency"] or match["unit"])}
@@ -159,7 +171,9 @@ def _clean_numbers(
         return Cleaning(
             {}, (f"column {name!r} mixes units, as in {examples}. Convert it to one unit.",), [*units.values()][-1]
         )
-    if money := next((match for cell in units.values() if re.search(_CURRENCY, (match := amounts[cell])[0])), None):
+    unit_examples = (amounts[cell] for cell in units.values())
+    money = next((example for example in unit_examples if re.search(_CURRENCY, example[0])), None)
+    if money:
         numbers = {cell: edits.get(cell, cell) for cell in counts if not is_missing_marker(cell)}
         grouped = _find_thousands(numbers)
         unusual = [cell for cell in grouped if ("." if money["currency"] else ",") in cell]
@@ -241,9 +255,12 @@ def missing_code_notes(frame: "pd.DataFrame") -> Iterator[tuple[str, str]]:
         others = counts[~counts.index.isin(_CODES)]
         if len(others) < 2 or others.sum() < _MAX_LEVELS:
             continue
-        low, high, step = float(others.index[0]), float(others.index[-1]), np.median(np.diff(others.index))
+        low = float(others.index[0])
+        high = float(others.index[-1])
+        step = np.median(np.diff(others.index))
         for code in map(float, counts.index.intersection(_CODES)):
-            gap, count = max(low - code, code - high), int(counts.loc[code])
+            gap = max(low - code, code - high)
+            count = int(counts.loc[code])
             is_far = gap >= max(3, abs(code) / 10, high - low) and (code != 9 or count > 2)
             is_only_negative = code < 0 <= low and len(others) > _MAX_LEVELS
             if is_far or (is_only_negative and (gap > 5 * step or count > 2 * others.iloc[0])):

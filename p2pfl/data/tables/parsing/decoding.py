@@ -25,11 +25,10 @@ if TYPE_CHECKING:
 
 TABLE_EXTENSIONS: Final = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".xlsx", ".parquet")
 MAX_BYTES: Final = 1 << 30  # maximum uncompressed file size: about 15 million rows of ten columns
-CELL_SEPARATOR, ROW_TERMINATOR, NA_MARKER = (
-    "\x1f",
-    "\x1e",
-    "\x1a",
-)  # control characters of normalized text (see `rows`), never part of a cell
+# Control characters of normalized text (see `rows`), which are never part of a cell.
+CELL_SEPARATOR = "\x1f"
+ROW_TERMINATOR = "\x1e"
+NA_MARKER = "\x1a"
 
 _PLAIN_EXTENSIONS = (".dat", ".data", ".tab")  # tables whose cells may also be separated by spaces
 # Formats that cannot be read, each with its file extensions and a pattern for its first bytes.
@@ -181,14 +180,18 @@ def _excel_to_csv(
     with zipfile.ZipFile(path) as archive:
         if sum(entry.file_size for entry in archive.infolist()) > MAX_BYTES:
             raise _too_large_error(path.name)
-    text, sheet_title, stored_types = b"", "", dict[int, str]()
+    text = b""
+    sheet_title = ""
+    stored_types: dict[int, str] = {}
     try:
         with suppress_warnings():  # openpyxl warns about styles and extensions, which are not used here
             book = load_workbook(path, read_only=True, data_only=True)
             for sheet in _candidate_sheets(path, book.worksheets, name, wanted):
                 sheet_csv, has_table, sheet_stored_types = _sheet_to_csv(sheet)
                 if has_table or not text.strip(b',"\n'):
-                    text, sheet_title, stored_types = sheet_csv, sheet.title, sheet_stored_types
+                    text = sheet_csv
+                    sheet_title = sheet.title
+                    stored_types = sheet_stored_types
                 if has_table:
                     break
             if not name and (others := [repr(sheet.title) for sheet in book.worksheets if sheet.title != sheet_title]):

@@ -79,7 +79,9 @@ def find_text_rows(name: str, rows: NormalizedRows, *, check_header: bool) -> di
 
 def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_numeric: Sequence[bool]) -> bool:
     """Return whether the header looks like the rows below it, and not like years, wavelengths or column numbers."""
-    numbers, in_range, recurring = [], [], []
+    numbers = []
+    in_range = []
+    recurring = []
     for name, cells, numeric in zip(header, columns, is_numeric, strict=True):
         if not numeric and 2 * len(cells) < cells.total():
             recurring.append(name in cells)
@@ -92,8 +94,12 @@ def _is_data_row(header: Sequence[str], columns: Sequence[Counter[str]], is_nume
     if recurring:
         return 2 * sum(recurring) > len(recurring) and len(header) > 1 and (bool(numbers) or all(recurring))
     steps = np.diff(numbers)
-    is_series = len({*np.sign(steps)}) == 1 and steps[0] != 0 and (len(steps) > 4 or len({*steps}) == 1)
-    return 2 * sum(in_range) > len(in_range) and not (is_series and (len(steps) > 1 or steps[0] == 1))
+    if len(steps) == 1:
+        is_series = steps[0] == 1
+    else:
+        is_monotonic = len({*np.sign(steps)}) == 1 and steps[0] != 0
+        is_series = is_monotonic and (len(steps) > 4 or len({*steps}) == 1)
+    return 2 * sum(in_range) > len(in_range) and not is_series
 
 
 def find_summary_rows(frame: "pd.DataFrame") -> dict[int, str]:

@@ -116,7 +116,7 @@ def normalize_rows(
     Raises:
         DataError: If there is no header, a row has more cells than the header, or a quote is never closed.
     """
-    above = max(0, (header_row or 0) - 1)
+    above = max(0, header_row - 1) if header_row else 0
     dialect = detect_dialect(_first_lines(text, above), allow_spaces=not name.lower().endswith(TABLE_EXTENSIONS))
     if header_row:
         dialect = replace(dialect, rows_above_header=above, title="")
@@ -127,7 +127,8 @@ def normalize_rows(
             f"has no row {header_row}. Correct --header-row" if above else "is empty. Provide a table with a header row"
         )
         raise DataError(f"{name} {problem}.")
-    names, notes = normalizer.names, [*text.notes, *normalizer.notes()]
+    names = normalizer.names
+    notes = [*text.notes, *normalizer.notes()]
     dropped = {index for index in normalizer.unnamed_columns if index not in normalizer.unnamed_with_values}
     if (
         0 in normalizer.unnamed_with_values

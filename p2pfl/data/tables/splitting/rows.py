@@ -77,7 +77,8 @@ def _split_by_time(
     rows: SourceRows, name: str, notes: list[str], private: bool
 ) -> tuple[SourceRows, tuple[Indices, Indices]]:
     """Hold out the latest rows or, if the rows are grouped, the groups that begin last."""
-    cells, first = rows.table[name], str(rows.schema.test_from)
+    cells = rows.table[name]
+    first = str(rows.schema.test_from)
     if private and not first:
         raise DataError(
             "with differential privacy, the start of the test period must not be computed from the rows. Name it, for "
@@ -91,7 +92,8 @@ def _split_by_time(
     subject = "rows" if rows.table_groups is None else "groups that begin"
     if is_test.all() or not is_test.any():
         problem = f"no time before {first}, or none from then on" if first else f"one time for all {subject}"
-        raise DataError(f"column {name!r} has {problem}. Change --time{' or remove --group' * (subject != 'rows')}.")
+        fix = "Change --time" if rows.table_groups is None else "Change --time or remove --group"
+        raise DataError(f"column {name!r} has {problem}. {fix}.")
     earliest = cells[is_test].iloc[int(np.where(np.isinf(row_times), np.inf, row_times)[is_test].argmin())]
     notes.append(f"the test set consists of the {subject} from {name} {earliest} on")
     train, test = split.split_by_mask(rows.positions, is_test)
