@@ -167,6 +167,7 @@ class FetchError(NetworkError):
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
+        self.detail = detail
 
 
 class Denied(P2pflError):
@@ -194,6 +195,7 @@ class ProtocolError(P2pflError):
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
+        self.detail = detail
 
 
 @contextmanager

@@ -106,7 +106,7 @@ BRIEF = (
 )
 
 _CAPTIONS = {  # text that follows the study's title in the caption of each LaTeX table
-    "comparison": ". ± is the sample standard deviation over seeds",
+    "comparison": ". ± is the sample standard deviation over {repeats}",
     "tests": ": difference from the best group, with two-sided tests that are paired by seed. Holm's correction covers "
     "the t-tests of all pairs. The intervals and the other p-values are corrected for the selection of the best group",
     "prediction": ": rank correlation (Spearman's ρ) between the predicted noise floor and the measured results",
@@ -329,8 +329,8 @@ def caption(title: str, name: str, table: "pd.DataFrame", target: float | None =
     """Return the caption for the LaTeX table called `name`: "comparison", "tests" or "prediction"."""
     has_spread = any("±" in str(value) for column in table for value in table[column])
     text = _CAPTIONS[name] if has_spread or name != "comparison" else ""
-    if HEADINGS["folds"][0] in table or "folds" in table:
-        text = text.replace("over seeds", "over seeds and cross-validation folds")
+    has_folds = HEADINGS["folds"][0] in table or "folds" in table
+    text = text.format(repeats="seeds and cross-validation folds" if has_folds else "seeds")
     if target is not None and name == "comparison":
         text += f". {describe_target(target)}"
     return f"{title}{text}."

@@ -44,7 +44,7 @@ LARGER_MODELS = {  # models without a hand-written fast path, keyed by result na
     "transformer_256": f"transformer:hidden=32,layers=1,words={_VOCABULARY_SIZE}",
 }
 _LOOP_TITLES = {  # row labels for the comparison with plain training loops
-    "steps_per_s": "SGD steps per second, matrix engine",
+    "steps_per_s": "SGD steps per second, matrix engine ({path} path)",
     "loop_steps_per_s": "SGD steps per second, plain single-threaded loop with torch.optim.SGD",
     "ratio": "ratio of the engine's speed to the plain loop's",
     "bare_loop_steps_per_s": "SGD steps per second, hand-optimized loop",
@@ -124,8 +124,8 @@ def result_rows(results: Mapping[str, Any], sizes: BenchmarkSizes) -> Iterator[t
     for group, keys in titles.items():
         path = results[group].get("path")
         for key, title in keys.items():
-            if group in models and not title.startswith("ratio"):
-                title = f"{models[group]}: {title}".replace("matrix engine", f"matrix engine ({path} path)")
+            if group in models and not key.endswith("ratio"):
+                title = f"{models[group]}: {title.format(path=path)}"
             yield title, results[group][key]
 
 

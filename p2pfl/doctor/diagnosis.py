@@ -38,7 +38,7 @@ from p2pfl.network.http.transport import DEFAULT_PORT
 from p2pfl.network.paths.reachability import Reachability
 from p2pfl.printable import pluralize, shell_quote
 from p2pfl.protocol.messages import PROTOCOL_VERSIONS
-from p2pfl.storage.files.home import home
+from p2pfl.storage.files.home import DamagedFile, home
 from p2pfl.storage.keys.identities import local_peer_ids
 from p2pfl.storage.keys.known_peers import load_join_addresses, load_known_peers
 from p2pfl.storage.keys.network_keys import exposed_paths, load_key_ring, networks
@@ -205,12 +205,10 @@ def _load_key_rings(network: str | None) -> tuple[list[KeyRing], list[Finding]]:
         if network is None:
             return networks(), []
         ring = load_key_ring(network)
-    except UsageError as error:
-        # The message has the form "PATH problem. Fix.", where the path may contain spaces and periods.
-        message = str(error)
-        phrases = (" is damaged", " cannot be read", " contains the key")
-        path, phrase, rest = message.partition(next((phrase for phrase in phrases if phrase in message), " is not"))
-        detail, _, fix = rest.partition(". ")
-        fix = fix[:1].lower() + fix[1:].removesuffix(".") if fix else "restore the file from a backup"
-        return [], [problem("damaged file", path, path + phrase + detail, fix)]
+    except DamagedFile as error:
+        advice = error.fix or "Restore the file from a backup."
+        fix = advice[0].lower() + advice[1:].removesuffix(".")
+        return [], [problem("damaged file", str(error.path), error.problem, fix)]
+    except UsageError as error:  # a folder's name is not a valid network name
+        return [], [problem("damaged file", str(home() / "networks"), str(error), "restore the file from a backup")]
     return ([] if ring is None else [ring]), []

@@ -80,7 +80,7 @@ def main(pipe: Connection) -> None:
     except Denied as error:
         parent.send(JobFailed(error.reason, error.detail))
     except ProtocolError as error:
-        parent.send(JobFailed(error.reason, str(error).removeprefix(f"{error.reason}: ")))
+        parent.send(JobFailed(error.reason, error.detail or error.reason))
     except BudgetError as error:
         parent.send(JobFailed("not allowed", str(error)))
     except NetworkError as error:

@@ -6,6 +6,7 @@ from datetime import date
 import pytest
 
 import p2pfl
+from p2pfl.desk.scientist import status_poller
 from p2pfl.desk.scientist.datasets import (
     add_declared_ranges,
     compatible_datasets,
@@ -38,6 +39,7 @@ from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.training.run_records import OwnerReply, RunRecord
 from p2pfl.runtime.poller import Poller
+from p2pfl.storage.keys.identities import lock_identity
 from tests.support.messages import mentions, naming
 from tests.support.proposals import proposal
 
@@ -312,3 +314,12 @@ def test_tab_finds_datasets_generates_mocks_and_previews_proposal(tmp_path):
         finally:
             tab.close()
             context.close()
+
+
+def test_run_followed_by_another_process_is_marked_as_out_of_date(monkeypatch):
+    p2pfl.create_network("home")
+    monkeypatch.setattr(status_poller, "read_run_records", lambda: [make_run("waiting")])
+    poller = status_poller.RunStatusPoller(ConsoleContext("home", LOOPBACK))
+    with lock_identity("home", "sofia"):
+        poller._poll()
+    assert mentions(poller.trainings[0]["trouble"], "out of date")

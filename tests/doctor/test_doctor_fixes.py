@@ -10,7 +10,7 @@ import typer
 
 from p2pfl.cli.app import app
 from p2pfl.doctor.compatibility import check_network_tags
-from p2pfl.doctor.diagnosis import Diagnosis, remote_probe_results
+from p2pfl.doctor.diagnosis import Diagnosis, _load_key_rings, remote_probe_results
 from p2pfl.doctor.machine import check_home_folder, check_ports, is_reachable_by_others, report_exposed_paths
 from p2pfl.doctor.multicast import MulticastResult, check_multicast
 from p2pfl.doctor.nics import Nic
@@ -130,3 +130,14 @@ def test_readable_key_in_private_folder_is_only_note(tmp_path: Path, monkeypatch
     assert is_reachable_by_others(Path("/etc/hostname"))
     [finding] = report_exposed_paths(*exposed_paths("home"))
     assert (finding.level, finding.code) == ("note", "exposed key")
+
+
+@pytest.mark.parametrize("content", [b"{", b"\xff", b'{"key": "no token"}'])
+def test_damaged_key_file_is_named_with_fix(content, tmp_path, monkeypatch):
+    monkeypatch.setenv("P2PFL_HOME", str(tmp_path / "this is damaged. Or not"))
+    create_network("home")
+    path = key_path("home").with_name("ring.json")
+    path.write_bytes(content)
+    _, [finding] = _load_key_rings("home")
+    assert (finding.code, finding.place) == ("damaged file", str(path))
+    assert finding.mend.startswith("restore")

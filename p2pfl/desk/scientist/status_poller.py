@@ -10,6 +10,7 @@ from p2pfl.desk.shared.console_tab import ConsoleContext
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.grid.training.run_records import TRAINED_STATES, RunRecord, fetch_model, read_run_records, refresh_run
 from p2pfl.runtime.poller import Poller
+from p2pfl.storage.keys.identities import IdentityInUse
 
 if TYPE_CHECKING:
     from p2pfl.grid.node.node import GridNode
@@ -83,8 +84,10 @@ class RunStatusPoller:
                 records |= {
                     run.id: run for run in session.run_coroutine(partial(_refresh_runs, session.node, scientist_runs))
                 }
+            except IdentityInUse:
+                error_text = _FOLLOWED_ELSEWHERE_WARNING
             except P2pflError as error:
-                error_text = _FOLLOWED_ELSEWHERE_WARNING if "in use by another process" in str(error) else str(error)
+                error_text = str(error)
             self._status_errors |= dict.fromkeys((run.id for run in scientist_runs), error_text)
         self._update_trainings(records)
         for run in records.values():

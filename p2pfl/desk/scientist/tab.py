@@ -224,6 +224,8 @@ class ScientistTab:
 
     def propose(self, payload: Mapping[str, Any]) -> Mapping[str, Any]:
         """Send a training proposal, and return the run's "id" once the owners' nodes have checked the proposal."""
+        from p2pfl.grid.training.table_preprocessing import MissingRanges
+
         form, cards, _ = self._parse_form(payload)
         session = self._session()
         try:
@@ -236,6 +238,9 @@ class ScientistTab:
                 ranges=form.ranges,
                 epsilon=form.epsilon or None,
             )
+        except MissingRanges as error:
+            fix = "enter a range for each of these columns, and send the proposal again"
+            raise UsageError(f"{explain_all_denials(error.problem)}\n{fix}") from error
         except P2pflError as error:
             raise UsageError(explain_all_denials(str(error))) from error
         self._status_poller.keep_alive(poll_now=True)

@@ -10,7 +10,6 @@ class _DenialExplanation(NamedTuple):
 
 
 _DESELECT_OWNER_FIX = "deselect this owner"
-_ENTER_RANGES_FIX = "enter a range for each of these columns, and send the proposal again"
 _DENIAL_EXPLANATIONS = (
     _DenialExplanation(
         "set epsilon lower", "the request exceeds the remaining privacy budget", "choose a smaller privacy budget"
@@ -75,9 +74,5 @@ def explain_denial_to_owner(reason: str) -> str:
 
 def explain_all_denials(message: str) -> str:
     """Rewrite the denial reasons in an error message that has one "OWNER: REASON" line per owner."""
-    lines = (
-        _ENTER_RANGES_FIX if line.startswith("Specify the ranges with --range") else line
-        for line in message.splitlines()
-    )
-    parts = (line.partition(": ") for line in lines)
+    parts = (line.partition(": ") for line in message.splitlines())
     return "\n".join(f"{owner}{colon}{explain_denial(reason)}" for owner, colon, reason in parts)

@@ -201,7 +201,7 @@ class CallManager:
                     await asyncio.wait([fetched], timeout=_FETCH_TIMEOUT_S)
         except (Denied, ProtocolError, FetchError) as error:
             reason = error.reason
-            self._send_refusal(peer, frame, reason, str(error).removeprefix(reason).removeprefix(": "))
+            self._send_refusal(peer, frame, reason, error.detail)
         # A bug in a handler fails only this call. The error text may contain private data, so it is not sent.
         except Exception as error:
             _log.exception("failed to handle request %s from %s", frame.name, peer)

@@ -29,6 +29,18 @@ if TYPE_CHECKING:
     from p2pfl.grid.node.node import GridNode
 
 
+class MissingRanges(UsageError):
+    """Raised when columns have no declared range, and the owners did not answer the query for their scale.
+
+    Attributes:
+        problem: The message without the fix, which names command-line flags.
+    """
+
+    def __init__(self, problem: str, fix: str = "") -> None:
+        super().__init__(f"{problem}\n{fix}" if fix else problem)
+        self.problem = problem
+
+
 def proposal_preprocessing(proposal: Proposal, schema: Schema) -> "Mapping[str, JSON] | None":
     """Return the preprocessing that a proposal specifies for an owner's table, or None for non-tabular data.
 
@@ -88,11 +100,12 @@ async def measure_moments(
         )
     try:
         answer = await request_statistics(node, entries, dict.fromkeys(to_query))
-    except UsageError as error:  # `desk.shared.refusals` recognizes the last line by its first words
-        raise UsageError(
+    except UsageError as error:
+        raise MissingRanges(
             f"cannot scale {format_names(to_query)} consistently across owners, because no range is declared and the "
-            f"query for the overall mean and standard deviation failed:\n{error}\nSpecify the ranges with "
-            f"{range_spec} (ranges= in Python). Alternatively, the owners can declare the ranges with p2pfl dataset "
-            f"update NAME --column {shell_quote(f'{to_query[0]}=LOW:HIGH')}, or allow statistics in their policies."
+            f"query for the overall mean and standard deviation failed:\n{error}",
+            f"Specify the ranges with {range_spec} (ranges= in Python). Alternatively, the owners can declare the "
+            f"ranges with p2pfl dataset update NAME --column {shell_quote(f'{to_query[0]}=LOW:HIGH')}, or allow "
+            "statistics in their policies.",
         ) from error
     return moments | {name: (statistics.mean, statistics.std or 1.0) for name, statistics in answer.columns.items()}

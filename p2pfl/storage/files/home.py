@@ -29,6 +29,22 @@ PRIVATE_FILE_MODE = 0o600
 _PRIVATE_FOLDER_MODE = 0o700
 
 
+class DamagedFile(UsageError):
+    """Raised when a stored file cannot be read or has invalid contents.
+
+    Attributes:
+        problem: What is wrong, including the file's path, without a final period.
+        fix: The sentences that explain the repair, or an empty string.
+        path: The file.
+    """
+
+    def __init__(self, problem: str, fix: str = "", path: Path | None = None) -> None:
+        super().__init__(f"{problem}. {fix}" if fix else problem)
+        self.problem = problem
+        self.fix = fix
+        self.path = path
+
+
 def home() -> Path:
     """Return the p2pfl data folder: `P2PFL_HOME` if set, otherwise the platform's user data folder."""
     configured = os.environ.get("P2PFL_HOME")
@@ -74,7 +90,7 @@ def read_text(path: Path) -> str | None:
         return None
     except (OSError, UnicodeDecodeError) as error:
         cause = error.strerror if isinstance(error, OSError) else "it is not a UTF-8 text file"
-        raise UsageError(f"{path} cannot be read: {cause}") from error
+        raise DamagedFile(f"{path} cannot be read: {cause}", path=path) from error
 
 
 def is_readable_by_others(path: Path) -> bool:

@@ -8,11 +8,11 @@ from typing import Generic, Literal, TypeVar
 
 import msgspec
 
-from p2pfl.errors import UsageError
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
     DEFAULT_LOCK_NAME,
     PRIVATE_FILE_MODE,
+    DamagedFile,
     create_and_lock_folder,
     explain_write_errors,
     make_private_folder,
@@ -52,7 +52,7 @@ class JsonFile(Generic[_T]):
             return None if text is None else msgspec.json.decode(text, type=self.content_type)
         except (msgspec.MsgspecError, RecursionError) as error:  # RecursionError: the JSON is nested too deeply
             fix = f"Restore it from a backup, or delete it. {self.deletion_warning}".rstrip()
-            raise UsageError(f"{self.path} is damaged. {fix}") from error
+            raise DamagedFile(f"{self.path} is damaged", fix, self.path) from error
 
     def write(self, content: _T) -> None:
         """Replace the JSON file atomically and durably, creating its folder if necessary. Does not take the lock."""

@@ -27,6 +27,10 @@ _MAX_NOTED_ADDRESSES, _MAX_NOTED_ADDRESS_BYTES = 8, 100  # a lock file's note is
 _REPLACED_SUFFIX = ".former"  # file name suffix of identities that were replaced
 
 
+class IdentityInUse(UsageError):
+    """Raised when another process on this machine has locked an identity file."""
+
+
 class _StoredIdentity(msgspec.Struct, frozen=True):
     peer: PeerId  # only for human readers, since the ID is derived from the secret
     secret: Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
@@ -248,10 +252,10 @@ def _check_resumable(path: Path, peer: PeerId | None) -> PeerId | None:
 
 
 def _lock_identity_file(path: Path, after_incarnation: int, peer: PeerId | None) -> LockedIdentity:
-    """Lock and return the peer identity stored in a file. Raises UsageError if another process is using it."""
+    """Lock and return the peer identity stored in a file. Raises IdentityInUse if another process is using it."""
     locked_identity = _try_lock_identity_file(path, after_incarnation, peer)
     if locked_identity is None:
-        raise UsageError(
+        raise IdentityInUse(
             f"the identity {path} is in use by another process. Stop that peer, or start this one with a different "
             + worded("--identity or --name.", in_loop="`identity` or `name`.")
         )

@@ -13,6 +13,7 @@ from p2pfl.printable import shell_quote, without_period
 from p2pfl.storage.files import atomic_files
 from p2pfl.storage.files.home import (
     PRIVATE_FILE_MODE,
+    DamagedFile,
     create_and_lock_folder,
     explain_write_errors,
     home,
@@ -255,13 +256,14 @@ def _parse_stored_token(path: Path, token: str, name: str) -> KeyRing:
     try:
         ring = KeyRing.of_token(token)
     except UsageError as error:
-        raise UsageError(
-            f"{path} is damaged: {without_period(error)}. Restore it from a backup, or delete it."
+        raise DamagedFile(
+            f"{path} is damaged: {without_period(error)}", "Restore it from a backup, or delete it.", path
         ) from error
     if ring.name != name:
-        raise UsageError(
-            f"{path} contains the key of a different network, {ring.name!r}. Rename the folder to match that network, "
-            "or delete it."
+        raise DamagedFile(
+            f"{path} contains the key of a different network, {ring.name!r}",
+            "Rename the folder to match that network, or delete it.",
+            path,
         )
     return ring
 
