@@ -62,3 +62,9 @@ def test_legacy_alias_has_same_options_and_names_new_command(output_lines: Outpu
     assert f"This command has been renamed to: p2pfl {new}" in [line.strip() for line in alias_help]
     flags = re.compile(r"--[\w-]+")
     assert flags.findall("\n".join(alias_help)) == flags.findall("\n".join(command_help).partition("Example")[0])
+
+
+def test_main_help_mentions_own_loops_and_regressions(output_lines: OutputLines) -> None:
+    text = "\n".join(output_lines("--help"))
+    assert "p2pfl.gossip" in text
+    assert "regressions" in text

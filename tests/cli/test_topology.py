@@ -330,3 +330,19 @@ def test_width_option_sets_image_width(run: Run, tmp_path: Path, command: str) -
     run_text(run, *command.split(), tmp_path / "ring.png", "--peers", 5, "--width", 85)
     with Image.open(tmp_path / "ring.png") as image:
         assert image.width == pytest.approx(85 / 25.4 * 250, abs=2)  # 250 pixels per inch
+
+
+@pytest.mark.parametrize(
+    ("arguments", "columns", "expected"),
+    [
+        ((), 200, {"rounds to consensus"}),
+        ((), 40, set()),  # a narrow table omits the column, because neither topology reaches exact consensus
+        (("--upload-limit", 5), 200, {"s to consensus"}),
+    ],
+)
+def test_legend_explains_only_shown_columns(run: Run, arguments: tuple, columns: int, expected: set[str]) -> None:
+    status, out, _ = run("compare", "ring", "chain", "--peers", 8, *arguments, columns=columns)
+    terms = {line.partition(":")[0] for line in out.splitlines() if ":" in line}
+    assert status == 0
+    assert "noise floor" in terms
+    assert terms & {"rounds to consensus", "s to consensus"} == expected

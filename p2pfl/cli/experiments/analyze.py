@@ -384,10 +384,10 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
         tables.format_comparison(comparison.groups, labels, tables.main_columns(study)),
         study.names,
     )
-    _print_frame(console, compose.title(study), results, len(labels))
+    shown = _print_frame(console, compose.title(study), results, len(labels))
     for line in (*compose.reference_lines(study), *compose.study_notes(study)):
         console.print(Text(line))
-    print_legend(console, results.columns)
+    print_legend(console, shown)
     if comparison.target is not None and has_accuracy:
         heading = f"Cost of first reaching a mean accuracy of {100 * comparison.target:g} %, over the seeds that did"
         _print_frame(
@@ -405,8 +405,11 @@ def print_comparison(console: Console, comparison: ComparisonTables, with_tests:
         _print_frame(console, heading, comparison.ranks, len(labels))
 
 
-def _print_frame(console: Console, title: str, frame: "pd.DataFrame", key_columns: int = 1) -> None:
-    """Print a data frame of strings as a titled table. The first `key_columns` columns identify the row."""
+def _print_frame(console: Console, title: str, frame: "pd.DataFrame", key_columns: int = 1) -> list[str]:
+    """Print a data frame of strings as a titled table, and return the titles of the columns that are shown.
+
+    The first `key_columns` columns identify the row.
+    """
     from p2pfl.analysis.tables import is_number
 
     columns = []
@@ -415,7 +418,7 @@ def _print_frame(console: Console, title: str, frame: "pd.DataFrame", key_column
         columns.append(number_column(str(column)) if is_numeric else text_column(str(column)))
     rows = [[str(cell).replace(" ± ", "±") for cell in row] for row in frame.itertuples(index=False)]
     console.print(Text(f"\n{title}\n", style="bold"))
-    print_table(console, columns, rows, keys=key_columns)
+    return print_table(console, columns, rows, keys=key_columns)
 
 
 def _to_json_types(value: Any) -> Any:

@@ -1,5 +1,6 @@
 """`p2pfl topology`: lists and plots network topologies, and predicts how fast peers reach consensus on them."""
 
+import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -394,7 +395,7 @@ def _consensus_rows(summary: dict[str, Any], prediction: "Prediction") -> dict[s
 def print_legend(console: Console, labels: Iterable[object]) -> None:
     """Print a definition of each technical term that occurs in the row or column labels of a table."""
     text = "\n".join(map(str, labels)).lower()
-    definitions = [(term, definition) for term, definition in _LEGEND.items() if term in text]
+    definitions = [(term, definition) for term, definition in _LEGEND.items() if re.search(rf"\b{term}\b", text)]
     if definitions:
         console.print()
     for term, definition in definitions:

@@ -229,21 +229,20 @@ def _print_ranking(rows: Sequence[dict[str, Any]], ranked: "Sequence[Prediction]
     from p2pfl.graphs.weighting import drift_warning
 
     order = "Sorted by noise floor, best first."
-    gamma_note = " Effective neighbors are for γ=0.9."
     if "round_s" in rows[0]:
         titles = ("degree", "spectral gap", "noise floor", "MB per round", *TIME_TITLES)
         cells = [
             (cell[0], *cell[2:4], cell[5], cell[7], *format_times(row)) for cell, row in zip(cells, rows, strict=True)
         ]
-        order, gamma_note = (
+        order = (
             f"Sorted by time to consensus among {rows[0]['peers']} peers, best first. The slowest peer trains for "
             f"{rows[0]['training_s']:.3g} s per round (--steps, --step-s), and the latency is "
-            f"{rows[0]['latency_s']:g} s (--latency).",
-            "",
+            f"{rows[0]['latency_s']:g} s (--latency)."
         )
     console = printing.console(False)
-    print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
-    print_legend(console, titles)
+    shown = print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
+    print_legend(console, shown)
+    gamma_note = " Effective neighbors are for γ=0.9." if "effective neighbors" in shown else ""
     estimate_note = " ~ marks a Monte Carlo estimate." if any(row["noise_floor_estimate"] for row in rows) else ""
     notes = [
         f"{order}{estimate_note}{gamma_note} MB per round is the "
@@ -283,7 +282,7 @@ def _compare_on_data(names: Sequence[str], settings: Mapping[str, Setting], json
             (name, format_range(degree), format_number(gap, 3), format_number(skew, 3))
             for name, degree, gap, skew in map(dict.values, rows)
         ]
-        print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
-        print_legend(console, titles)
+        shown = print_table(console, ("topology", *map(number_column, titles)), cells, keys=1)
+        print_legend(console, shown)
         console.print()
     return rows

@@ -72,11 +72,12 @@ def command(
     print_table(console, ("peer", *map(number_column, ("upload MB/s", "download MB/s", "s per step"))), rows)
     for name, entry in network.shared.items():
         printing.print_prose(console, f"Shared by the links of {printable(name)}: {describe(entry.limit)} MB/s")
-    printing.print_prose(
-        console,
-        f"Saved {out}, from {pluralize(run.rounds, 'round')}. The latency is {1e3 * run.latency_s:.2g} ms. ≥ marks a "
-        "lower bound: the run did not reach that limit, or cannot tell it apart from another one.",
-    )
+    summary = f"Saved {out}, from {pluralize(run.rounds, 'round')}. The latency is {1e3 * run.latency_s:.2g} ms."
+    limits = [limit for peer in network.peers.values() for limit in (peer.upload_limit, peer.download_limit)]
+    limits += [entry.limit for entry in network.shared.values()]
+    if any(isinstance(limit, AtLeast) for limit in limits):
+        summary += " ≥ marks a lower bound: the run did not reach that limit, or cannot tell it apart from another one."
+    printing.print_prose(console, summary)
     if network.partial:
         text = "The run used only some links. To measure all of them, repeat it with --topology complete."
         printing.print_prose(console, text)

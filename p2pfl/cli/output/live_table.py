@@ -125,7 +125,7 @@ class LiveTable:
                     self._print_event(name, event, self._names_by_id.get(other, other[:8]))
             case RoundFinished():
                 row.last_round, row.round = event, event.round + 1
-                if event.neighbor_distance is not None and not self._legend_printed:
+                if event.neighbor_distance is not None and not self._legend_printed and self._shows_distance():
                     self._legend_printed = True
                     self.print_message(_DISTANCE_LEGEND)
                 self._print_event(name, event)
@@ -212,7 +212,14 @@ class LiveTable:
             self._lost_models = 0
         self.print_message("  ".join(parts))
 
-    def _render_table(self) -> RenderableType:
+    def _shows_distance(self) -> bool:
+        if self._live is None:
+            return True  # progress lines always include it
+        titles, _ = self._fit_table()
+        return "neighbor distance" in titles
+
+    def _fit_table(self) -> tuple[list[str], list[dict[str, Text]]]:
+        """Return the titles of the columns and the rows that fit the terminal."""
         width = self._console.width
         fits = len(self._rows) + _RESERVED_LINES <= self._console.height
         rows = [self._peer_cells(row) for row in self._rows.values()] if fits else self._rows_by_state()
@@ -227,6 +234,10 @@ class LiveTable:
             needed = sum(2 + max(len(title), *(len(row[title]) for row in rows)) for title in titles)
             if title in titles and needed > width + 2:
                 titles.remove(title)
+        return titles, rows
+
+    def _render_table(self) -> RenderableType:
+        titles, rows = self._fit_table()
         table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
         for title in titles:
             table.add_column(title, justify="left" if title in _TEXT_COLUMNS else "right", no_wrap=True)
@@ -238,7 +249,7 @@ class LiveTable:
             total = self._rounds * len(self._rows)
             line = Table.grid(padding=(0, 1, 0, 0))
             line.add_row(
-                ProgressBar(total, completed_rounds, width=min(40, width // 2)),
+                ProgressBar(total, completed_rounds, width=min(40, self._console.width // 2)),
                 f"{100 * completed_rounds // max(1, total)} %",
             )
             parts += [Text(), line]

@@ -13,7 +13,7 @@ from p2pfl.cli.output.help import colored_usage_errors, print_help
 TOPICS: Mapping[str, Mapping[str, str]] = {
     "Train together with other peers": {
         "demo": "Watch five peers train together on this machine.",
-        "start": "Start a peer that trains and averages models with other peers.",
+        "start": "Train with other peers. In your own loop, call p2pfl.gossip.",
         "network": "Create a network, invite machines, rotate its key, ban a peer.",
         "forward": "Connect members at other sites through this machine's port.",
         "page": "Show running peers and saved runs in the browser.",
@@ -37,11 +37,11 @@ TOPICS: Mapping[str, Mapping[str, str]] = {
     },
     "Train on data that stays with its owners": {
         "search": "Search a network for datasets.",
-        "ask": "Query counts, means and histograms over all owners' rows.",
+        "ask": "Query means, histograms and regressions over all owners' rows.",
         "propose": "Propose a training run to data owners.",
         "runs": "List the training runs you proposed, and download their models.",
         "model": "Publish trained models, and download those of other members.",
-        "statistics": "Compute sums and means over the rows of all peers.",
+        "statistics": "Compute sums, means and regressions over all peers' rows.",
     },
     "Let others train on your data": {
         "dataset": "Publish a dataset. Others see its columns but never its rows.",

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _COLUMN_GAP = 2  # spaces between columns
 _MIN_TEXT_WIDTH = 16  # minimum width of a column of wrapping text
+_EMPTY_CELLS = {"", "–"}
 
 Cell = str | Text
 
@@ -49,8 +50,8 @@ def print_table(
     *,
     keys: int = 0,
     indent: int = 0,
-) -> None:
-    """Print a table that fits the width of the console.
+) -> list[str]:
+    """Print a table that fits the width of the console, and return the titles of the columns that are shown.
 
     If the table is too wide, columns with the same value in every row are moved to a line below it. If it is still too
     wide, the table is split into several tables or printed as one block of lines per row. The header is omitted if no
@@ -68,19 +69,24 @@ def print_table(
     )
     width = console.width - indent
     constants: list[str] = []
+    titles = [column.title for column in table.columns]
+    filled_titles = table.filled_titles()
     if not table.fits(width):
         table, constants = table.without_constant_columns(max(1, keys))
+    headings = [column.title for column in table.columns]
     if table.fits(width):
         lines = table.render_lines(console, width)
     elif keys and (parts := table.split_to_fit(keys, width)):
         lines = [line for part in parts for line in (Text(), *part.render_lines(console, width))][1:]
     else:
         lines = table.render_blocks(console, width)
+        headings = []  # blocks name only the cells that have a value
     if constants:
         lines += [Text(), *Text(f"same in every row: {' · '.join(constants)}", style="dim").wrap(console, width)]
     for line in lines:
         line.rstrip()
         console.print(Text(" " * indent).append_text(line), soft_wrap=True)
+    return [title for title in titles if title in headings or title in filled_titles]
 
 
 def print_column_summary(console: Console, data: "Data") -> None:
@@ -107,6 +113,14 @@ class _Table:
     def fits(self, width: int) -> bool:
         return sum(self._min_widths) + _COLUMN_GAP * (len(self.columns) - 1) <= width
 
+    def filled_titles(self) -> list[str]:
+        """Return the titles of the columns that have a value in any row."""
+        return [
+            column.title
+            for index, column in enumerate(self.columns)
+            if any(row[index].plain not in _EMPTY_CELLS for row in self.rows)
+        ]
+
     def select_columns(self, indices: Sequence[int]) -> "_Table":
         """Return a table that contains only the columns at the given indices."""
         return _Table(
@@ -122,7 +136,7 @@ class _Table:
         constants = [
             f"{column.title} {next(iter(values[index]))}"
             for index, column in enumerate(self.columns)
-            if index not in retained and values[index] - {"", "–"}
+            if index not in retained and values[index] - _EMPTY_CELLS
         ]
         return self.select_columns(retained), constants
 
@@ -163,7 +177,7 @@ class _Table:
         for row in self.rows:
             lines += [Text(), Text(style="bold").append_text(row[0])]
             for column, cell in zip(self.columns[1:], row[1:], strict=True):
-                if cell.plain in ("", "–"):
+                if cell.plain in _EMPTY_CELLS:
                     continue
                 prefix = Text(f"  {column.title:<{title_width}}  " if title_width else "  ")
                 available_width = max(width - len(prefix), _longest_word(cell)) if column.wraps else _longest_line(cell)
