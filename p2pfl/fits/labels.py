@@ -17,6 +17,7 @@ def label_name(name: str, labels: Mapping[str, str]) -> str:
         return name
     keys = "|".join(map(re.escape, sorted(labels, key=len, reverse=True)))
     operator = r" (?:[<>=/]|[<>!]=|\(merged\)) "
+    # A variable starts the name, or follows " × ", "log(" or the comma between two comparisons.
     start = rf"^|(?<= × )|(?<=log\()|(?<=, )(?=(?:{keys}){operator})"
     end = rf"$|[)^]| × | \(merged\)|{operator}"
     return re.sub(rf"(?:{start})(?:{keys})(?={end})", lambda match: labels[match[0]], name)
@@ -37,6 +38,8 @@ def time_label(formula: Formula, labels: Mapping[str, str]) -> str:
     label = labels.get(find_name(time.column, labels) or "", time.column)
     if not time.operation:
         return label
-    if unit := _UNITS_BY_DAYS.get(float(time.argument)):
-        return label if unit in label.lower() and "day" not in label.lower() else f"Time ({unit}s)"
+    unit = _UNITS_BY_DAYS.get(float(time.argument))
+    if unit:
+        label_has_unit = unit in label.lower() and "day" not in label.lower()
+        return label if label_has_unit else f"Time ({unit}s)"
     return f"{label} / {time.argument}"

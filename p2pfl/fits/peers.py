@@ -63,16 +63,12 @@ async def secure_fit_async(
         RecipeError: If the other peers run a different query.
         NetworkError: If a peer disconnected during the fit, or too few peers joined in time.
     """
-    request, frame = make_request(method, formula, times), pd.DataFrame(data).rename(columns=str)
+    request = make_request(method, formula, times)
+    frame = pd.DataFrame(data).rename(columns=str)
     if not frame.columns.is_unique:
         raise UsageError("the table has several columns with the same name. Rename them.")
-    columns = []
-    for name in (*parse_request(request).columns, *filter(None, [group])):
-        if (found := find_name(name, frame.columns)) is None:
-            suggestion = did_you_mean_suffix(name, frame.columns) or "."
-            raise UsageError(f"the table has no column {name!r}{suggestion} It has: {format_names([*frame.columns])}.")
-        columns.append(found)
-    table = LocalTable(frame, frame[columns.pop()] if group else None)
+    columns = [_find_column(frame, name) for name in parse_request(request).columns]
+    table = LocalTable(frame, frame[_find_column(frame, group)] if group else None)
     if len(frame) < min_rows:
         raise UsageError(
             f"this peer has only {pluralize(len(frame), 'row')}, but requires at least {min_rows} (--min-rows, or "
@@ -82,6 +78,7 @@ async def secure_fit_async(
     def make_run(
         scope: QueryScope, tracker: ParticipantTracker, record: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[StudyReport]:
+        """Create the sequence of secure sums for the fit, with the history of the dataset in `scope`."""
         sums = FitSums(
             StudyPlan((request,)), table, open_history(*scope), owners=min_peers, min_owners=MIN_SENDERS_FOR_TOTALS + 1
         )
@@ -90,6 +87,15 @@ async def secure_fit_async(
     query = PeerQuery(str(request), tuple(columns), f"the {request}", len(frame), make_run)
     report, members = await run_query(query, min_peers=min_peers, **options)
     return to_result(request, report.only_fit(), members, {})
+
+
+def _find_column(frame: pd.DataFrame, name: str) -> str:
+    """Return the table's spelling of a column name, or raise `UsageError` if it has no such column."""
+    found = find_name(name, frame.columns)
+    if found is None:
+        suggestion = did_you_mean_suffix(name, frame.columns) or "."
+        raise UsageError(f"the table has no column {name!r}{suggestion} It has: {format_names([*frame.columns])}.")
+    return found
 
 
 secure_fit = keep_python_rng()(make_sync(secure_fit_async))

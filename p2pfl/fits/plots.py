@@ -18,7 +18,9 @@ from p2pfl.fits.tables import INTERCEPT, RATIO_NAMES, count_at_risk, estimate_co
 from p2pfl.printable import printable
 
 _FONT_SIZE = 7
-_CHARACTER_INCHES, _LINE_INCHES = 0.06, 0.125  # the space that text needs at this font size
+# The space that text needs at this font size.
+_CHARACTER_INCHES = 0.06
+_LINE_INCHES = 0.125
 _MAX_NAME_LINES = 6
 _MIN_COMMON_TIMES = 3
 
@@ -26,22 +28,26 @@ _MIN_COMMON_TIMES = 3
 @style.with_style
 def forest_plot(method: Method, table: pd.DataFrame) -> Figure:
     """Draw each term except the intercept with its 95% interval. Ratios use a logarithmic axis."""
-    first = int(table["term"].iloc[0] == INTERCEPT)
-    text, is_ratio = format_table(method, table)[first:], method in RATIO_NAMES
+    first = 1 if table["term"].iloc[0] == INTERCEPT else 0
+    text = format_table(method, table)[first:]
+    is_ratio = method in RATIO_NAMES
     estimate, low, high = table[estimate_columns(method)][first:].to_numpy(float).T
     figure = style.figure(style.PAGE * 0.7)
     width = figure.get_figwidth()
     names = [_wrap(term, 0.33 * width) for term in text["Term"]]
-    numbers = [typeset_numbers(f"{value} ({interval})") for _, value, interval, _ in text.to_numpy()]
-    numbers = [n.replace(" (", "\n(") if len(n) * _CHARACTER_INCHES > 0.42 * width else n for n in numbers]
+    numbers = [_estimate_label(value, interval, 0.42 * width) for _, value, interval, _ in text.to_numpy()]
     heights = np.array([max(a.count("\n"), b.count("\n")) + 1.4 for a, b in zip(names, numbers, strict=True)])
     y = heights.cumsum() - heights / 2
     figure.set_figheight(heights.sum() * _LINE_INCHES + 0.5)
     axes = figure.subplots()
-    axes.axvline(float(is_ratio), color="0.4", linewidth=0.7, linestyle="--")
+    no_effect = 1.0 if is_ratio else 0.0
+    axes.axvline(no_effect, color="0.4", linewidth=0.7, linestyle="--")
     axes.hlines(y, low, high, color=style.COLORS[0])
     axes.plot(estimate, y, "s", color=style.COLORS[0], markersize=3)
-    (ticks.set_log_scale if is_ratio else ticks.set_linear_ticks)(axes.xaxis)
+    if is_ratio:
+        ticks.set_log_scale(axes.xaxis)
+    else:
+        ticks.set_linear_ticks(axes.xaxis)
     axes.set(ylim=(heights.sum(), 0), xlabel=f"{text.columns[1]} (95% CI)")
     axes.grid(False, axis="x")
     for side, labels in ((axes, names), (axes.secondary_yaxis("right"), numbers)):
@@ -49,6 +55,14 @@ def forest_plot(method: Method, table: pd.DataFrame) -> Figure:
         side.tick_params(axis="y", length=0)
         side.spines[["left", "right"]].set_visible(False)
     return figure
+
+
+def _estimate_label(estimate: str, interval: str, inches: float) -> str:
+    """Return an estimate with its interval, on two lines if one would be wider than `inches`."""
+    one_line = typeset_numbers(f"{estimate} ({interval})")
+    if len(one_line) * _CHARACTER_INCHES <= inches:
+        return one_line
+    return typeset_numbers(f"{estimate}\n({interval})")
 
 
 @style.with_style
@@ -63,25 +77,27 @@ def survival_plot(
     widest_count = len(str(table["at_risk"].max())) + 1
     gap = end * (widest_count + 0.2) * _CHARACTER_INCHES / (width - 0.6)
     times = _common_times([rows for _, rows in groups], report_at, round_times, gap)
-    key = _wrap(_explain_symbols([rows for _, rows in groups], times), width - 0.2)
-    lines = sum(name.count("\n") + 2.4 for name, _ in groups) + key.count("\n") + 2.6
+    footnote = _wrap(_explain_symbols([rows for _, rows in groups], times), width - 0.2)
+
+    # The lower panel is the table of the numbers at risk. Its y axis counts lines of text from the top.
+    lines = sum(name.count("\n") + 2.4 for name, _ in groups) + footnote.count("\n") + 2.6
     heights = [min(max(2.0, 0.4 * width), 3.0), lines * _LINE_INCHES]
     figure.set_figheight(sum(heights) + 0.7)
     axes, risk = figure.subplots(2, sharex=True, height_ratios=heights)
-    place = risk.get_yaxis_transform()
+    row_transform = risk.get_yaxis_transform()
     for time in times:
         risk.text(time, 0.1, f"{time:.5g}", ha="center", va="top", size=_FONT_SIZE, weight="bold")
     y = 1.3
     for index, (name, rows) in enumerate(groups):
         line = style.line(index) | {"markersize": 2.5, "clip_on": False}
         _draw_curve(axes, rows, line)
-        sample = np.array([0, 0.125, 0.25]) / (width - 0.6)
-        risk.plot(sample, [y + 0.5] * 3, transform=place, markevery=[1], **line)
-        risk.text(0.32 / (width - 0.6), y + 0.1, name, transform=place, va="top", size=_FONT_SIZE)
+        legend_x = np.array([0, 0.125, 0.25]) / (width - 0.6)
+        risk.plot(legend_x, [y + 0.5] * 3, transform=row_transform, markevery=[1], **line)
+        risk.text(0.32 / (width - 0.6), y + 0.1, name, transform=row_transform, va="top", size=_FONT_SIZE)
         y += name.count("\n") + 2.4
         for time in times:
             risk.text(time, y - 1.2, count_at_risk(rows, time), ha="center", va="top", size=_FONT_SIZE)
-    risk.text(0, y + 0.3, key, transform=place, va="top", size=_FONT_SIZE - 1, color="0.3")
+    risk.text(0, y + 0.3, footnote, transform=row_transform, va="top", size=_FONT_SIZE - 1, color="0.3")
     _set_time_ticks(axes, times, end)
     axes.set(xlim=(0, 1.02 * end), ylim=(0, 1.02), ylabel="Survival probability")
     axes.set_xlabel(_wrap(time_name, width - 1.1))
@@ -120,7 +136,7 @@ def _has_line(rows: pd.DataFrame) -> npt.NDArray[np.bool_]:
 def _common_times(
     groups: Sequence[pd.DataFrame], report_at: Sequence[float], round_times: Sequence[float], gap: float
 ) -> list[float]:
-    """Return the times of the numbers at risk, at least `gap` apart. Prefers those that no running curve lacks."""
+    """Choose the times of the numbers at risk, at least `gap` apart, preferring those that all curves share."""
     released = [time for time in round_times if any(_has_value(rows, time) for rows in groups)]
     candidates = [
         time for time in released if all(_has_value(rows, time) or time > rows["time"].max() for rows in groups)
@@ -138,6 +154,7 @@ def _common_times(
 
 
 def _has_value(rows: pd.DataFrame, time: float) -> bool:
+    """Return whether a group's curve has a released value at a time."""
     return bool(np.isclose(rows["time"], time, rtol=1e-9, atol=0).any())
 
 
@@ -153,6 +170,7 @@ def _set_time_ticks(axes: Axes, times: Sequence[float], end: float) -> None:
 
 
 def _explain_symbols(groups: Sequence[pd.DataFrame], times: Sequence[float]) -> str:
+    """Return the footnote of a survival plot, which explains only the symbols that the plot contains."""
     has_line = np.concatenate([_has_line(rows) for rows in groups])
     parts = ["Points: estimates with 95% CI."]
     if has_line.any():
@@ -168,4 +186,5 @@ def _explain_symbols(groups: Sequence[pd.DataFrame], times: Sequence[float]) -> 
 
 
 def _wrap(name: str, inches: float) -> str:
+    """Wrap a text to a width in inches, and truncate it if it needs too many lines."""
     return textwrap.fill(printable(name), int(inches / _CHARACTER_INCHES), max_lines=_MAX_NAME_LINES, placeholder="…")

@@ -7,17 +7,15 @@ subsets are then recorded, and only then are the results computed. A fit that fa
 from collections.abc import Generator, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
 
 import msgspec
 
 from p2pfl.fits.guards.disclosure import DisclosureGuard, RowConflict, Selection
 from p2pfl.fits.guards.durations import check_duration_ends
 from p2pfl.fits.guards.exclusions import compare_exclusions
-from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Answers, SubsetHistory, load_answers
+from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Answers, Subset, SubsetHistory, load_answers
 from p2pfl.fits.guards.selection import (
     count_exclusions,
-    explain_flow,
     find_alternatives,
     find_filled_columns,
     required_columns,
@@ -68,7 +66,9 @@ class FitSums:
             min_owners: The minimum number of owners with usable rows that this owner requires.
         """
         self.num_bits = contribution_bits(owners)
-        self._plan, self._history, self._min_owners = parse_plan(plan), history, min_owners
+        self._plan = parse_plan(plan)
+        self._history = history
+        self._min_owners = min_owners
         self._table = replace(table, frame=table.frame.assign(**{DRAW: history.draw(table.patient_ids())}))
 
     def start(self, position: int, peers: int) -> Generator[int, int, StudyReport]:
@@ -76,6 +76,7 @@ class FitSums:
         return encode_program(self._run(), position, peers, self.num_bits)
 
     def _run(self) -> Program[StudyReport]:
+        """Agree on the columns, check each fit against the answers before it, and compute the fits that pass."""
         fits = self._plan.fits
         table_rows = yield from agree_on_columns(self._table, self._plan)
         rows = table_rows.with_shared_categories()
@@ -83,13 +84,14 @@ class FitSums:
         rows = rows.with_derived(self._plan.derived)
         checked: list[_CheckedFit] = []
         reports: dict[ParsedFit, FitReport] = {}
-        for fit in sorted(fits, key=lambda fit: fit.request.method == "baseline"):
-            outcome = yield from attempt(self._check(fit, rows, answers, findings))
-            if isinstance(outcome, SharedRefusal):
-                reports[fit] = FitReport(refusal=str(outcome))
+        baseline_tables_last = sorted(fits, key=lambda fit: fit.request.method == "baseline")
+        for fit in baseline_tables_last:
+            verdict = yield from attempt(self._check(fit, rows, answers, findings))
+            if isinstance(verdict, SharedRefusal):
+                reports[fit] = FitReport(refusal=str(verdict))
             else:
-                checked.append(outcome)
-                answers.subsets += outcome.guard.subsets
+                checked.append(verdict)
+                answers.subsets += verdict.guard.subsets
         if checked:
             reports |= yield from self._compute(checked)
         if all(report.refusal for report in reports.values()):
@@ -100,10 +102,11 @@ class FitSums:
         """Record the subsets of the checked fits, and compute their results."""
         self._history.record(subset for each in checked for subset in each.guard.subsets)
         # The empty sum tells all owners if one could not record.
-        _, *results = yield from together(add([]), *map(_complete_or_refuse, checked))
+        _, *results = yield from together(add([]), *map(_compute_or_refuse, checked))
         return {each.fit: result for each, result in zip(checked, results, strict=True)}
 
     def _load_answers(self, table_rows: LocalRows) -> Program[Answers]:
+        """Return all owners' earlier answers about the columns of the plan, including the derived ones."""
         keys = _keys(self._plan.columns) | _keys(each.name for each in self._plan.derived)
         return load_answers(self._history, self._table, table_rows, keys)
 
@@ -137,16 +140,24 @@ class FitSums:
             earlier = answers.about(_keys(columns))
             needed = needed_columns((variable.column for variable in fit.formula.variables), rows.derived)
             incomplete = [name for name in needed if rows.missing[name] and name not in own.complete]
-            rows_used = {(s.complete, tuple(c for c in s.criteria if c.argument), s.version) for s in earlier}
-            has_other_rows = bool(rows_used - {(*own, first.version)})
-            has_other_rows |= any(each.shares_categories for each in rows.derived)
-            if has_other_rows or incomplete or len(self._plan.fits) > 1:  # otherwise, the terms are at fault
-                for selection in (yield from find_alternatives(own, earlier, incomplete, rows)):
-                    try:
-                        return (yield from _run_checks(fit, make_guard(selection)))
-                    except RowConflict:
-                        continue
+            shares_categories = any(each.shares_categories for each in rows.derived)
+            rows_may_differ = shares_categories or not all(_has_same_rows(subset, first) for subset in earlier)
+            fewer_rows_may_help = rows_may_differ or bool(incomplete) or len(self._plan.fits) > 1
+            if not fewer_rows_may_help:  # the terms are at fault
+                raise
+            alternatives = yield from find_alternatives(own, earlier, incomplete, rows)
+            for selection in alternatives:
+                try:
+                    return (yield from _run_checks(fit, make_guard(selection)))
+                except RowConflict:
+                    continue
             raise conflict from None
+
+
+def _has_same_rows(subset: Subset, guard: DisclosureGuard) -> bool:
+    """Return whether an earlier answer used the guard's selection of rows, in the same version of the data."""
+    criteria = tuple(each for each in subset.criteria if each.argument)  # without those of the form `column != ""`
+    return Selection(subset.complete, criteria) == guard.selection and subset.version == guard.version
 
 
 def _keys(columns: Iterable[str]) -> set[str]:
@@ -155,42 +166,47 @@ def _keys(columns: Iterable[str]) -> set[str]:
 
 
 def _run_checks(fit: ParsedFit, guard: DisclosureGuard) -> Program[_CheckedFit]:
-    request, formula = fit.request, fit.formula
+    """Run the program of a fit until it yields `CHECKED`, and return it paused there."""
+    request = fit.request
+    formula = fit.formula
     if request.times:
         program = estimate_survival(request, formula, guard)
     elif request.method == "baseline":
         program = summarize_groups(formula, guard)
     else:
         program = fit_regression(request, formula, guard)
-    received: Any = None
-    while (contribution := program.send(received)) is not CHECKED:
+    contribution = next(program)
+    while contribution is not CHECKED:
         received = yield contribution
+        contribution = program.send(received)
     return _CheckedFit(fit, guard, program)
 
 
 def _name_refusal(fit: ParsedFit, reason: str) -> str:
+    """Put the name of a fit, if it has one, before the reason for its refusal."""
     name = fit.request.name
     return f"{printable(name)!r}: {without_period(reason)}." if name else reason
 
 
-def _complete_or_refuse(checked: _CheckedFit) -> Program[FitReport]:
+def _compute_or_refuse(checked: _CheckedFit) -> Program[FitReport]:
     """Return the result of a fit, or its refusal if the totals show that it has none. This can run in `together`."""
     try:
-        return (yield from _complete(checked))
+        return (yield from _compute_report(checked))
     except SharedRefusal as refusal:
         return FitReport(refusal=str(refusal))
 
 
-def _complete(checked: _CheckedFit) -> Program[FitReport]:
+def _compute_report(checked: _CheckedFit) -> Program[FitReport]:
     """Compute the result of a fit, and add its patient flow and all notes."""
-    fit, guard = checked.fit, checked.guard
+    fit = checked.fit
+    guard = checked.guard
     report, flow = yield from together(checked.remainder, count_exclusions(fit, guard))
     completed: FitReport = msgspec.structs.replace(
         report,
         rows=guard.count,
-        dropped=sum(exclusion.rows for exclusion in flow),
-        flow=flow,
-        clusters=guard.patients if guard.patients < guard.count else 0,
-        notes=tuple(dict.fromkeys((*checked.warnings, *explain_flow(flow), *guard.notes, *report.notes))),
+        dropped=sum(exclusion.rows for exclusion in flow.exclusions),
+        flow=flow.exclusions,
+        clusters=guard.patients if guard.is_clustered else 0,
+        notes=tuple(dict.fromkeys((*checked.warnings, *flow.notes, *guard.notes, *report.notes))),
     )
     return completed

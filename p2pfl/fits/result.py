@@ -34,7 +34,8 @@ from p2pfl.telemetry.csv_text import dataframe_to_csv
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_TABLE_SUFFIXES, _PLOT_SUFFIXES = (".csv", ".tex"), (".png", ".svg", ".pdf")
+_TABLE_SUFFIXES = (".csv", ".tex")
+_PLOT_SUFFIXES = (".png", ".svg", ".pdf")
 _NO_BASELINE_PLOT = "a baseline table has no plot. Save it as a .csv or .tex file."
 _OPTIONAL = (float, type(None))
 _COLUMN_TYPES: dict[Method, dict[str, Any]] = {
@@ -95,7 +96,9 @@ class FitResult:
     @property
     def has_plot(self) -> bool:
         """Whether `plot` has anything to draw. A baseline table and a model with only an intercept do not."""
-        return self.method == "kaplan-meier" or (self.method != "baseline" and not all(self.table["term"] == INTERCEPT))
+        if self.method == "baseline":
+            return False
+        return self.method == "kaplan-meier" or any(self.table["term"] != INTERCEPT)
 
     def flow_table(self) -> pd.DataFrame:
         """Return the patient flow, with the columns `step` and `rows`: all rows, each exclusion, and the used rows."""
@@ -120,7 +123,8 @@ class FitResult:
                 lines.append(f"Survival at {time:g}, {row['group']}: {survival}{interval}.")
         for each in self.medians:
             last = self.table["time"][self.table["group"] == each.group].max()
-            median, low, high = (f"over {last:g}" if time is None else f"{time:g}" for time in astuple(each)[1:])
+            times = (each.median, each.low, each.high)
+            median, low, high = (f"over {last:g}" if time is None else f"{time:g}" for time in times)
             lines.append(f"Median survival, {label_name(each.group, self.labels)}: {median} (95% CI {low} to {high}).")
         if test := self.log_rank:
             degrees = f"{pluralize(test.degrees_of_freedom, 'degree')} of freedom"
@@ -212,15 +216,17 @@ class FitResult:
 
 def check_save_path(path: str | os.PathLike[str], method: Method) -> Path:
     """Return the path, or raise `UsageError` if a result of this method cannot be saved there. Creates nothing."""
-    file, suffixes = Path(path), _TABLE_SUFFIXES + _PLOT_SUFFIXES
+    file = Path(path)
+    suffixes = _TABLE_SUFFIXES + _PLOT_SUFFIXES
     if file.suffix.lower() not in suffixes:
         raise UsageError(f"cannot save {file}: unsupported format. Use one of the extensions {', '.join(suffixes)}.")
     if method == "baseline" and file.suffix.lower() in _PLOT_SUFFIXES:
         raise UsageError(f"cannot save {file}: {_NO_BASELINE_PLOT}")
     existing = next(place for place in (file, *file.absolute().parents) if os.access(place, os.F_OK))
-    if existing.is_dir() == (existing == file):
-        problem = "a folder" if existing == file else "not a folder"
-        raise DataError(f"cannot write {file}: {existing} is {problem}. Choose another path.")
+    if existing == file and existing.is_dir():
+        raise DataError(f"cannot write {file}: {existing} is a folder. Choose another path.")
+    if existing != file and not existing.is_dir():
+        raise DataError(f"cannot write {file}: {existing} is not a folder. Choose another path.")
     if not os.access(existing, os.W_OK):
         raise DataError(f"cannot write {file}: {existing} is not writable. Choose another path.")
     return file
@@ -275,7 +281,8 @@ def _find_problem(method: Method, report: FitReport) -> str:
         return "a number is not finite"
     if method == "baseline":
         groups = tuple(dict.fromkeys(table["group"]))
-        if table["group"] != groups * (len(table["group"]) // len(groups)):
+        block_count = len(table["group"]) // len(groups)
+        if table["group"] != groups * block_count:
             return "a variable does not have one row for each group"
     return ""
 
@@ -285,5 +292,7 @@ def _test_name(test: LogRankTest) -> str:
 
 
 def _format_p(test: LogRankTest) -> str:
-    text = format_p_value(test.p_value)
-    return f"p {text}" if text.startswith("<") else f"p = {text}"
+    """Return the p-value of a test for a sentence, such as "p = .032" or "p < .001"."""
+    if test.p_value < 0.001:
+        return "p < .001"
+    return f"p = {format_p_value(test.p_value)}"

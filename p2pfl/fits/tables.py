@@ -30,8 +30,10 @@ def format_table(method: Method, table: pd.DataFrame) -> pd.DataFrame:
     """Return the table as printable strings. A value that is undefined or withheld is a dash."""
     if method == "baseline":
         lines = _baseline_lines(table)
+    elif method == "kaplan-meier":
+        lines = _survival_lines(table)
     else:
-        lines = _survival_lines(table) if method == "kaplan-meier" else _regression_lines(method, table)
+        lines = _regression_lines(method, table)
     headings, *rows = ([printable(cell) for cell in line] for line in lines)
     return pd.DataFrame(rows, columns=headings)
 
@@ -44,7 +46,9 @@ def format_count(row: dict[str, Any], column: str) -> str:
 def format_survival(row: dict[str, Any]) -> tuple[str, str]:
     """Return the survival in a row of a table, and its interval or else ""."""
     precision = row.get("precision")
-    decimals = -math.floor(math.log10(precision)) if isinstance(precision, float) and 0 < precision < 1 else 3
+    decimals = 3
+    if isinstance(precision, float) and 0 < precision < 1:
+        decimals = -math.floor(math.log10(precision))
     survival, low, high = (_format_number(row[column], decimals) for column in ("survival", "low", "high"))
     return survival, "" if row["low"] is None else f"{low} to {high}"
 
@@ -60,19 +64,34 @@ def count_at_risk(rows: pd.DataFrame, time: float) -> str:
 
 
 def _regression_lines(method: Method, table: pd.DataFrame) -> list[list[str]]:
+    """Return the headings, and a line for each term with its estimate, interval and p-value."""
     lines = [["Term", RATIO_NAMES.get(method, "Coefficient"), "95% CI", "p"]]
-    for row in to_records(table):
-        estimate, low, high = values = [row[column] for column in estimate_columns(method)]
-        half_width = 1.0 if None in values or not 0 < high - low < 1 else max((high - low) / 2, 1e-15)
-        decimals = max(2, -math.floor(math.log10(half_width)))  # enough to tell the limits from the estimate
+    for index, row in enumerate(to_records(table)):
+        values = [row[column] for column in estimate_columns(method)]
+        decimals = _estimate_decimals(*values)
         estimate, low, high = (_format_number(value, decimals, method in RATIO_NAMES) for value in values)
-        lines.append([row["term"], estimate, f"{low} to {high}", format_p_value(row["p_value"])])
-    if method in _INTERCEPT_NAMES and lines[1][0] == INTERCEPT:  # its exponent is no ratio, so a test means nothing
-        lines[1][0], lines[1][-1] = _INTERCEPT_NAMES[method], _MISSING
+        term = row["term"]
+        p_value = format_p_value(row["p_value"])
+        is_intercept = index == 0 and term == INTERCEPT
+        if is_intercept and method in _INTERCEPT_NAMES:  # its exponential is not a ratio, so a test means nothing
+            term = _INTERCEPT_NAMES[method]
+            p_value = _MISSING
+        lines.append([term, estimate, f"{low} to {high}", p_value])
     return lines
 
 
+def _estimate_decimals(estimate: float | None, low: float | None, high: float | None) -> int:
+    """Return enough decimal places to distinguish an estimate from the limits of its interval, and at least 2."""
+    if estimate is None or low is None or high is None:
+        return 2
+    if not 0 < high - low < 1:
+        return 2
+    half_width = max((high - low) / 2, 1e-15)
+    return max(2, -math.floor(math.log10(half_width)))
+
+
 def _survival_lines(table: pd.DataFrame) -> list[list[str]]:
+    """Return the headings, and a line for each group and interval with its counts and survival."""
     lines = [["Group", "Interval", "At risk", "Events", "Censored", "Survival (95% CI)"]]
     for row in to_records(table):
         survival, limits = format_survival(row)
@@ -84,26 +103,34 @@ def _survival_lines(table: pd.DataFrame) -> list[list[str]]:
 
 def _baseline_lines(table: pd.DataFrame) -> list[list[str]]:
     """Convert blocks with one row per group to lines with one cell per group. The first block has the group sizes."""
-    rows, group_count = to_records(table), table["group"].nunique()
+    rows = to_records(table)
+    group_count = table["group"].nunique()
     lines = [["Characteristic", *(f"{row['group']} (n = {row['count']})" for row in rows[:group_count])]]
     for start in range(group_count, len(rows), group_count):
         block = rows[start : start + group_count]
-        variable, level = block[0]["variable"], block[0]["level"]
+        variable = block[0]["variable"]
+        level = block[0]["level"]
         if level is not None:
             cells = [f"{row['count']} ({_format_number(row['percent'], 1)})" for row in block]
             lines.append([f"{variable}: {level}, n (%)", *cells])
             continue
         std = min((abs(row["std"]) for row in block if row["std"]), default=1)
         decimals = max(1, 1 - math.floor(math.log10(std)))  # two significant digits of the deviation
-        means = [[_format_number(row[column], decimals) for column in ("mean", "std")] for row in block]
-        lines.append([f"{variable}, mean (SD)", *("{} ({})".format(*pair) for pair in means)])
-        quartiles = [[row[column] for column in ("median", "q1", "q3")] for row in block]  # already rounded
-        cells = [_MISSING if None in three else "{:.12g} [{:.12g}, {:.12g}]".format(*three) for three in quartiles]
-        lines.append([f"{variable}, median [Q1, Q3]", *cells])
+        means = [f"{_format_number(row['mean'], decimals)} ({_format_number(row['std'], decimals)})" for row in block]
+        lines.append([f"{variable}, mean (SD)", *means])
+        lines.append([f"{variable}, median [Q1, Q3]", *map(_format_quartiles, block)])
     return lines
 
 
+def _format_quartiles(row: dict[str, Any]) -> str:
+    """Return "median [Q1, Q3]", or a dash if they are withheld. The owners have already rounded them."""
+    if None in (row["median"], row["q1"], row["q3"]):
+        return _MISSING
+    return f"{row['median']:.12g} [{row['q1']:.12g}, {row['q3']:.12g}]"
+
+
 def _format_number(value: float | None, decimals: int, is_ratio: bool = False) -> str:
+    """Format a number with fixed decimals. Extreme values get an exponent, and extreme ratios significant digits."""
     if value is None:
         return _MISSING
     if abs(value) >= 1e9 or (decimals > _MAX_DECIMALS and 0 < abs(value) < 1e-4):

@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 from p2pfl.fits.requests.request import FitError
-from tests.support.fits import independently, pooled_survival, run_fit, run_study, survival_table
+from tests.support.fits import fit_study, independently, pooled_survival, run_fit, run_study, survival_table
 from tests.support.messages import line_mentions, naming
 
 
@@ -228,3 +228,16 @@ def test_results_have_labels_declared_order_and_caveats():
     assert study["2"].formatted()["Characteristic"][:3].tolist() == [f"Dose: {arm}, n (%)" for arm in order]
     with pytest.raises(FitError, match=naming("'agee'", "label")):
         run_study(table, cox, labels={"agee": "Age"})
+
+
+def test_rows_censored_inside_an_interval_count_half_at_risk():
+    """Compare with the actuarial life table and Greenwood's formula."""
+    fates = {(0.5, 1): 40, (0.5, 0): 60, (1.0, 0): 20, (1.5, 1): 30, (1.5, 0): 40, (3.0, 0): 210}
+    table = pd.DataFrame([fate for fate, count in fates.items() for _ in range(count)], columns=["months", "died"])
+    result = fit_study(table, "kaplan-meier", "Surv(months, died) ~ 1", (0, 2, 2))
+    events = np.array([40, 30])
+    at_risk = np.array([400 - 60 / 2, 280 - 40 / 2])
+    survival = np.cumprod(1 - events / at_risk)
+    std_error = survival * np.sqrt(np.cumsum(events / (at_risk * (at_risk - events))))
+    np.testing.assert_allclose(result.table["survival"], survival, 1e-12)
+    np.testing.assert_allclose(result.table["std_error"], std_error, 1e-12)

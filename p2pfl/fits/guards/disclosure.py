@@ -39,6 +39,7 @@ class Selection(NamedTuple):
     criteria: Term
 
     def mask(self, rows: LocalRows) -> Mask:
+        """Return which local rows are selected."""
         return rows.has_values(self.complete) & rows.matches(self.criteria)
 
 
@@ -64,13 +65,21 @@ class DisclosureGuard:
         sources = source_columns((*self._columns, *selecting), rows.derived)
         used = {match_key(name) for source in sources for name in source.split(FALLBACK_SEPARATOR)}
         stamps = {match_key(name): column.stamp for name, column in rows.columns.items() if match_key(name) in used}
-        self._stamps = tuple(sorted(item for item in stamps.items() if item[1]))
+        self._stamps = tuple(sorted((name, stamp) for name, stamp in stamps.items() if stamp))
         self.version = answers.version_for(stamps)
-        self.rows, self.selection, self.answers, self.min_owners = rows, selection, answers, min_owners
+        self.rows = rows
+        self.selection = selection
+        self.answers = answers
+        self.min_owners = min_owners
         self.mask = selection.mask(rows)
         self.count = self.patients = self.sites = 0
         self.notes: list[str] = []
         self.subsets: list[Subset] = []
+
+    @property
+    def is_clustered(self) -> bool:
+        """Whether some patients have several used rows."""
+        return self.patients < self.count
 
     @property
     def unit(self) -> str:
@@ -89,12 +98,13 @@ class DisclosureGuard:
         return DisclosureGuard(self.rows, selection, self.answers, self.min_owners, columns)
 
     def subset(self, column: str, conditions: Term = (), *, factors: Term = (), **more: Any) -> Subset:
-        """Return a subset of the used rows. The arguments are its fields."""
+        """Define the subset of the used rows in which the fit describes a column. See `Subset` for the arguments."""
         complete, criteria = self.selection
         names = {column.removeprefix(LOG_RANK_PREFIX), *(each.column for each in conditions + criteria + factors)}
         names.update(complete)
         for derived in reversed(self.rows.derived):
-            names.update(derived.sources if derived.name in names else ())
+            if derived.name in names:
+                names.update(derived.sources)
         used = tuple(derived for derived in self.rows.derived if derived.name in names)
         more |= {"version": self.version, "stamps": self._stamps}
         return Subset(column, conditions, complete, criteria=criteria, factors=factors, derived=used, **more)
@@ -128,47 +138,63 @@ class DisclosureGuard:
         if len(unique) > MAX_CELLS:
             raise FitError(f"the formula has more than {MAX_CELLS} categories and combinations. Use fewer terms.")
         levels = {variable: found for variable in variables if (found := self.rows.levels(variable))}
-        used = self.rows.count(self.mask)
-        unknown = [int(self.mask.sum() - sum(self.select([each]).sum() for each in found)) for found in levels.values()]
+        local_rows = int(self.mask.sum())
+        local_patients = self.rows.count(self.mask)
+        unknown = [local_rows - sum(int(self.select([level]).sum()) for level in known) for known in levels.values()]
         sizes = [self.rows.count(self.select(cell)) for cell in unique]
         new = list(dict.fromkeys(subsets))
         totals, messages = yield from add_and_share(
-            [int(self.mask.sum()), used, int(used > 0), int(used >= MIN_ROWS), *unknown, *sizes],
+            [local_rows, local_patients, int(local_patients > 0), int(local_patients >= MIN_ROWS), *unknown, *sizes],
             (self.min_owners, self._find_suspects(new)),
             tuple[int, list[Subset]],
         )
-        self.count, self.patients, self.sites, owners, *counts = map(int, totals)
+        self.count, self.patients, self.sites, usable_owners, *counts = map(int, totals)
+        unknown_by_variable = dict(zip(levels, counts[: len(levels)], strict=True))
+        size_by_cell = dict(zip(unique, counts[len(levels) :], strict=True))
         self.min_owners = max(self.min_owners, *(minimum for minimum, _ in messages))
-        unit = self.unit
-        if owners < self.min_owners:
-            incomplete = format_names(self.selection.complete, len(self.selection.complete))
-            raise FitError(
-                f"only {owners} of the required {self.min_owners} owners have at least {MIN_ROWS} usable {unit}, so "
-                "the result would reveal the values of single owners."
-                + f" These columns have empty cells: {incomplete}."
-                * bool(incomplete)
+
+        self._check_owners(usable_owners, len(messages))
+        self._check_known_values(unknown_by_variable)
+        self._check_cell_sizes(size_by_cell, hints or {})
+        yield from self._compare_subsets(new, (suspects for _, suspects in messages))
+        return size_by_cell
+
+    def _check_owners(self, usable: int, total: int) -> None:
+        """Raise `FitError` if too few owners have enough usable rows. Otherwise, add a note unless all have."""
+        if usable < self.min_owners:
+            message = (
+                f"only {usable} of the required {self.min_owners} owners have at least {MIN_ROWS} usable {self.unit}, "
+                "so the result would reveal the values of single owners."
             )
-        if owners < len(messages):
-            self.notes.append(f"Only {owners} of the {len(messages)} owners have {MIN_ROWS} or more usable {unit}.")
-        for variable, count in zip(levels, counts, strict=False):
+            incomplete = format_names(self.selection.complete, len(self.selection.complete))
+            if incomplete:
+                message += f" These columns have empty cells: {incomplete}."
+            raise FitError(message)
+        if usable < total:
+            self.notes.append(f"Only {usable} of the {total} owners have {MIN_ROWS} or more usable {self.unit}.")
+
+    def _check_known_values(self, unknown_by_variable: Mapping[Variable, int]) -> None:
+        """Raise `FitError` if some rows have a value that is not among the known levels of its variable."""
+        for variable, count in unknown_by_variable.items():
             if count:
-                example = f"I({quote(variable.column)} == {quote(levels[variable][0].argument)})"
+                example = f"I({quote(variable.column)} == {quote(self.rows.levels(variable)[0].argument)})"
                 raise FitError(
                     f"column {variable.column!r} has a rare value, which occurs in fewer than {MIN_ROWS} rows of each "
                     f"owner and could identify a row. Compare one value with the rest, as in {example}, or let the "
                     "owners merge or declare the categories."
                 )
-        size_by_cell = dict(zip(unique, counts[len(levels) :], strict=True))
-        for cell, count in size_by_cell.items():
+
+    def _check_cell_sizes(self, size_by_cell: Mapping[Term, int], hints: Mapping[Variable, str]) -> None:
+        """Raise `FitError` if a cell has only a few patients, or if one side of a threshold has none."""
+        for cell, size in size_by_cell.items():
             # Treating no row differently from few rows would let a series of thresholds find a column's maximum.
-            if is_small(count) or (not count and len(cell) == 1 and self.rows.is_threshold(cell[0])):
+            is_empty_threshold = size == 0 and len(cell) == 1 and self.rows.is_threshold(cell[0])
+            if is_small(size) or is_empty_threshold:
                 raise FitError(
-                    f"fewer than {MIN_ROWS} {unit} have {describe_cell(cell)}, so the result could reveal them. "
-                    f"{(hints or {}).get(cell[-1], '')}"
+                    f"fewer than {MIN_ROWS} {self.unit} have {describe_cell(cell)}, so the result could reveal them. "
+                    f"{hints.get(cell[-1], '')}"
                     "Remove the term from the formula, use larger categories, or include more patients."
                 )
-        yield from self._compare_subsets(new, (suspects for _, suspects in messages))
-        return size_by_cell
 
     def check_subsets(self, subsets: Iterable[Subset]) -> Program[None]:
         """Raise `FitError` if a subset nearly equals another one of this fit, or one of an earlier fit."""
@@ -181,7 +207,8 @@ class DisclosureGuard:
         earlier = set(self.answers.subsets)
         new = [subset for subset in candidates if subset not in earlier]
         _, suspects = yield from add_and_share([], self._find_suspects(new, only_earlier=True), list[Subset])
-        return {subset for subset, _ in (yield from self._near_pairs(candidates, suspects))}
+        near = yield from self._near_pairs(candidates, suspects)
+        return {candidate for candidate, _ in near}
 
     def add(self, subsets: Iterable[Subset]) -> None:
         """Add subsets that have passed `find_near_earlier`, and that are known to differ enough from each other."""
@@ -199,51 +226,74 @@ class DisclosureGuard:
     def check_leverage(self, latest: Iterable[Subset], *, is_safe_alone: bool) -> Program[None]:
         """Raise `RowConflict` if all answers about a column of the `latest` subsets together single out few rows."""
         earlier = set(self.answers.subsets)
-        new = [subset for subset in self.subsets if subset.is_total and subset not in earlier]
-        keys = list(dict.fromkeys(subset.key for subset in latest if subset.is_total and subset not in earlier))
-        stacks = [
-            list(dict.fromkeys(s for s in (*self.answers.subsets, *new) if s.key == key and s.is_total)) for key in keys
-        ]
-        stacks = [stack for stack in stacks if stack[0] in earlier or not is_safe_alone]
+        totals = dict.fromkeys(subset for subset in (*self.answers.subsets, *self.subsets) if subset.is_total)
+        keys = dict.fromkeys(subset.key for subset in latest if subset.is_total and subset not in earlier)
+        stacks = [[subset for subset in totals if subset.key == key] for key in keys]  # all totals of each column
+        if is_safe_alone:  # only the columns of earlier answers need the check
+            stacks = [stack for stack in stacks if earlier.intersection(stack)]
         verdicts = yield from find_revealing(self.answers, stacks, self.rows.patients)
-        for stack in (stack for stack, is_revealing in zip(stacks, verdicts, strict=True) if is_revealing):
-            raise RowConflict(_leverage_message(stack))
+        for stack, is_revealing in zip(stacks, verdicts, strict=True):
+            if is_revealing:
+                raise RowConflict(_leverage_message(stack))
 
     def _find_suspects(self, new: Sequence[Subset], *, only_earlier: bool = False) -> list[Subset]:
         """Return the subsets that nearly equal a new one in this owner's rows.
 
         A pair that differs in only a few rows overall also does so at some owner, so no other pair must be summed.
         """
-        own = () if only_earlier else (*self.subsets, *new)
+        others = self.answers.about(subset.key for subset in new)
+        if not only_earlier:
+            others += [*self.subsets, *new]
         return [
             other
-            for other in dict.fromkeys((*self.answers.about(each.key for each in new), *own))
+            for other in dict.fromkeys(others)
             if any(is_small(self.answers.difference(*pair)) for pair in _pair_by_column(new, other))
         ]
 
     def _compare_subsets(self, new: Sequence[Subset], suspects: Iterable[list[Subset]]) -> Program[None]:
-        if near := (yield from self._near_pairs(new, suspects)):
-            subset, other = min(near, key=lambda pair: len(pair[0].conditions) + len(pair[1].conditions))
-            is_same_fit = other in (*self.subsets, *new) and other not in self.answers.subsets
-            is_about_terms = is_same_fit and (subset.criteria, subset.complete) == (other.criteria, other.complete)
-            raise (FitError if is_about_terms else RowConflict)(_near_subsets_message(subset, other, is_same_fit))
-        self.subsets += new
+        """Accept the new subsets, or raise `FitError` if one nearly equals a subset that some owner suspects."""
+        near = yield from self._near_pairs(new, suspects)
+        if not near:
+            self.subsets += new
+            return
+        # The pair with the fewest conditions gives the simplest message.
+        subset, other = min(near, key=lambda pair: len(pair[0].conditions) + len(pair[1].conditions))
+        is_same_fit = other in (*self.subsets, *new) and other not in self.answers.subsets
+        has_same_selection = (subset.criteria, subset.complete) == (other.criteria, other.complete)
+        message = _near_subsets_message(subset, other, is_same_fit)
+        if is_same_fit and has_same_selection:  # the terms conflict, so omitting rows would not help
+            raise FitError(message)
+        raise RowConflict(message)
 
     def _near_pairs(
         self, new: Sequence[Subset], suspects: Iterable[list[Subset]]
     ) -> Program[list[tuple[Subset, Subset]]]:
+        """Return the pairs of a new subset and a suspect that differ in only a few patients over all owners."""
         pairs = [pair for other in sorted(set(chain(*suspects))) for pair in _pair_by_column(new, other)]
-        if len(pairs) > _MAX_PAIRS:  # nearly all sets are close at a small owner, but the other owners rule most out
-            close = [index for index, pair in enumerate(pairs) if self.answers.difference(*pair) < MIN_ROWS]
-            _, shortlists = yield from add_and_share([], [close] * (len(close) <= _MAX_SHORTLIST), list[list[int]])
-            pairs = [pairs[index] for index in sorted(set(range(len(pairs))).intersection(*chain(*shortlists)))]
-        # A large difference becomes a random one, which hides the small differences of other owners in the total.
-        differences = [
-            count if (count := self.answers.difference(*pair)) < MIN_ROWS else MIN_ROWS + secrets.randbelow(_MAX_NOISE)
-            for pair in pairs
-        ]
-        totals = (yield from add_counts(differences)) if pairs else []
+        if len(pairs) > _MAX_PAIRS:
+            pairs = yield from self._shortlist(pairs)
+        if not pairs:
+            return []
+        totals = yield from add_counts([_randomize_large(self.answers.difference(*pair)) for pair in pairs])
         return [pair for pair, total in zip(pairs, totals, strict=True) if is_small(total)]
+
+    def _shortlist(self, pairs: Sequence[tuple[Subset, Subset]]) -> Program[list[tuple[Subset, Subset]]]:
+        """Drop the pairs of subsets that some owner reports to differ in enough of its own patients.
+
+        At a small owner, nearly all pairs are close. Such an owner sends no list, and so rules out no pair.
+        """
+        close = [index for index, pair in enumerate(pairs) if self.answers.difference(*pair) < MIN_ROWS]
+        message = [close] if len(close) <= _MAX_SHORTLIST else []
+        _, messages = yield from add_and_share([], message, list[list[int]])
+        remaining = set(range(len(pairs)))
+        for shortlist in chain(*messages):
+            remaining.intersection_update(shortlist)
+        return [pairs[index] for index in sorted(remaining)]
+
+
+def _randomize_large(count: int) -> int:
+    """Replace a large count by a random large one, which hides the small counts of other owners in the total."""
+    return count if count < MIN_ROWS else MIN_ROWS + secrets.randbelow(_MAX_NOISE)
 
 
 def _pair_by_column(subsets: Iterable[Subset], other: Subset) -> list[tuple[Subset, Subset]]:
@@ -267,6 +317,7 @@ def warn_of_selection(counts: Iterable[int]) -> list[str]:
 
 
 def _leverage_message(stack: Sequence[Subset]) -> str:
+    """Explain why the totals of a column are refused: an amendment if there was one, or else their terms."""
     latest = stack[-1]
     current = dict(latest.stamps)
     amended = sorted({name for each in stack for name, stamp in each.stamps if current.get(name, stamp) != stamp})
@@ -283,9 +334,13 @@ def _leverage_message(stack: Sequence[Subset]) -> str:
 
 
 def _near_subsets_message(subset: Subset, other: Subset, is_same_fit: bool) -> str:
-    fix = "Remove one of the two terms." if is_same_fit else "Use the same thresholds in both."
-    if not is_same_fit and subset.conditions == other.conditions:
+    """Explain that two subsets differ in too few rows, and how to change the request."""
+    if is_same_fit:
+        fix = "Remove one of the two terms."
+    elif subset.conditions == other.conditions:
         fix = "Omitting further rows did not help. Use the same criteria and the same columns with empty cells in both."
+    else:
+        fix = "Use the same thresholds in both."
     subject = "also" if is_same_fit else "an earlier fit or another analysis of the plan does so"
     return (
         f"this fit describes {subset.column!r} in {subset}, and {subject} "

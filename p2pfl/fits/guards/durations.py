@@ -9,7 +9,7 @@ from p2pfl.fits.requests.request import FitError
 
 
 def check_duration_ends(formula: Formula, derived: Sequence[DerivedColumn]) -> None:
-    """Raise `FitError` if a formula uses such a duration other than as its survival time, which gives no total."""
+    """Raise `FitError` if a formula sums a duration with several ends. A survival time is not summed."""
     summed = replace(formula, time=None, complete=()).columns
     for column in derived:
         if column.has_several_ends and column.name in summed:

@@ -58,6 +58,7 @@ def compare_exclusions(fit: ParsedFit, usable: Selection, rows: LocalRows) -> Pr
     columns = list(dict.fromkeys(each.column for each in formula.variables))
     column_sets = [*([name] for name in columns), columns]
     masks = [eligible, *(~rows.has_values(names) for names in column_sets)]
+    # For each outcome, count all patients, those who lack each column, and those who lack any column.
     totals = yield from add([[rows.count(mask & each) for each in outcomes] for mask in masks])
     (events, non_events, unknown), *losses = totals.astype(int).tolist()
     if not non_events and min(events, unknown) >= MIN_ROWS:
@@ -67,24 +68,34 @@ def compare_exclusions(fit: ParsedFit, usable: Selection, rows: LocalRows) -> Pr
         )
     notes: list[str] = []
     for names, (lost_events, lost_non_events, _) in zip(column_sets, losses, strict=True):
-        pair = _Loss("with", lost_events, events), _Loss("without", lost_non_events, non_events)
-        lower, higher = sorted(pair, key=lambda loss: loss.share)
-        excess = higher.excess_over(lower)
-        finding = (
-            f"patients {higher.outcome} the event lack a value for {format_names(names, conjunction='or')} more often "
-            "than the others"
-        )
+        pair = [_Loss("with", lost_events, events), _Loss("without", lost_non_events, non_events)]
         is_time = formula.time is not None and names == [formula.time.column]
-        if excess > (_MAX_TIME_DIFFERENCE if is_time else _MAX_DIFFERENCE):
-            fix = _TIME_FIX if is_time else "Use columns that were recorded regardless of the outcome."
-            raise FitError(f"{finding}, so omitting them would bias the result. {fix}")
-        if excess > _NOTED_DIFFERENCE and (len(names) == 1 or not notes):
-            notes.append(f"The {finding}, so omitting them can bias the result.")
+        note = _compare_losses(pair, names, is_time=is_time)
+        is_redundant = len(names) > 1 and bool(notes)  # a single column already explains the loss
+        if note and not is_redundant:
+            notes.append(note)
     return notes
 
 
+def _compare_losses(pair: list[_Loss], columns: list[str], *, is_time: bool) -> str | None:
+    """Return a note if one outcome loses more patients to empty cells, or raise `FitError` if it loses far more."""
+    lower, higher = sorted(pair, key=lambda loss: loss.share)
+    excess = higher.excess_over(lower)
+    finding = (
+        f"patients {higher.outcome} the event lack a value for {format_names(columns, conjunction='or')} more often "
+        "than the others"
+    )
+    limit = _MAX_TIME_DIFFERENCE if is_time else _MAX_DIFFERENCE
+    if excess > limit:
+        fix = _TIME_FIX if is_time else "Use columns that were recorded regardless of the outcome."
+        raise FitError(f"{finding}, so omitting them would bias the result. {fix}")
+    if excess > _NOTED_DIFFERENCE:
+        return f"The {finding}, so omitting them can bias the result."
+    return None
+
+
 def _eligible_rows(usable: Selection, time: tuple[str, ...], rows: LocalRows) -> Mask:
-    """Return the rows that meet the criteria. One such as `days > 0` must not hide the rows without a time."""
+    """Return the rows that meet the criteria. A row without a time passes criteria on it, such as `days > 0`."""
     eligible = rows.matches(())
     for criterion in usable.criteria:
         time_columns = [name for name in needed_columns([criterion.column], rows.derived) if name in time]

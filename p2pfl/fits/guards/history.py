@@ -5,10 +5,11 @@ networks/NAME.statistics/fits.key.json   the secret that decides which rows are 
 """
 
 import hashlib
+import math
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from itertools import takewhile
 
 import msgspec
 import numpy as np
@@ -77,13 +78,13 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
         return tuple(each for each in self.criteria if each.column in (DRAW, TRAINED))
 
     def upgraded(self, table: LocalTable) -> "Subset":
-        """Add what the subsets of earlier releases leave implicit in the grid."""
+        """Fill in the rows and the version, if an earlier release stored this subset in the grid without them."""
         if self.version or not table.version:
             return self
         return msgspec.structs.replace(self, criteria=TRAINED_ROWS, version=table.first_version)
 
     def is_covered_by(self, others: Iterable["Subset"]) -> bool:
-        """Return whether one of some subsets is by its definition the same total as this `query_subset`."""
+        """Return whether one of the `others` defines the same total as this subset, which is that of a query."""
         return any(
             each._is_plain_total() and each._restrictions() == self._restrictions()
             for each in others
@@ -91,6 +92,7 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
         )
 
     def _is_plain_total(self) -> bool:
+        """Return whether this is an unweighted total over all rows of its fit."""
         return not (self.conditions or self.factors or self.is_centered)
 
     def _restrictions(self) -> set[Variable]:
@@ -99,13 +101,17 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
         return {each for each in (*self.criteria, *complete) if each.argument or match_key(each.column) != self.key}
 
     def _key_of(self, column: str) -> str:
+        """Return the `match_key` of a column, or that of its last source if it is derived."""
         return match_key(source_columns([column], self.derived)[-1])
 
     def __str__(self) -> str:
         parts = [str(each) for each in self.criteria if each.argument and each not in self.hidden_criteria]
-        parts += [describe_cell(self.conditions)] if self.conditions else []
-        complete = [*dict.fromkeys((*(each.column for each in self.criteria if not each.argument), *self.complete))]
-        parts += [f"a value in {format_names(complete, conjunction='and')}"] if complete else []
+        if self.conditions:
+            parts.append(describe_cell(self.conditions))
+        nonempty = [each.column for each in self.criteria if not each.argument]  # criteria of the form `column != ""`
+        complete = list(dict.fromkeys((*nonempty, *self.complete)))
+        if complete:
+            parts.append(f"a value in {format_names(complete, conjunction='and')}")
         return f"the rows with {' and '.join(parts)}" if parts else "all rows"
 
 
@@ -125,7 +131,8 @@ class SubsetHistory:
     """The subsets of one dataset that earlier answers have described. Raises `UsageError` if its file is damaged."""
 
     def __init__(self, network: str, dataset: str) -> None:
-        folder, lock = network_folder(network), ".questions.lock"
+        folder = network_folder(network)
+        lock = ".questions.lock"
         self._file = JsonFile(
             folder / "fits.json", dict[str, list[Subset]], lock=lock, deletion_warning=_DELETION_WARNING
         )
@@ -134,7 +141,7 @@ class SubsetHistory:
         self.subsets = (self._file.read() or {}).get(dataset, [])
 
     def record(self, subsets: Iterable[Subset]) -> None:
-        """Store further subsets. Raises `FitError` if they were not compared with some that were stored meanwhile."""
+        """Store further subsets. Raises `FitError` if another request has meanwhile described one of their columns."""
         new = list(subsets)
         with self._file.locked() as stored:
             current = (stored or {}).get(self._dataset, [])
@@ -158,9 +165,29 @@ class SubsetHistory:
         """Return a secret random number from 0 to 1 for each patient ID, which is the same in every call."""
         with self._key_file.locked() as key:
             if key is None:
-                self._key_file.write(key := secrets.token_bytes(32))
+                key = secrets.token_bytes(32)
+                self._key_file.write(key)
         digests = (hashlib.blake2b(id.encode(errors="replace"), digest_size=4, key=key).digest() for id in patients)
         return np.array([int.from_bytes(digest) / 2**32 for digest in digests])
+
+
+@dataclass(frozen=True)
+class _RowBits:
+    """Two sets of local rows with one bit per row, so that many pairs of subsets can be compared quickly."""
+
+    members: int  # the rows of a subset
+    complete: int  # the rows with a value in all of its `complete` columns
+
+
+def _pack_mask(mask: Mask) -> int:
+    """Convert a mask to an integer with one bit per row."""
+    return int.from_bytes(np.packbits(mask).tobytes())
+
+
+def _unpack_mask(bits: int, row_count: int) -> Mask:
+    """Convert the result of `_pack_mask` back to a mask."""
+    packed = np.frombuffer(bits.to_bytes(math.ceil(row_count / 8)), np.uint8)
+    return np.unpackbits(packed, count=row_count).astype(bool)
 
 
 class Answers:
@@ -172,9 +199,11 @@ class Answers:
     """
 
     def __init__(self, rows: LocalRows, earlier: Iterable[Subset], version: str) -> None:
-        self.subsets, self.version = list(earlier), version
-        self._rows: dict[tuple[DerivedColumn, ...], LocalRows] = {(): rows}
-        self._bits: dict[Subset, tuple[int, int]] = {}
+        self.subsets = list(earlier)
+        self.version = version
+        self._rows = rows
+        self._rows_by_derived: dict[tuple[DerivedColumn, ...], LocalRows] = {(): rows}
+        self._bits: dict[Subset, _RowBits] = {}
 
     def about(self, keys: Iterable[str]) -> list[Subset]:
         """Return the subsets that describe any of some columns."""
@@ -185,7 +214,12 @@ class Answers:
         """Return the oldest version since which no answer has seen other values in some columns, given their stamps."""
         outdated = {each.version for each in self.subsets if self._is_outdated(each, stamps)}
         newest_first = reversed(dict.fromkeys(each.version for each in self.subsets))
-        return [self.version, *takewhile(lambda version: version not in outdated, newest_first)][-1]
+        oldest = self.version
+        for version in newest_first:
+            if version in outdated:
+                break
+            oldest = version
+        return oldest
 
     def spans_amendment(self, subsets: Sequence[Subset]) -> bool:
         """Return whether a column may have had different values for some subsets of one described column."""
@@ -194,7 +228,7 @@ class Answers:
         return any(self._is_outdated(subset, stamps) for subset in subsets)
 
     def _is_outdated(self, subset: Subset, stamps: Mapping[str, str]) -> bool:
-        """Return whether a subset may have seen other values in some columns, given their stamps."""
+        """Return whether a column may have been amended since a subset was recorded, given the current stamps."""
         if subset.stamps:
             return any(stamps.get(name, stamp) != stamp for name, stamp in subset.stamps)
         if subset.is_query and subset.key not in stamps:
@@ -203,11 +237,13 @@ class Answers:
 
     def withheld_rows(self, subsets: Iterable[Subset]) -> Mask:
         """Return the local rows that some of the subsets withhold at random."""
-        return ~self._rows[()].matches({c for each in subsets for c in each.hidden_criteria if c.column == DRAW})
+        random_criteria = {criterion for subset in subsets for criterion in subset.criteria if criterion.column == DRAW}
+        return ~self._rows.matches(random_criteria)
 
     def weights(self, subset: Subset) -> Floats:
         """Return the weight of each local row in the total that a subset stands for."""
-        rows, (members, selected) = self._rows_for(subset), self._masks(subset)
+        rows = self._rows_for(subset)
+        members, selected = self._masks(subset)
         weights = np.prod([members.astype(float), *map(rows.value, subset.factors)], axis=0)
         if subset.is_centered and selected.any():
             weights[selected] -= weights[selected].mean()
@@ -217,24 +253,26 @@ class Answers:
         """Return the number of local patients with a row that is in only one of two subsets."""
         if first.is_total != second.is_total and (first.is_query or second.is_query):
             return 0  # a count of rows cannot be subtracted from a total of their values
-        (members, usable), (other_members, other_usable) = self._as_bits(first), self._as_bits(second)
-        differing, rows = members ^ other_members, self._rows[()]
+        first_bits = self._as_bits(first)
+        second_bits = self._as_bits(second)
         is_exact = first.is_exact and second.is_exact
         # A few withheld rows in a category change only its count, and nobody knows which rows they are.
         is_blurred = not first.is_total and first.hidden_criteria != second.hidden_criteria
-        if first.conditions and first.conditions == second.conditions and (is_blurred or not is_exact):
+        is_same_cell = bool(first.conditions) and first.conditions == second.conditions
+        if is_same_cell and (is_blurred or not is_exact):
             return 0  # left to the comparison of all rows of the two fits, and to the leverage check
+        differing = first_bits.members ^ second_bits.members
         if first.conditions and not is_exact:
-            differing &= usable & other_usable
-        if rows.patients is None:
+            differing &= first_bits.complete & second_bits.complete
+        if self._rows.patients is None:
             return differing.bit_count()
-        packed = np.frombuffer(differing.to_bytes(-(-len(rows.frame) // 8)), np.uint8)
-        return rows.count(np.unpackbits(packed, count=len(rows.frame)).astype(bool))
+        return self._rows.count(_unpack_mask(differing, len(self._rows.frame)))
 
     def _rows_for(self, subset: Subset) -> LocalRows:
-        if subset.derived not in self._rows:
-            self._rows[subset.derived] = self._rows[()].with_derived(subset.derived)
-        return self._rows[subset.derived]
+        """Return the local rows with the derived columns of a subset. The result is cached."""
+        if subset.derived not in self._rows_by_derived:
+            self._rows_by_derived[subset.derived] = self._rows.with_derived(subset.derived)
+        return self._rows_by_derived[subset.derived]
 
     def _masks(self, subset: Subset) -> tuple[Mask, Mask]:
         """Return the local members of a subset, and all rows of its fit."""
@@ -242,16 +280,17 @@ class Answers:
         selected = rows.has_values(subset.complete) & rows.matches(subset.criteria)
         return selected & rows.matches(subset.conditions), selected
 
-    def _as_bits(self, subset: Subset) -> tuple[int, int]:
+    def _as_bits(self, subset: Subset) -> _RowBits:
         """Return the members of a subset and the complete rows, with one bit per row."""
         if subset not in self._bits:
-            masks = self._masks(subset)[0], self._rows_for(subset).has_values(subset.complete)
-            members, usable = (int.from_bytes(np.packbits(mask).tobytes()) for mask in masks)
-            self._bits[subset] = members, usable
+            members, _ = self._masks(subset)
+            complete = self._rows_for(subset).has_values(subset.complete)
+            self._bits[subset] = _RowBits(_pack_mask(members), _pack_mask(complete))
         return self._bits[subset]
 
 
 def load_answers(history: SubsetHistory, table: LocalTable, rows: LocalRows, keys: Collection[str]) -> Program[Answers]:
     """Return all owners' earlier answers about some columns, given their `Subset.key`s."""
     own = [subset.upgraded(table) for subset in history.subsets if subset.key in keys]
-    return Answers(rows, (yield from share_list(own, list[Subset])), table.version)
+    earlier = yield from share_list(own, list[Subset])
+    return Answers(rows, earlier, table.version)

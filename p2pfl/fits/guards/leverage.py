@@ -1,7 +1,8 @@
 """Checks whether the answers about a column together single out a few patients.
 
 Each answer stands for weighted totals of the column. Someone who knows the weights can solve for a row exactly if it
-has a leverage of 1 in the matrix that has one column of weights for each total.
+has a leverage of 1 in the matrix that has one column of weights for each total. A *stack* is the list of the
+subsets that define these totals for one column.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +14,7 @@ from scipy import linalg
 
 from p2pfl.fits.guards.history import Answers, Subset
 from p2pfl.fits.pooling.columns import Mask
-from p2pfl.fits.pooling.sums import Floats, Program, add
+from p2pfl.fits.pooling.sums import Floats, Program, add, add_arrays, symmetric_matrix
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 MAX_LEVERAGE = 0.499  # a combination of terms that singles out one or two rows gives one a leverage of 0.5 or more
@@ -41,18 +42,34 @@ def singles_out(
     """
     patients = np.arange(len(basis)) if patients is None else patients
     known = basis[:, :0] if known is None else known
-    leverages, before = (np.bincount(patients, np.square(each).sum(axis=1)) for each in (basis, known))
-    is_secret = np.bincount(patients, np.zeros(len(basis)) if withheld is None else withheld) > 0
-    limits = np.where(is_secret, _MAX_SECRET_LEVERAGE, MAX_LEVERAGE)
-    is_known = before > limits
-    limits = np.where(is_known, (1.001 + before) / 2, np.where(is_secret, limits, limit))
+    withheld = np.zeros(len(basis), bool) if withheld is None else withheld
+    leverages = _patient_leverages(basis, patients)
+    earlier_leverages = _patient_leverages(known, patients)
+    is_secret = np.bincount(patients, withheld) > 0
+    was_exposed = earlier_leverages > np.where(is_secret, _MAX_SECRET_LEVERAGE, MAX_LEVERAGE)
+
+    # Check single patients. A leverage that was already too high may rise halfway to 1.
+    limits = np.where(is_secret, _MAX_SECRET_LEVERAGE, limit)
+    limits = np.where(was_exposed, (1.001 + earlier_leverages) / 2, limits)
     if (leverages > np.maximum(limits, limit)).any():
         return True
-    extreme = np.isin(patients, np.argsort(-leverages * ~(is_known | is_secret), kind="stable")[: MIN_ROWS - 1])
-    now, earlier = (
-        (np.linalg.svd(each[extreme], compute_uv=False) ** 2 > _MAX_CONCENTRATION) for each in (basis, known)
-    )
-    return bool(now.sum() > earlier.sum())
+
+    # Check the few patients with the highest leverages together.
+    relevant_leverages = np.where(was_exposed | is_secret, 0.0, leverages)
+    top_patients = np.argsort(-relevant_leverages, kind="stable")[: MIN_ROWS - 1]
+    top_rows = np.isin(patients, top_patients)
+    return _count_concentrated(basis[top_rows]) > _count_concentrated(known[top_rows])
+
+
+def _patient_leverages(basis: Floats, patients: npt.NDArray[np.intp]) -> Floats:
+    """Return the total leverage of each patient's rows in an orthonormal basis."""
+    return np.asarray(np.bincount(patients, np.square(basis).sum(axis=1)), float)
+
+
+def _count_concentrated(basis_rows: Floats) -> int:
+    """Count the independent directions of an orthonormal basis that lie almost entirely in the given rows."""
+    shares = np.linalg.svd(basis_rows, compute_uv=False) ** 2
+    return int((shares > _MAX_CONCENTRATION).sum())
 
 
 def find_revealing(
@@ -62,19 +79,25 @@ def find_revealing(
     if not stacks:
         return []
     weights = [np.column_stack([answers.weights(subset) for subset in stack]) for stack in stacks]
-    sizes = iter((yield from add(np.concatenate([np.abs(each).sum(axis=0) for each in weights]))).astype(float))
-    weights = [each / [next(sizes) or 1.0 for _ in each.T] for each in weights]
-    uppers = [np.triu_indices(len(stack)) for stack in stacks]
-    products = [(each.T @ each)[upper] for each, upper in zip(weights, uppers, strict=True)]
-    totals = iter((yield from add(np.concatenate(products))).astype(float))
-    verdicts, earlier = [], set(answers.subsets)
-    for stack, matrix, upper in zip(stacks, weights, uppers, strict=True):
-        gram = np.zeros((len(stack), len(stack)))
-        gram[upper] = gram.T[upper] = [next(totals) for _ in upper[0]]
+    # Scaling each column of weights keeps their cross products within the range of the sums.
+    totals = yield from add_arrays([np.abs(matrix).sum(axis=0) for matrix in weights])
+    weights = [matrix / _ones_for_zeros(total.astype(float)) for matrix, total in zip(weights, totals, strict=True)]
+    triangles = yield from add_arrays([(matrix.T @ matrix)[np.triu_indices(matrix.shape[1])] for matrix in weights])
+    earlier = set(answers.subsets)
+    local_verdicts = []
+    for stack, matrix, triangle in zip(stacks, weights, triangles, strict=True):
+        gram = symmetric_matrix(triangle.astype(float), len(stack))
         is_earlier = np.array([subset in earlier for subset in stack])
         check = partial(singles_out, patients=patients, withheld=answers.withheld_rows(stack), limit=limit)
-        verdicts.append(int(any(_check_stack(stack, matrix, gram, is_earlier, check, answers.spans_amendment(stack)))))
-    return [bool(count) for count in (yield from add(verdicts))]
+        is_revealing = any(_check_stack(stack, matrix, gram, is_earlier, check, answers.spans_amendment(stack)))
+        local_verdicts.append(int(is_revealing))
+    objecting_owners = yield from add(local_verdicts)
+    return [bool(count) for count in objecting_owners]
+
+
+def _ones_for_zeros(divisors: Floats) -> Floats:
+    """Replace each 0 by 1, so that normalizing a column of zeros leaves it unchanged."""
+    return np.where(divisors == 0, 1.0, divisors)
 
 
 def _check_stack(
@@ -85,10 +108,21 @@ def _check_stack(
     check: Callable[..., bool],
     is_amended: bool,
 ) -> Iterator[bool]:
-    norms = np.sqrt(np.diag(gram)) + (np.diag(gram) == 0)
-    weights, gram = weights / norms, gram / np.outer(norms, norms)
+    """Yield the result of each leverage check on the totals of one column. True means that rows are singled out.
+
+    Args:
+        weights: The weight of each local row in each total, [rows, totals].
+        gram: The cross products of the weights over all owners, [totals, totals].
+        is_earlier: Which totals belong to earlier answers.
+        check: `singles_out` for this owner's patients.
+        is_amended: Whether the data may have changed between the answers.
+    """
+    norms = _ones_for_zeros(np.sqrt(np.diag(gram)))
+    weights = weights / norms
+    gram = gram / np.outer(norms, norms)
 
     def basis(chosen: Mask, rows: Floats = weights) -> Floats:
+        """Transform local rows to the basis in which the chosen totals' weights are orthonormal over all owners."""
         root = np.linalg.cholesky(gram[np.ix_(chosen, chosen)] + _RIDGE * np.eye(chosen.sum()))
         return np.asarray(linalg.solve_triangular(root, rows[:, chosen].T, lower=True).T)
 
@@ -104,5 +138,7 @@ def _check_stack(
     versions = list(dict.fromkeys(subset.version for subset in stack))
     position = np.array([versions.index(subset.version) for subset in stack])
     for last in range(len(versions) - 1):
-        odds = np.square(basis(~is_square, weights * (position <= last))).sum(axis=1).max(initial=0)
-        yield bool(odds / (1 + odds) > _MAX_SECRET_LEVERAGE)
+        weights_before = weights * (position <= last)
+        odds = np.square(basis(~is_square, weights_before)).sum(axis=1).max(initial=0)
+        leverage_if_added = odds / (1 + odds)
+        yield bool(leverage_if_added > _MAX_SECRET_LEVERAGE)

@@ -1,7 +1,7 @@
 """Chooses the rows of a fit, so that it cannot be compared with other answers, and accounts for all other rows."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, compress
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -20,7 +20,40 @@ _MAX_COMMON_LOSS = 0.1  # up to this loss, the rows of another answer are prefer
 _MAX_ALTERNATIVES = 32
 # Each share of withheld patients includes the smaller ones, so repeating a fit never shows it on other patients.
 _WITHHELD = tuple(Variable(DRAW, ">=", f"{2 ** (-step / 2):.3g}") for step in range(44, 2, -1))
-_WITHHELD_REASON = "withheld at random"
+_COMMON_ROWS_NOTE = (
+    "Some usable rows are left out, so that the results use a common set of rows. Results on nearly the same "
+    "rows would reveal the few rows in which they differ."
+)
+_WITHHELD_NOTE = (
+    "Some rows are withheld, so that a comparison with another result reveals no patient. They were chosen at "
+    "random, regardless of their values."
+)
+
+
+@dataclass(frozen=True)
+class PatientFlow:
+    """The exclusions of a fit, and a note for each kind of exclusion that the fit itself does not need."""
+
+    exclusions: tuple[Exclusion, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class _ExclusionStep:
+    """One reason to exclude rows."""
+
+    reason: str
+    requirement: Variable  # the comparison that the remaining rows meet
+    note: str = ""  # is added to the result if the step excludes any row
+
+
+@dataclass(frozen=True)
+class _ExclusionCount:
+    """The rows and patients that one or more steps exclude over all owners."""
+
+    reason: str
+    rows: int
+    patients: int
 
 
 def required_columns(fit: ParsedFit, rows: LocalRows) -> tuple[str, ...]:
@@ -63,83 +96,103 @@ def find_alternatives(
     """
 
     def restrict(complete: Iterable[str], criteria: Iterable[Variable]) -> Selection:
+        """Return the fit's own selection with further complete columns and criteria."""
         names = {find_name(name, rows.columns) or name for name in (*own.complete, *complete)}
         added = (each for each in criteria if each not in own.criteria)
         return Selection(tuple(sorted(names)), (*own.criteria, *added))
 
-    adopted = [restrict(each.complete, each.hidden_criteria) for each in earlier]
+    # A common selection omits the rows that another answer omits, or the rows with an empty cell in some columns.
+    common = [restrict(each.complete, each.hidden_criteria) for each in earlier]
     gaps = yield from add([rows.count(own.mask(rows) & ~rows.has_values([name])) for name in columns])
-    sparse = [*compress(columns, map(is_small, gaps))]  # in these rows, although perhaps not in those of the plan
-    adopted += [restrict(names, ()) for names in (sparse, *([name] for name in columns))]
-    all_complete = list(chain(*(selection.complete for selection in adopted)))
-    bases = dict.fromkeys(restrict(names, ()) for names in ((), *(each.complete for each in adopted), all_complete))
-    adopted += bases
-    withheld = {restrict(base.complete, [share]): base for base in bases for share in _WITHHELD}
-    candidates = list(dict.fromkeys((own, *adopted, *withheld)))
-    sizes = dict(zip(candidates, (yield from add([rows.count(each.mask(rows)) for each in candidates])), strict=True))
+    nearly_complete = [name for name, gap in zip(columns, gaps, strict=True) if is_small(gap)]
+    common.append(restrict(nearly_complete, ()))
+    common += [restrict([name], ()) for name in columns]
+    complete_cases = restrict([name for each in common for name in each.complete], ())
+    bases = dict.fromkeys([restrict((), ()), *(restrict(each.complete, ()) for each in common), complete_cases])
+    common += bases
+    # The other selections withhold a random share of the patients of a base selection.
+    base_of = {restrict(base.complete, [share]): base for base in bases for share in _WITHHELD}
+
+    candidates = list(dict.fromkeys((own, *common, *base_of)))
+    totals = yield from add([rows.count(each.mask(rows)) for each in candidates])
+    sizes = dict(zip(candidates, totals, strict=True))
     losses = {each: 1 - size / sizes[own] for each, size in sizes.items() if size < sizes[own]}
-    allowed = [
-        each
-        for each, loss in losses.items()
-        if loss <= _MAX_LOSS and (each in adopted or sizes[withheld[each]] - sizes[each] >= MIN_ROWS)
-    ]
-    allowed.sort(key=lambda each: (each not in adopted or losses[each] > _MAX_COMMON_LOSS, losses[each]))
-    return [each for rank, each in enumerate(allowed) if rank < _MAX_ALTERNATIVES or each == restrict(all_complete, ())]
+    preferred = []
+    others = []
+    for selection in sorted(losses, key=lambda each: losses[each]):
+        if losses[selection] > _MAX_LOSS:
+            break
+        if selection not in common:
+            withheld_patients = sizes[base_of[selection]] - sizes[selection]
+            if withheld_patients >= MIN_ROWS:
+                others.append(selection)
+        elif losses[selection] <= _MAX_COMMON_LOSS:
+            preferred.append(selection)
+        else:
+            others.append(selection)
+    return [each for rank, each in enumerate(preferred + others) if rank < _MAX_ALTERNATIVES or each == complete_cases]
 
 
-def count_exclusions(fit: ParsedFit, guard: DisclosureGuard) -> Program[tuple[Exclusion, ...]]:
+def count_exclusions(fit: ParsedFit, guard: DisclosureGuard) -> Program[PatientFlow]:
     """Return the patient flow of a fit, in which each row is excluded for the first reason that applies."""
-    rows, remaining = guard.rows, np.ones(len(guard.mask), bool)
-    steps, counts = list(_exclusion_steps(fit, guard)), []
-    for _, conditions in steps:
-        excluded = remaining & ~rows.matches(conditions)
-        counts.append([int(excluded.sum()), rows.count(excluded)])
+    steps = list(_exclusion_steps(fit, guard))
+    if not steps:
+        return PatientFlow()
+    remaining = np.ones(len(guard.mask), bool)
+    local = []
+    for step in steps:
+        excluded = remaining & ~guard.rows.matches([step.requirement])
+        local.append([int(excluded.sum()), guard.rows.count(excluded)])
         remaining &= ~excluded
-    totals = (yield from add(counts)).astype(int) if steps else ()
-    flow = [([reason], total) for (reason, _), total in zip(steps, totals, strict=True) if total[0]]
-    # Joining the two smallest exclusions hides their numbers. If only one is left, the totals show it anyway.
-    while len(flow) > 1 and min(total[1] for _, total in flow) < MIN_ROWS:
-        first, second = sorted(sorted(range(len(flow)), key=lambda index: flow[index][1][1])[:2])
-        reasons, total = flow.pop(second)
-        flow[first] = flow[first][0] + reasons, flow[first][1] + total
-    return tuple(Exclusion(", or ".join(reasons), int(total[0])) for reasons, total in flow)
+    totals = yield from add(local)
+    counts = []
+    needed_notes = set()
+    for step, (rows, patients) in zip(steps, totals.astype(int).tolist(), strict=True):
+        if rows:
+            counts.append(_ExclusionCount(step.reason, rows, patients))
+            needed_notes.add(step.note)
+    exclusions = tuple(Exclusion(count.reason, count.rows) for count in _join_small_exclusions(counts))
+    notes = tuple(note for note in (_COMMON_ROWS_NOTE, _WITHHELD_NOTE) if note in needed_notes)
+    return PatientFlow(exclusions, notes)
 
 
-def _exclusion_steps(fit: ParsedFit, guard: DisclosureGuard) -> Iterator[tuple[str, Sequence[Variable]]]:
-    """Yield each reason for an exclusion, with the comparisons that the remaining rows meet."""
-    rows, (complete, criteria) = guard.rows, guard.selection
+def _join_small_exclusions(counts: Iterable[_ExclusionCount]) -> list[_ExclusionCount]:
+    """Join the two smallest exclusions until none is small. If only one is left, the totals show its size anyway."""
+    joined = list(counts)
+    while len(joined) > 1 and min(count.patients for count in joined) < MIN_ROWS:
+        by_size = sorted(range(len(joined)), key=lambda index: joined[index].patients)
+        kept, removed = sorted(by_size[:2])
+        first = joined[kept]
+        second = joined.pop(removed)
+        reason = f"{first.reason}, or {second.reason}"
+        joined[kept] = _ExclusionCount(reason, first.rows + second.rows, first.patients + second.patients)
+    return joined
 
-    def without_value(names: Iterable[str], suffix: str = "") -> Iterator[tuple[str, Sequence[Variable]]]:
-        for name in (name for name in names if name in complete):
-            yield f"no value for {name}{suffix}", [Variable(name, "!=", "")]
-            yield f"a value for {name} that its owner has not declared{suffix}", [Variable(name, "!=", UNDECLARED)]
+
+def _exclusion_steps(fit: ParsedFit, guard: DisclosureGuard) -> Iterator[_ExclusionStep]:
+    """Yield the steps of a patient flow: the fit's criteria, its empty cells, and then what the guards have added."""
+    complete, criteria = guard.selection
+
+    def without_value(names: Iterable[str], suffix: str = "", note: str = "") -> Iterator[_ExclusionStep]:
+        """Yield the steps that exclude the empty cells and the undeclared values of some columns."""
+        for name in names:
+            if name in complete:
+                yield _ExclusionStep(f"no value for {name}{suffix}", Variable(name, "!=", ""), note)
+                reason = f"a value for {name} that its owner has not declared{suffix}"
+                yield _ExclusionStep(reason, Variable(name, "!=", UNDECLARED), note)
 
     for criterion in criteria[: len(fit.criteria)]:
-        yield from without_value(needed_columns([criterion.column], rows.derived))
-        yield f"not {criterion}", [criterion]
-    yield from without_value(required_columns(fit, rows))
-    yield from without_value(complete, " (common set of rows)")
+        yield from without_value(needed_columns([criterion.column], guard.rows.derived))
+        yield _ExclusionStep(f"not {criterion}", criterion)
+    yield from without_value(required_columns(fit, guard.rows))
+    yield from without_value(complete, " (common set of rows)", _COMMON_ROWS_NOTE)
     for criterion in criteria[len(fit.criteria) :]:
-        yield describe_hidden_criterion(criterion), [criterion]
+        note = _WITHHELD_NOTE if criterion.column == DRAW else _COMMON_ROWS_NOTE
+        yield _ExclusionStep(describe_hidden_criterion(criterion), criterion, note)
 
 
 def describe_hidden_criterion(criterion: Variable) -> str:
     """Return the reason for an exclusion by one of the `Subset.hidden_criteria`."""
     if criterion.column == DRAW:
-        return _WITHHELD_REASON
+        return "withheld at random"
     return "dropped for training, as in the fits of an earlier release (common set of rows)"
-
-
-def explain_flow(flow: Iterable[Exclusion]) -> Iterator[str]:
-    """Yield a note for each kind of exclusion that the fit itself does not need."""
-    reasons = " ".join(exclusion.reason for exclusion in flow)
-    if "(common set of rows)" in reasons:
-        yield (
-            "Some usable rows are left out, so that the results use a common set of rows. Results on nearly the same "
-            "rows would reveal the few rows in which they differ."
-        )
-    if _WITHHELD_REASON in reasons:
-        yield (
-            "Some rows are withheld, so that a comparison with another result reveals no patient. They were chosen at "
-            "random, regardless of their values."
-        )

@@ -24,7 +24,8 @@ _COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QU
 def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
     """Compute the baseline table. A variable whose summary could reveal individual rows is withheld."""
     cut_columns = {each.name for each in guard.rows.derived if each.kind == "cut"}
-    formula = yield from merge_small_categories(formula, [formula.outcome] if formula.outcome else [], [], guard)
+    if formula.outcome:  # the outcome defines the groups
+        formula = yield from merge_small_categories(formula, [formula.outcome], [], guard)
     groups = yield from find_groups(guard, (formula.outcome,) if formula.outcome else ())
     cuts = [variable for (variable,) in formula.terms if variable.column in cut_columns]
     formula = yield from merge_small_categories(formula, cuts, [*groups.values()], guard)
@@ -55,12 +56,13 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
 
 
 def _category_lines(shown: ShownVariable, groups: Sequence[str]) -> Iterator[dict[str, Cell]]:
+    """Yield a table row with the count and percentage for each category and group. The merged others come last."""
     levels: list[Variable | None] = [*shown.guard.rows.in_declared_order(filter(None, shown.levels))]
     if None in shown.levels:
         levels.append(None)
     for level in levels:
         counts = shown.levels[level]
-        for group, count, total in zip(groups, counts[:, 0].tolist(), shown.sizes.tolist(), strict=True):
+        for group, count, total in zip(groups, counts.rows.tolist(), shown.sizes.tolist(), strict=True):
             percent = 100 * count / total if total else None
             yield {"level": _level_name(level), "group": group, "count": count, "percent": percent}
 
@@ -68,6 +70,7 @@ def _category_lines(shown: ShownVariable, groups: Sequence[str]) -> Iterator[dic
 def _number_lines(
     shown: ShownVariable, groups: Sequence[str], summaries: Iterator[dict[str, Cell]]
 ) -> Iterator[dict[str, Cell]]:
+    """Yield a table row for each group from the next of the `summaries`, without a withheld mean or deviation."""
     for group in groups:
         line = {"group": group, **next(summaries)}
         if not shown.has_mean:
@@ -78,8 +81,9 @@ def _number_lines(
 
 
 def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard: DisclosureGuard) -> Iterator[str]:
+    """Yield the notes of a baseline table, which list the omitted rows, merged categories and withheld values."""
     shown = [checks.shown[variable] for variable in variables if variable in checks.shown]
-    if guard.patients < guard.count:
+    if guard.is_clustered:
         yield (
             f"The {guard.count} rows belong to {guard.patients} patients. The table describes rows, so a patient with "
             "several rows counts several times."
@@ -95,7 +99,7 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
             reduced.append(f"{names[each.variable]} ({omitted} in total; {', or '.join(reasons)})")
         elif omitted:
             incomplete.append(f"{each.variable.column} ({omitted})")
-    lists: dict[str, Sequence[object]] = {
+    variables_by_note: dict[str, Sequence[object]] = {
         "Each variable is summarized without its empty cells": list(dict.fromkeys(incomplete)),
         "To protect patients, further rows are omitted from some variables, besides any empty cells": reduced,
         "The smallest and the undeclared categories are merged into 'others'": [
@@ -111,7 +115,7 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
             names[variable] for variable in variables if variable not in (*checks.shown, *checks.conflicts)
         ],
     }
-    yield from (f"{text}: {', '.join(map(str, items))}." for text, items in lists.items() if items)
+    yield from (f"{text}: {', '.join(map(str, items))}." for text, items in variables_by_note.items() if items)
     yield from (f"{names[variable]} is withheld, because {reason}" for variable, reason in checks.conflicts.items())
 
 
@@ -136,11 +140,13 @@ def _further_exclusions(shown: ShownVariable, table: DisclosureGuard) -> list[st
 
 
 def _describe_others(shown: ShownVariable) -> str:
+    """Name a variable and the categories that its line "others" combines."""
     hidden = [_level_name(level) for level in shown.guard.rows.levels(shown.variable) if level not in shown.levels]
     return f"{shown.variable} ({format_names([*hidden, 'any rare value'], conjunction='or')})"
 
 
 def _level_name(level: Variable | None) -> str:
+    """Return the label of a category in the table, such as "female" or "> 60". None stands for the merged others."""
     if level is None:
         return "others"
     return level.argument if level.operation == "==" else f"{level.operation} {level.argument}"
@@ -150,18 +156,27 @@ def _summarize_numbers(local: Sequence[Floats], patients: Sequence[int]) -> Prog
     """Return the count, mean, sample standard deviation and rounded quartiles of each array over all owners."""
     if not local:
         return []
-    totals = yield from add([[*exact_moments(each[:, None]).flat, n] for each, n in zip(local, patients, strict=True)])
-    moments = totals[:, :4].reshape(-1, 2, 2)
-    summaries: list[dict[str, Cell]] = [{"count": int(total[0, 0])} for total in moments]
-    searches: dict[QuartileSearch, dict[str, Cell]] = {}
-    for values, total, size, summary in zip(local, moments, totals[:, 4], summaries, strict=True):
-        if not (count := int(total[0, 0])):
+    contributions = [
+        [*exact_moments(values[:, None]).flat, count] for values, count in zip(local, patients, strict=True)
+    ]
+    totals = yield from add(contributions)
+    summaries = []
+    summary_by_search = {}
+    for values, total in zip(local, totals, strict=True):
+        moments = total[:-1].reshape(2, 2)
+        patient_count = total[-1]
+        row_count = int(moments[0, 0])
+        summary: dict[str, Cell] = {"count": row_count}
+        summaries.append(summary)
+        if not row_count:
             continue
-        [mean], [[scatter]] = mean_and_scatter(total)
-        std = math.sqrt(max(scatter, 0) / (count - 1))
-        summary |= {"mean": float(mean), "std": std}
-        if size >= 4 * MIN_ROWS and std > 1e-12 * abs(mean):  # each quarter has the minimum number of rows
-            searches[QuartileSearch(values, count, mean, std)] = summary
-    for summary, quartiles in zip(searches.values(), (yield from find_quartiles(list(searches))), strict=True):
-        summary |= quartiles
+        [mean], [[scatter]] = mean_and_scatter(moments)
+        std = math.sqrt(max(scatter, 0) / (row_count - 1))
+        summary.update(mean=float(mean), std=std)
+        has_spread = std > 1e-12 * abs(mean)
+        if has_spread and patient_count >= 4 * MIN_ROWS:  # each quarter has the minimum number of patients
+            summary_by_search[QuartileSearch(values, row_count, mean, std)] = summary
+    results = yield from find_quartiles(list(summary_by_search))
+    for summary, quartiles in zip(summary_by_search.values(), results, strict=True):
+        summary.update(quartiles)
     return summaries

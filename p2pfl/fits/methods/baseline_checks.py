@@ -5,7 +5,7 @@ A variable that conflicts with another answer loses rows or cells of its own. Th
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, combinations, compress
+from itertools import chain, combinations
 
 import numpy as np
 
@@ -23,6 +23,18 @@ _MAX_OWN_LEVERAGE = 0.35  # in one variable, which leaves room for the leverage 
 _TRIES_PER_STEP = 6  # after this many selections, a variable gives up its mean before it loses further rows
 
 
+@dataclass(frozen=True)
+class GroupCounts:
+    """The numbers of rows and of patients in each group of a table. The last element is for all groups together."""
+
+    rows: Counts
+    patients: Counts
+
+    def has_small_group(self) -> bool:
+        """Return whether some group has too few patients to be described."""
+        return any(map(is_small, self.patients))
+
+
 @dataclass
 class ShownVariable:
     """What a table shows of one variable.
@@ -36,7 +48,7 @@ class ShownVariable:
     variable: Variable
     guard: DisclosureGuard
     sizes: Counts
-    levels: dict[Variable | None, Counts]
+    levels: dict[Variable | None, GroupCounts]
     has_mean: bool = True
     has_std: bool = True
 
@@ -63,12 +75,12 @@ class BaselineChecks:
         """Check all variables. Raises `RowConflict` if not even the sizes of the groups are safe."""
         guard = self._guard
         complete, criteria = guard.selection
-        among = yield from _find_common_rows(guard, variables, is_grouped=self._is_grouped)
-        selections = {variable: Selection(complete, criteria + among[variable]) for variable in variables}
+        filters = yield from _find_common_rows(guard, variables, is_grouped=self._is_grouped)
+        selections = {variable: Selection(complete, criteria + filters[variable]) for variable in variables}
         try:
             yield from self._accept(selections)
         except RowConflict:
-            yield from self._accept({})
+            yield from self._accept({})  # checks the sizes of the groups alone
             yield from self._accept_halves(selections)
         for variable in list(self.conflicts):
             yield from self._accept_reduced(variable, selections[variable])
@@ -92,13 +104,14 @@ class BaselineChecks:
         described = [guard.subset(variable.column), *self._group_sizes]
         earlier = [*guard.answers.about(each.key for each in described), *guard.subsets]
         selections = [own, *(yield from find_alternatives(own, earlier, [], guard.rows))]
-        tries = []
+        can_omit_moments = self._is_grouped and not guard.rows.levels(variable)
+        attempts = []  # pairs of a selection, and whether to show the mean and standard deviation
         for start in range(0, len(selections), _TRIES_PER_STEP):
-            step = selections[start : start + _TRIES_PER_STEP]
-            tries += [(selection, True) for selection in step if selection != own]
-            if self._is_grouped and not guard.rows.levels(variable):
-                tries += [(selection, False) for selection in step]
-        for selection, with_moments in tries:
+            batch = selections[start : start + _TRIES_PER_STEP]
+            attempts += [(selection, True) for selection in batch if selection != own]
+            if can_omit_moments:
+                attempts += [(selection, False) for selection in batch]
+        for selection, with_moments in attempts:
             try:
                 yield from self._accept({variable: selection}, with_moments=with_moments)
             except RowConflict:
@@ -113,15 +126,15 @@ class BaselineChecks:
         counted = yield from together(*(self._count(*item) for item in selections.items()))
         candidates: list[ShownVariable] = [each for each in counted if each]
         subsets = [*self._group_sizes, *chain(*map(self._described_subsets, candidates))]
-        accepted = len(guard.subsets)
+        first_new = len(guard.subsets)
         try:
             moments, _ = yield from together(
                 self._choose_moments(candidates, with_moments), guard.check_subsets(subsets)
             )
             guard.add(moments)
-            yield from guard.check_leverage(guard.subsets[accepted:], is_safe_alone=False)
+            yield from guard.check_leverage(guard.subsets[first_new:], is_safe_alone=False)
         except RowConflict:
-            del guard.subsets[accepted:]
+            del guard.subsets[first_new:]
             raise
         self.shown |= {each.variable: each for each in candidates}
 
@@ -130,26 +143,33 @@ class BaselineChecks:
         guard = self._guard.for_column(variable.column, selection)
         rows = guard.rows
         levels = rows.levels(variable)
-        members = [guard.select(cell) for cell in self.cells.values()]
-        by_level = [rows.matches([level]) for level in levels]
-        masks = [guard.mask, *by_level, ~np.any(by_level, axis=0)]
-        local = [[(int((mask & each).sum()), rows.count(mask & each)) for each in members] for mask in masks]
-        totals, [owners] = yield from together(add(local), add([int(rows.count(guard.mask) >= MIN_ROWS)]))
-        with_value, *counts = totals.astype(int)
-        if owners < guard.min_owners or any(map(is_small, with_value[:, 1])):
+        group_masks = [guard.select(cell) for cell in self.cells.values()]
+        level_masks = [rows.matches([level]) for level in levels]
+        has_unknown_level = ~np.any(level_masks, axis=0)
+        local = [
+            [(int((mask & group).sum()), rows.count(mask & group)) for group in group_masks]
+            for mask in (guard.mask, *level_masks, has_unknown_level)
+        ]
+        has_enough_rows = rows.count(guard.mask) >= MIN_ROWS
+        totals, [owners] = yield from together(add(local), add([int(has_enough_rows)]))
+        with_value, *level_counts = (GroupCounts(rows=each[:, 0], patients=each[:, 1]) for each in totals.astype(int))
+        if owners < guard.min_owners or with_value.has_small_group():
             return None
-        shown = _merge_rare_levels(dict(zip([*levels, None], counts, strict=True))) if levels else {}
-        if list(shown) == [None] or (rows.is_threshold(variable) and len(shown) < 2):
+        shown = _merge_rare_levels(dict(zip([*levels, None], level_counts, strict=True))) if levels else {}
+        if list(shown) == [None]:  # all levels are rare
             return None
-        is_cut = any(each.name == variable.column and each.kind == "cut" for each in rows.derived)
-        if is_cut and len(shown) < len(levels):
+        if rows.is_threshold(variable) and len(shown) < 2:
             return None
-        return ShownVariable(variable, guard, with_value[:, 0], shown)
+        if rows.is_cut(variable) and len(shown) < len(levels):
+            return None
+        return ShownVariable(variable, guard, with_value.rows, shown)
 
     def _described_subsets(self, shown: ShownVariable) -> Iterator[Subset]:
         """Yield the subsets in which the counts of a variable describe its own column, and that of the groups."""
         levels = [level for level in shown.levels if level]
-        conditions = [(), *((level,) for level in levels if shown.variable.operation)]
+        conditions: list[Term] = [()]
+        if shown.variable.operation:
+            conditions += [(level,) for level in levels]
         for cell in self.cells.values():
             yield from (shown.guard.subset(shown.variable.column, cell + more) for more in conditions)
         if self._outcome:
@@ -168,16 +188,24 @@ class BaselineChecks:
             [each.guard.subset(self._outcome.column, factors=(each.variable,) * power) for power in range(3)]
             for each in numeric
         ]
-        stacks = [totals[:size] for totals in moments for size in (2, 3)]
-        verdicts = [True] * len(stacks)
+        stacks = []
+        for count, total, squares in moments:
+            stacks += [[count, total], [count, total, squares]]  # what the mean reveals, and what the deviation does
+        is_withheld = [True] * len(stacks)
         if with_moments:
             guard = self._guard
-            verdicts = yield from find_revealing(guard.answers, stacks, guard.rows.patients, _MAX_OWN_LEVERAGE)
+            is_withheld = yield from find_revealing(guard.answers, stacks, guard.rows.patients, _MAX_OWN_LEVERAGE)
         subsets: list[Subset] = []
-        for index, each in enumerate(numeric):
-            each.has_mean = not verdicts[2 * index]
-            each.has_std = each.has_mean and not verdicts[2 * index + 1]
-            subsets += compress(moments[index], (True, each.has_mean, each.has_std))
+        for index, shown in enumerate(numeric):
+            count, total, squares = moments[index]
+            is_mean_withheld, is_std_withheld = is_withheld[2 * index : 2 * index + 2]
+            shown.has_mean = not is_mean_withheld
+            shown.has_std = shown.has_mean and not is_std_withheld
+            subsets.append(count)
+            if shown.has_mean:
+                subsets.append(total)
+            if shown.has_std:
+                subsets.append(squares)
         return subsets
 
 
@@ -190,39 +218,60 @@ def _find_common_rows(
     Both then use only the rows that have both values.
     """
     rows = guard.rows
-    among: dict[Variable, Term] = {each: (Variable(each.column, "!=", ""),) for each in variables}
+    filters: dict[Variable, Term] = {each: (Variable(each.column, "!=", ""),) for each in variables}
     incomplete = [v for v in variables if any(rows.missing[name] for name in needed_columns([v.column], rows.derived))]
     if not is_grouped or not incomplete:
-        return among
-    # The variables with only a few empty cells are joined, which makes these rows enough.
-    gaps = yield from add([rows.count(guard.mask ^ guard.select(among[each])) for each in incomplete])
-    sparse = list(compress(incomplete, map(is_small, gaps)))
-    incomplete = list(compress(incomplete, gaps))  # the others are empty only outside the rows of the table
-    among |= dict.fromkeys(sparse, tuple(sorted({among[each][0] for each in sparse})))
-    while pairs := list(combinations(dict.fromkeys(among[each] for each in incomplete), 2)):
+        return filters
+    gaps = yield from add([rows.count(guard.mask & ~guard.select(filters[each])) for each in incomplete])
+    # The variables with only a few empty cells all omit the same rows, which together may be enough.
+    nearly_complete = [each for each, gap in zip(incomplete, gaps, strict=True) if is_small(gap)]
+    has_all_values = tuple(sorted({Variable(each.column, "!=", "") for each in nearly_complete}))
+    for variable in nearly_complete:
+        filters[variable] = has_all_values
+    incomplete_in_table = [each for each, gap in zip(incomplete, gaps, strict=True) if gap]
+    while True:
+        distinct = dict.fromkeys(filters[each] for each in incomplete_in_table)
+        pairs = list(combinations(distinct, 2))
+        if not pairs:
+            return filters
         differences = yield from add(
             [rows.count(guard.select(first) ^ guard.select(second)) for first, second in pairs]
         )
-        near = list(compress(pairs, map(is_small, differences)))
+        near = [pair for pair, difference in zip(pairs, differences, strict=True) if is_small(difference)]
         if not near:
-            break
-        for pair in near:
-            common = tuple(sorted({each for term in among.values() if {*term} & {*chain(*pair)} for each in term}))
-            among = {variable: common if {*term} <= {*common} else term for variable, term in among.items()}
-    return among
+            return filters
+        for first, second in near:
+            filters = _join_filters(filters, {*first, *second})
 
 
-def _merge_rare_levels(counts: dict[Variable | None, Counts]) -> dict[Variable | None, Counts]:
+def _join_filters(filters: Mapping[Variable, Term], comparisons: set[Variable]) -> dict[Variable, Term]:
+    """Replace all row filters that contain one of the `comparisons` by one filter that requires all of them."""
+    union: set[Variable] = set()
+    for term in filters.values():
+        if comparisons.intersection(term):
+            union.update(term)
+    joined = tuple(sorted(union))
+    return {variable: joined if union.issuperset(term) else term for variable, term in filters.items()}
+
+
+def _merge_rare_levels(counts: dict[Variable | None, GroupCounts]) -> dict[Variable | None, GroupCounts]:
     """Return the rows and patients by group, with the rare levels added to the unknown ones under the key None.
 
     All groups merge the same levels. Otherwise, a hidden count would follow from the other groups and the total.
     """
-    shown = {
-        level: count for level, count in counts.items() if level and count.any() and not any(map(is_small, count[:, 1]))
+    shown: dict[Variable | None, GroupCounts] = {
+        level: count for level, count in counts.items() if level and count.rows.any() and not count.has_small_group()
     }
-    while any(
-        map(is_small, (others := np.sum([c for level, c in counts.items() if level not in shown], axis=0))[:, 1])
-    ):
-        del shown[min(shown, key=lambda level: shown[level][-1, 0])]
-    merged: dict[Variable | None, Counts] = dict(shown.items())
-    return merged | {None: others} if others.any() else merged
+    while True:
+        hidden = [count for level, count in counts.items() if level not in shown]
+        others = GroupCounts(
+            rows=np.sum([count.rows for count in hidden], axis=0),
+            patients=np.sum([count.patients for count in hidden], axis=0),
+        )
+        if not others.has_small_group():
+            break
+        smallest = min(shown, key=lambda level: shown[level].rows[-1])
+        del shown[smallest]
+    if others.rows.any():
+        shown[None] = others
+    return shown

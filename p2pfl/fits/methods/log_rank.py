@@ -39,18 +39,22 @@ def compare_groups(
     events = np.array([curve.events for curve in curves], float)
     at_risk = np.array([curve.at_risk for curve in curves])
     score, covariance = _score(events, at_risk)
-    if not (rank := _rank(covariance)):
+    rank = _rank(covariance)
+    if not rank:
         return None, []
-    variances, notes = np.diag(covariance), []
-    if is_stratified := _is_too_coarse(
-        events, at_risk, np.array([curve.censored_inside for curve in curves]), variances
-    ):
-        own = np.vstack(_score(*_exact_counts(local)))
+    variances = np.diag(covariance)
+    censored = np.array([curve.censored_inside for curve in curves])
+    is_stratified = _is_too_coarse(events, at_risk, censored, variances)
+    notes = []
+    if is_stratified:
+        local_score, local_covariance = _score(*_exact_counts(local))
         # An owner with only one group adds zeros, which do not hide the scores of the others.
-        if (yield from add([int(_rank(own[1:]) > 0)]))[0] < min_owners:
+        [contributing_owners] = yield from add([int(_rank(local_covariance) > 0)])
+        if contributing_owners < min_owners:
             return None, [_UNEVEN_GROUPS]
-        totals = (yield from add(own)).astype(float)
-        score, covariance = totals[0], totals[1:]
+        totals = (yield from add(np.vstack([local_score, local_covariance]))).astype(float)
+        score = totals[0]
+        covariance = totals[1:]
         if _rank(covariance) < rank or (np.diag(covariance) < _MIN_INFORMATION * variances).any():
             return None, [_UNEVEN_GROUPS]
         notes.append(
@@ -59,42 +63,63 @@ def compare_groups(
         )
     statistic = float(score @ np.linalg.pinv(covariance, rcond=1e-10, hermitian=True) @ score)
     p_value = float(special.chdtrc(rank, statistic))
-    # Groups with few events are refused, so a group that expects few is only reported if it happens to have more.
-    expected = events.sum(axis=1) - score
-    if expected.min() < MIN_ROWS and _LEVEL * special.pdtrc(MIN_ROWS - 1, expected).prod() < p_value < _LEVEL:
+    if _may_be_selection_effect(p_value, expected_events=events.sum(axis=1) - score):
         return None, [f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events."]
-    if is_rounded:  # a stratified statistic also depends on the exact times, which hide the counts
-        statistic = statistic if is_stratified else _coarsen(statistic, rank)
-        statistic, p_value = round(statistic, 2), float(f"{special.chdtrc(rank, statistic):.3g}")
+    if is_rounded:
+        if not is_stratified:  # a stratified statistic also depends on the exact times, which hide the counts
+            statistic = _coarsen(statistic, rank)
+        p_value = float(f"{special.chdtrc(rank, statistic):.3g}")
+        statistic = round(statistic, 2)
     return LogRankTest(statistic, rank, p_value, is_stratified), notes
+
+
+def _may_be_selection_effect(p_value: float, expected_events: Floats) -> bool:
+    """Return whether a p-value may be significant only because groups with few events are refused.
+
+    A group that expects few events is only reported if it happens to have more.
+    """
+    if expected_events.min() >= MIN_ROWS:
+        return False
+    chance_of_enough_events = special.pdtrc(MIN_ROWS - 1, expected_events).prod()
+    return bool(_LEVEL * chance_of_enough_events < p_value < _LEVEL)
 
 
 def _coarsen(statistic: float, degrees_of_freedom: int) -> float:
     """Return the center of the statistic's bin. One bin ends at the critical value, so significance is unchanged."""
     critical = math.sqrt(special.chdtri(degrees_of_freedom, _LEVEL))
-    return (critical + _ROOT_STEP * (math.floor((math.sqrt(statistic) - critical) / _ROOT_STEP) + 0.5)) ** 2
+    bin_index = math.floor((math.sqrt(statistic) - critical) / _ROOT_STEP)
+    return (critical + _ROOT_STEP * (bin_index + 0.5)) ** 2
 
 
 def _score(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:
     """Return each group's observed minus expected events and their covariance, for counts of shape [groups, times]."""
-    all_events, all_at_risk = events.sum(axis=0).astype(float), np.maximum(at_risk.sum(axis=0), 1)
+    all_events = events.sum(axis=0).astype(float)
+    all_at_risk = np.maximum(at_risk.sum(axis=0), 1)
     shares = at_risk / all_at_risk
     weights = all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 1)
-    return events.sum(axis=1) - shares @ all_events, np.diag(shares @ weights) - shares * weights @ shares.T
+    expected = shares @ all_events
+    covariance = np.diag(shares @ weights) - (shares * weights) @ shares.T  # of the hypergeometric distribution
+    return events.sum(axis=1) - expected, covariance
 
 
 def _rank(covariance: Floats) -> int:
+    """Return the numerical rank of the scores' covariance, which is the test's degrees of freedom."""
     return int(np.linalg.matrix_rank(covariance, tol=1e-6, hermitian=True))
 
 
 def _is_too_coarse(events: Floats, at_risk: Floats, censored: Floats, variances: Floats) -> bool:
     """Return whether the unknown order within the intervals could bias the test, or costs too much power."""
-    all_events, all_at_risk = events.sum(axis=0), np.maximum(at_risk.sum(axis=0), 1)
+    all_events = events.sum(axis=0)
+    all_at_risk = np.maximum(at_risk.sum(axis=0), 1)
     shares = at_risk / all_at_risk
     # In the worst case, one group is censored after all events of each interval, and the others before them.
-    shifts = ((1 - shares) * censored + shares * (censored.sum(axis=0) - censored)) / 2 @ (all_events / all_at_risk)
-    tied = np.average(all_events / all_at_risk, weights=all_events)
-    return bool((shifts > _MAX_SHIFT * np.sqrt(variances)).any() or tied > _MAX_TIED)
+    censored_in_others = censored.sum(axis=0) - censored
+    at_risk_errors = ((1 - shares) * censored + shares * censored_in_others) / 2
+    hazards = all_events / all_at_risk
+    score_shifts = at_risk_errors @ hazards
+    may_be_biased = (score_shifts > _MAX_SHIFT * np.sqrt(variances)).any()
+    mean_tied_share = np.average(hazards, weights=all_events)
+    return bool(may_be_biased or mean_tied_share > _MAX_TIED)
 
 
 def _exact_counts(local: Sequence[tuple[Floats, Mask]]) -> tuple[Floats, Floats]:

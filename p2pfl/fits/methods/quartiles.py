@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.fits.pooling.sums import Floats, Program, add
+from p2pfl.fits.pooling.sums import Floats, Program, add_arrays
 from p2pfl.fits.requests.request import Cell
 
 QUARTILES = {"q1": 0.25, "median": 0.5, "q3": 0.75}
@@ -22,18 +22,19 @@ class QuartileSearch:
     """The search for the quartiles of one variable, given local values and the moments over all owners."""
 
     def __init__(self, values: Floats, count: int, mean: float, std: float) -> None:
-        self._sorted, self._std = np.sort(values), std
+        self._sorted = np.sort(values)
+        self._std = std
         self._positions = (count - 1) * np.array(list(QUARTILES.values()))
         self._ranks = np.concatenate([np.floor(self._positions), np.ceil(self._positions)])
         self._estimates = np.full(len(self._ranks), mean)
-        self._is_open = np.ones(len(self._ranks), dtype=bool)
+        self._needs_refining = np.ones(len(self._ranks), dtype=bool)
         self._width = round_step(std / 10)
         self._bins = self._bins_around_estimates(_HALF_BINS)
 
     @property
     def is_finished(self) -> bool:
         """Whether all order statistics are known precisely enough."""
-        return not self._is_open.any()
+        return not self._needs_refining.any()
 
     def local_counts(self) -> list[int]:
         """Return the numbers of local values below 0, up to 0, and below the upper edge of each bin."""
@@ -42,10 +43,10 @@ class QuartileSearch:
     def refine(self, totals: Sequence[int]) -> None:
         """Update the estimates from the totals of `local_counts`, and choose ten times narrower bins."""
         negative, not_positive, *cumulative = totals
-        found = np.searchsorted(cumulative[:-1], self._ranks[self._is_open], side="right")
-        self._estimates[self._is_open] = self._bins[found] * self._width
+        found = np.searchsorted(cumulative[:-1], self._ranks[self._needs_refining], side="right")
+        self._estimates[self._needs_refining] = self._bins[found] * self._width
         is_zero = (negative <= self._ranks) & (self._ranks < not_positive)
-        self._is_open &= ~is_zero & (self._width > self._tolerance(self._estimates))
+        self._needs_refining &= ~is_zero & (self._width > self._tolerance(self._estimates))
         self._width /= 10
         self._bins = self._bins_around_estimates(6)
 
@@ -54,30 +55,34 @@ class QuartileSearch:
         if not self.is_finished:
             return {}
         below, above = self._estimates.reshape(2, -1)
-        values = below + self._positions % 1 * (above - below)
+        fractions = self._positions % 1
+        values = below + fractions * (above - below)
         steps = [round_step(max(tolerance, self._width)) for tolerance in self._tolerance(values)]
         rounded = sorted(float(f"{round(value / step) * step:.15g}") for value, step in zip(values, steps, strict=True))
         return {**dict(zip(QUARTILES, rounded, strict=True)), "precision": float(f"{max(steps):.1g}")}
 
     def _tolerance(self, values: Floats) -> Floats:
-        """Return the largest rounding step for each value. The estimates span the interquartile range."""
+        """Return the largest rounding step for each value, which is small beside both the value and the spread."""
         last_digit = 10.0 ** np.floor(np.log10(np.abs(values) / 25))
-        spread = np.clip(np.ptp(self._estimates) / 5, last_digit / 1e3, last_digit)  # equal quartiles have no range
-        return np.asarray(np.minimum(spread, self._std / 10))
+        interquartile_range = np.ptp(self._estimates)
+        steps = np.clip(interquartile_range / 5, last_digit / 1e3, last_digit)  # equal quartiles have no range
+        return np.asarray(np.minimum(steps, self._std / 10))
 
     def _bins_around_estimates(self, half_bins: int) -> Floats:
         """Return the centers of the bins, in multiples of their width."""
-        centers = np.round(self._estimates[self._is_open] / self._width)
+        centers = np.round(self._estimates[self._needs_refining] / self._width)
         return np.unique(np.add.outer(centers, np.arange(-half_bins, half_bins + 1)))
 
 
 def find_quartiles(searches: Sequence[QuartileSearch]) -> Program[list[dict[str, Cell]]]:
     """Run several searches in the same sums, and return their results."""
     for _ in range(_MAX_HISTOGRAMS):
-        if local := {search: search.local_counts() for search in searches if not search.is_finished}:
-            totals = iter((yield from add(np.concatenate(list(local.values())))).astype(int))
-            for search, counts in local.items():
-                search.refine([next(totals) for _ in counts])
+        local = {search: search.local_counts() for search in searches if not search.is_finished}
+        if not local:
+            break
+        totals = yield from add_arrays(list(local.values()))
+        for search, counts in zip(local, totals, strict=True):
+            search.refine(list(counts.astype(int)))
     return [search.result() for search in searches]
 
 

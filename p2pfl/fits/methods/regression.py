@@ -7,7 +7,7 @@ Source of the cluster-robust errors: Cameron and Miller, "A practitioner's guide
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, product
 from typing import TypeAlias
@@ -20,9 +20,17 @@ from p2pfl.fits.guards.disclosure import DisclosureGuard, warn_of_selection
 from p2pfl.fits.guards.leverage import singles_out
 from p2pfl.fits.methods import likelihoods
 from p2pfl.fits.methods.survival import follow_up_times
-from p2pfl.fits.pooling.sums import Floats, Program, SharedRefusal, add, exact_moments, mean_and_scatter
+from p2pfl.fits.pooling.sums import (
+    Floats,
+    Program,
+    SharedRefusal,
+    add,
+    exact_moments,
+    mean_and_scatter,
+    symmetric_matrix,
+)
 from p2pfl.fits.requests.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
-from p2pfl.fits.requests.request import Cell, FitError, FitReport, FitRequest, Method, to_columns
+from p2pfl.fits.requests.request import Cell, FitError, FitReport, FitRequest, Method, Ties, to_columns
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
@@ -50,66 +58,146 @@ class _Design:
     has_intercept: bool  # otherwise each owner has its own intercept or baseline hazard
 
 
+@dataclass(frozen=True)
+class _PooledDerivatives:
+    """The totals of all owners' `likelihoods.Derivatives`."""
+
+    log_likelihood: float
+    gradient: Floats
+    information: Floats
+    pearson_chi2: float = 0.0
+    tied_shares: float = 0.0
+
+
+@dataclass(frozen=True)
+class _Solution:
+    """The maximum likelihood estimate for `_Design.z`. See `likelihoods.Derivatives` for the last two fields."""
+
+    coefficients: Floats
+    inverse_information: Floats
+    pearson_chi2: float
+    tied_shares: float
+
+
 def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
     """Fit a regression. Raises `FitError` if it could reveal individual rows or has no unique finite solution."""
     assert formula.outcome is not None  # checked by `parse_request`
-    method, outcome, rows, mask = request.method, formula.outcome, guard.rows, guard.mask
-    event = rows.event(outcome) if method in ("logistic", "cox") else None
-    y = rows.numbers(outcome, mask) if event is None else rows.matches([event])[mask].astype(float)
-    if method == "poisson" and ((y < 0) | (y != np.round(y))).any():
-        raise FitError(f"a Poisson regression needs counts, but {outcome} has negative or fractional values")
+    method = request.method
+    outcome = formula.outcome
+    event = guard.rows.event(outcome) if method in ("logistic", "cox") else None
+    y = _response(method, outcome, event, guard)
     # A coefficient reveals the number of events in its cell: exactly, or in a Cox model through its standard error.
-    revealed = [event] if event and method == "cox" else rows.levels(outcome) or [_nonzero(outcome)]
+    revealed = [event] if event and method == "cox" else _outcome_levels(outcome, guard)
     covariates = [*chain(*formula.terms), *formula.strata]
     formula = yield from merge_small_categories(
         formula, covariates, [(level,) for level in revealed], guard, needs_all=event is not None
     )
-    is_by_site = request.adjust_for_site and method != "cox" and bool(formula.terms)
-    counts = yield from _check_disclosure(method, formula, guard, revealed, is_centered=is_by_site)
-    if event is not None and (not counts[event,] or (method != "cox" and not counts[revealed[0],])):
-        raise FitError(f"{'all' if counts[event,] else 'no'} rows have {event}, so there is nothing to estimate")
+    has_site_intercepts = request.adjust_for_site and method != "cox" and bool(formula.terms)
+    counts = yield from _check_disclosure(method, formula, guard, revealed, is_centered=has_site_intercepts)
+    _check_outcome_varies(method, outcome, guard, counts)
     parameters, references = _expand_terms(formula, guard, counts)
-    design = yield from _build_design(parameters, guard, has_intercept=method != "cox" and not is_by_site)
+    _check_parameter_count(method, parameters, guard)
+    design = yield from _build_design(parameters, guard, has_intercept=method != "cox" and not has_site_intercepts)
     evaluate = _local_likelihood(request, formula, guard, design, y)
     # The other terms are cells, whose subsets are already recorded.
     numeric = (term for term in parameters if any(each.operation not in COMPARISONS for each in term))
-    guard.add(guard.subset(outcome.column, factors=term, is_centered=is_by_site) for term in numeric)
-    yield from guard.finish_checks(is_safe_alone=not is_by_site)
+    guard.add(guard.subset(outcome.column, factors=term, is_centered=has_site_intercepts) for term in numeric)
+    yield from guard.finish_checks(is_safe_alone=not has_site_intercepts)
 
-    solution, covariance, misfit = yield from _maximize(evaluate, design, method)
+    solution = yield from _maximize(evaluate, design, method)
     if method == "linear":
-        [magnitude] = (yield from add([y @ y])).astype(float) if is_by_site else [guard.count * solution @ solution]
-        if misfit <= _PERFECT_FIT * magnitude:
-            raise SharedRefusal(
-                f"{outcome} is constant or follows exactly from the terms, so there are no standard errors. Remove "
-                "the terms from which it was calculated."
-            )
-    residual_df = guard.count - len(solution) - guard.sites * is_by_site
-    dispersion = misfit / residual_df
-    if is_clustered := guard.patients < guard.count:
-        covariance = yield from _sandwich(covariance, evaluate(solution).scores, guard)
-        covariance *= 1 if method == "cox" else guard.patients / (guard.patients - 1) * (guard.count - 1) / residual_df
+        yield from _refuse_perfect_fit(outcome, y, solution, design, guard.count)
+    residual_df = guard.count - len(solution.coefficients)
+    if has_site_intercepts:
+        residual_df -= guard.sites
+    dispersion = solution.pearson_chi2 / residual_df
+    covariance = solution.inverse_information
+    if guard.is_clustered:
+        covariance = yield from _sandwich(covariance, evaluate(solution.coefficients).scores, guard)
+        if method != "cox":  # the small-sample correction
+            covariance *= guard.patients / (guard.patients - 1) * (guard.count - 1) / residual_df
         residual_df = guard.patients - 1
     elif method == "linear":
-        covariance *= dispersion
-    coefficients = design.to_original @ solution
+        covariance = covariance * dispersion
+    coefficients = design.to_original @ solution.coefficients
     errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
     estimates = zip(design.names, coefficients, errors, strict=True)
     table = [_table_row(*estimate, residual_df if method == "linear" else None) for estimate in estimates]
-    notes = [f"The event is {event} ({counts[event,]} {guard.unit})."] if event else []
-    notes += [f"Reference categories: {', '.join(map(str, references))}."] * bool(references)
+
+    notes = []
+    tie_bias = 0.0
+    if event:
+        notes.append(f"The event is {event} ({counts[event,]} {guard.unit}).")
+        tie_bias = _tie_bias(request.ties, solution.tied_shares / counts[event,], coefficients / errors)
+    if references:
+        notes.append(f"Reference categories: {', '.join(map(str, references))}.")
     notes += _describe_model(request, formula, guard, design)
-    # Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied.
-    tied = (misfit / counts[event,]) ** (1 + (request.ties == "efron")) if event else 0.0
-    notes += _caveats(method, dispersion, tied / 2 * np.abs(coefficients / errors).max(), is_clustered=is_clustered)
-    if method != "linear" or rows.levels(outcome):  # the count of a continuous outcome is the group's size
+    notes += _caveats(method, dispersion, tie_bias, is_clustered=guard.is_clustered)
+    if method != "linear" or guard.rows.levels(outcome):  # the count of a continuous outcome is the group's size
         notes += warn_of_selection(count for cell, count in counts.items() if cell[-1] in revealed)
     return FitReport(table=to_columns(table), notes=tuple(notes))
+
+
+def _response(method: Method, outcome: Variable, event: Variable | None, guard: DisclosureGuard) -> Floats:
+    """Return the outcome of each used row. If the model has an `event`, this is 1 for an event and 0 otherwise."""
+    if event is not None:
+        return guard.rows.matches([event])[guard.mask].astype(float)
+    y = guard.rows.numbers(outcome, guard.mask)
+    if method == "poisson" and ((y < 0) | (y != np.round(y))).any():
+        raise FitError(f"a Poisson regression needs counts, but {outcome} has negative or fractional values")
+    return y
+
+
+def _outcome_levels(outcome: Variable, guard: DisclosureGuard) -> list[Variable]:
+    """Return a comparison for each value of a discrete outcome, or only `outcome != 0` for a continuous one."""
+    return guard.rows.levels(outcome) or [_nonzero(outcome)]
+
+
+def _check_outcome_varies(method: Method, outcome: Variable, guard: DisclosureGuard, counts: dict[Term, int]) -> None:
+    """Raise `FitError` if all counts are 0, if there are no events, or if a logistic model has only events."""
+    levels = _outcome_levels(outcome, guard)
+    if method == "poisson":
+        zero = Variable(outcome.column, "==", "0")
+        if not any(counts[level,] for level in levels if level != zero):
+            raise FitError(f"{outcome} is 0 in all rows, so there is nothing to estimate")
+    elif method in ("logistic", "cox"):
+        non_event, event = levels
+        if not counts[event,]:
+            raise FitError(f"no rows have {event}, so there is nothing to estimate")
+        if method == "logistic" and not counts[non_event,]:
+            raise FitError(f"all rows have {event}, so there is nothing to estimate")
+
+
+def _refuse_perfect_fit(
+    outcome: Variable, y: Floats, solution: _Solution, design: _Design, row_count: int
+) -> Program[None]:
+    """Raise `SharedRefusal` if the residuals of a linear model are only rounding errors."""
+    if design.has_intercept:  # the design is orthogonal, so the coefficients give the squares of the fitted values
+        sum_of_squares = (row_count * solution.coefficients) @ solution.coefficients
+    else:
+        [sum_of_squares] = (yield from add([y @ y])).astype(float)
+    if solution.pearson_chi2 <= _PERFECT_FIT * sum_of_squares:
+        raise SharedRefusal(
+            f"{outcome} is constant or follows exactly from the terms, so there are no standard errors. Remove "
+            "the terms from which it was calculated."
+        )
+
+
+def _tie_bias(ties: Ties, mean_tied_share: float, z_scores: Floats) -> float:
+    """Estimate the largest bias that tied times cause in a coefficient of a Cox model, in standard errors.
+
+    Breslow's method shrinks a coefficient by about half of the mean share of a risk set that is tied. For Efron's
+    method, that share is squared.
+    """
+    power = 2 if ties == "efron" else 1
+    shrinkage = mean_tied_share**power / 2
+    return float(shrinkage * np.abs(z_scores).max())
 
 
 def _local_likelihood(
     request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design, y: Floats
 ) -> _Evaluate:
+    """Return the function that computes the derivatives of this owner's log-likelihood at given coefficients."""
     if request.method == "cox":
         strata = [guard.select(cell)[guard.mask] for cell in guard.cells(formula.strata) or [()]]
         return partial(likelihoods.cox, design.z, y, follow_up_times(formula, guard), strata, request.ties)
@@ -118,19 +206,24 @@ def _local_likelihood(
     return partial(model, request.method, design.z, y, offset)
 
 
-def _sandwich(covariance: Floats, scores: Floats, guard: DisclosureGuard) -> Program[Floats]:
-    """Return the covariance of the estimate that allows any correlation among the rows of a patient."""
+def _sandwich(inverse_information: Floats, scores: Floats, guard: DisclosureGuard) -> Program[Floats]:
+    """Return the cluster-robust (sandwich) covariance, which allows any correlation among the rows of a patient."""
     patients = guard.rows.patients
-    by_patient = np.zeros((len(guard.mask), scores.shape[1]))
-    np.add.at(by_patient, np.flatnonzero(guard.mask) if patients is None else patients[guard.mask], scores)
-    return np.asarray(covariance @ (yield from add(by_patient.T @ by_patient)).astype(float) @ covariance)
+    cluster_of_row = np.flatnonzero(guard.mask) if patients is None else patients[guard.mask]
+    cluster_scores = np.zeros((len(guard.mask), scores.shape[1]))
+    np.add.at(cluster_scores, cluster_of_row, scores)
+    score_covariance = (yield from add(cluster_scores.T @ cluster_scores)).astype(float)
+    return np.asarray(inverse_information @ score_covariance @ inverse_information)
 
 
 def _describe_model(request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design) -> Iterator[str]:
+    """Yield the notes on how the model treats sites, tied times, and patients with several rows."""
     if request.method == "cox":
-        strata = f" for each value of {format_names([*map(str, formula.strata)], conjunction='and')}"
+        strata = ""
+        if formula.strata:
+            strata = f" for each value of {format_names([*map(str, formula.strata)], conjunction='and')}"
         yield (
-            f"Each owner has its own baseline hazard{strata * bool(formula.strata)}. Tied times are handled by "
+            f"Each owner has its own baseline hazard{strata}. Tied times are handled by "
             f"{request.ties.title()}'s method."
         )
     elif not design.has_intercept:
@@ -140,7 +233,7 @@ def _describe_model(request: FitRequest, formula: Formula, guard: DisclosureGuar
             "The model does not adjust for site, so it is confounded if both the outcome and a term differ between "
             "the owners. The regressions of a study plan adjust for site by default."
         )
-    if guard.patients < guard.count:
+    if guard.is_clustered:
         yield f"The {guard.count} rows belong to {guard.patients} patients, so the standard errors are cluster-robust."
 
 
@@ -161,28 +254,44 @@ def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered
 
 
 def _nonzero(variable: Variable) -> Variable:
-    """Return the comparison that describes a column that is 0 in nearly all rows, like a rare category."""
+    """Return the comparison `column != 0`. A column that is 0 in nearly all rows is checked like a rare category."""
     return Variable(variable.column, "!=", "0")
 
 
 def _check_disclosure(
     method: Method, formula: Formula, guard: DisclosureGuard, revealed: Sequence[Variable], *, is_centered: bool
 ) -> Program[dict[Term, int]]:
-    """Apply the disclosure checks that need only counts, and return the number of patients in each cell."""
+    """Apply the disclosure checks that need only counts, and return the number of patients in each cell.
+
+    Args:
+        revealed: The levels of the outcome whose count in each cell follows from the result.
+        is_centered: Whether each owner has its own intercept.
+    """
     assert formula.outcome is not None
-    outcome, predictors = formula.outcome, [*chain(*formula.terms), *formula.strata]
+    outcome = formula.outcome
+    predictors = [*chain(*formula.terms), *formula.strata]
     terms = [*((variable,) for variable in predictors), *formula.terms, formula.strata]
     cells = [cell for term in terms for cell in guard.cells(term)]
     continuous = [variable for variable in predictors if not guard.rows.levels(variable)]
-    if unusable := [variable for variable in formula.strata if variable in continuous]:
-        raise FitError(f"{unusable[0]} is continuous, so it does not define strata. Use a threshold or categories.")
-    outcomes = guard.rows.levels(outcome) or [_nonzero(outcome)]
-    crossed = [(*cell, level) for term in formula.terms for cell in guard.cells(term) for level in revealed]
+    for variable in formula.strata:
+        if variable in continuous:
+            raise FitError(f"{variable} is continuous, so it does not define strata. Use a threshold or categories.")
+
+    # These cells must not be small.
+    outcomes = _outcome_levels(outcome, guard)
+    followed = [_nonzero(formula.time)] if formula.time else []  # outliving all other rows is like being censored
+    checked: list[Term] = [(level,) for level in (*outcomes, *followed, *map(_nonzero, continuous))]
+    checked += cells
+    for term in formula.terms:
+        checked += _split_cells(guard.cells(term), revealed)
     # A Cox model can reveal the terms of its few censored rows. An interaction is such a model within each category.
-    timed = [_nonzero(formula.time)] if formula.time else []  # outliving all other rows is like being censored
-    margins = (tuple(each for each in term if each != variable) for term in formula.terms for variable in term)
-    crossed += [(*cell, level) for margin in margins for cell in guard.cells(margin) for level in (*outcomes, *timed)]
-    is_exact = not is_centered and (method == "linear" or (method != "cox" and not continuous))
+    for term in formula.terms:
+        for variable in term:
+            other_variables = tuple(each for each in term if each != variable)
+            checked += _split_cells(guard.cells(other_variables), [*outcomes, *followed])
+
+    # These subsets must not nearly equal each other, or those of other answers.
+    is_exact = not is_centered and _gives_exact_totals(method, has_continuous_terms=bool(continuous))
     subsets = [guard.subset(outcome.column)]
     subsets += [guard.subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
     subsets += [guard.subset(outcome.column, cell, is_exact=is_exact, is_centered=is_centered) for cell in cells]
@@ -190,14 +299,21 @@ def _check_disclosure(
         subsets += [guard.subset(variable.column) for variable in predictors]
     if guard.rows.is_threshold(outcome):  # moving it changes each predictor's counts by the rows in between
         subsets += [guard.subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes]
-    singles = [(level,) for level in (*outcomes, *timed, *map(_nonzero, continuous))]
+
     hints = {level: _FEW_CENSORED for level in outcomes if level not in revealed}
-    counts = yield from guard.check_cells([*singles, *cells, *crossed], [outcome, *predictors], subsets, hints)
-    if method == "poisson" and not any(
-        counts[level,] for level in outcomes if level != Variable(outcome.column, "==", "0")
-    ):
-        raise FitError(f"{outcome} is 0 in all rows, so there is nothing to estimate")
-    return counts
+    return (yield from guard.check_cells(checked, [outcome, *predictors], subsets, hints))
+
+
+def _split_cells(cells: Sequence[Term], levels: Sequence[Variable]) -> list[Term]:
+    """Return each combination of a cell and one further comparison."""
+    return [(*cell, level) for cell in cells for level in levels]
+
+
+def _gives_exact_totals(method: Method, *, has_continuous_terms: bool) -> bool:
+    """Return whether the total of the outcome in each cell follows from the result. See `Subset.is_exact`."""
+    if method in ("logistic", "poisson"):
+        return not has_continuous_terms
+    return method == "linear"
 
 
 def _expand_terms(
@@ -209,7 +325,7 @@ def _expand_terms(
     """
     present = {frozenset(term) for term in ((), *formula.terms)}
     parameters: list[Term] = []
-    references: dict[Variable, None] = {}
+    references: list[Variable] = []
     for term in formula.terms:
         choices = []
         for variable in term:
@@ -219,16 +335,23 @@ def _expand_terms(
                 if len(levels) < 2:
                     raise FitError(f"all used rows have {levels[0]}. Remove {variable} from the formula.")
                 if frozenset(term) - {variable} in present:
-                    references[levels.pop(0)] = None
+                    references.append(levels.pop(0))
             choices.append(guard.rows.in_declared_order(levels))
         parameters += product(*choices)
+    return parameters, list(dict.fromkeys(references))
+
+
+def _check_parameter_count(method: Method, parameters: Sequence[Term], guard: DisclosureGuard) -> None:
+    """Raise `FitError` if the model has too many parameters for its number of patients."""
+    needed = len(parameters)
+    if method != "cox":
+        needed += 1  # the intercept
     allowed = min(MAX_PARAMETERS, guard.patients // MIN_ROWS)
-    if (needed := len(parameters) + (formula.time is None)) > allowed:
+    if needed > allowed:
         raise FitError(
             f"the model has {needed} parameters, but {guard.patients} {guard.unit} allow at most {allowed} (one per "
             f"{MIN_ROWS}, up to {MAX_PARAMETERS}). More parameters could reveal individual rows. Use fewer terms."
         )
-    return parameters, list(references)
 
 
 def _build_design(parameters: Sequence[Term], guard: DisclosureGuard, *, has_intercept: bool) -> Program[_Design]:
@@ -238,12 +361,14 @@ def _build_design(parameters: Sequence[Term], guard: DisclosureGuard, *, has_int
     for index, factors in enumerate(parameters):
         for factor in factors:
             x[:, index] *= guard.rows.numbers(factor, guard.mask)
-    upper, moments = np.triu_indices(len(names) + 1), exact_moments(x)
-    moments[upper] = moments.T[upper] = yield from add(moments[upper])
-    means, scatter = mean_and_scatter(moments)
+    size = len(names) + 1  # with the intercept
+    upper_triangle = yield from add(exact_moments(x)[np.triu_indices(size)])
+    means, scatter = mean_and_scatter(symmetric_matrix(upper_triangle, size))
     scales = np.sqrt(np.maximum(np.diag(scatter), 0) / guard.count)
-    _check_collinearity(names, means, scales, scatter / guard.count)
-    whitening = np.linalg.inv(np.linalg.cholesky(scatter / guard.count / np.outer(scales, scales))).T / scales[:, None]
+    covariance = scatter / guard.count
+    _check_collinearity(names, means, scales, covariance)
+    correlation = covariance / np.outer(scales, scales)
+    whitening = np.linalg.inv(np.linalg.cholesky(correlation)).T / scales[:, None]
     z = (x - means) @ whitening
     with_intercept = np.column_stack([np.ones(len(z)), z])
     patients = guard.rows.patients
@@ -254,18 +379,20 @@ def _build_design(parameters: Sequence[Term], guard: DisclosureGuard, *, has_int
         )
     if not has_intercept:
         return _Design(names, z, whitening, scales, has_intercept)
-    to_original = linalg.block_diag(1.0, whitening)[: len(names) + 1]
+    to_original = linalg.block_diag(1.0, whitening)[:size]
     to_original[0, 1:] = -means @ whitening
     return _Design(["intercept", *names], with_intercept, to_original, np.array([0.0, *scales]), has_intercept)
 
 
 def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, covariance: Floats) -> None:
+    """Raise `FitError` if a term is constant, or if a regression on the terms before it explains it completely."""
     for index, name in enumerate(names):
         if scales[index] <= 1e-13 * abs(means[index]):
             raise FitError(f"the term '{name}' has the same value in all used rows. Remove it from the formula.")
         correlation = covariance[: index + 1, : index + 1] / np.outer(scales[: index + 1], scales[: index + 1])
         weights = np.linalg.solve(correlation[:index, :index], correlation[:index, index])
-        if 1 - weights @ correlation[:index, index] < _MIN_UNEXPLAINED:
+        r_squared = weights @ correlation[:index, index]
+        if 1 - r_squared < _MIN_UNEXPLAINED:
             others = [f"'{other}'" for other, weight in zip(names, weights, strict=False) if abs(weight) > 1e-4]
             raise FitError(
                 f"the term '{name}' is collinear with {format_names(others, conjunction='and')}, so their effects "
@@ -273,35 +400,58 @@ def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, cov
             )
 
 
-def _maximize(evaluate: _Evaluate, design: _Design, method: Method) -> Program[tuple[Floats, Floats, float]]:
-    """Return the maximum likelihood estimate, the inverse of its information, and its `misfit`."""
-    size = design.z.shape[1]
-    upper = np.triu_indices(size)
-    estimate, step, best = np.zeros(size), np.zeros(size), -math.inf
+def _pool_derivatives(local: likelihoods.Derivatives, method: Method) -> Program[_PooledDerivatives]:
+    """Add the derivatives of all owners in one sum, which has room for one diagnostic statistic."""
+    size = len(local.information)
+    diagnostic = local.tied_shares if method == "cox" else local.pearson_chi2
+    values = [local.log_likelihood, diagnostic, *local.scores.sum(axis=0), *local.information[np.triu_indices(size)]]
+    totals = (yield from add(values)).astype(float)
+    log_likelihood, total_diagnostic = totals[:2]
+    gradient = totals[2 : 2 + size]
+    information = symmetric_matrix(totals[2 + size :], size)
+    if method == "cox":
+        return _PooledDerivatives(log_likelihood, gradient, information, tied_shares=total_diagnostic)
+    return _PooledDerivatives(log_likelihood, gradient, information, pearson_chi2=total_diagnostic)
+
+
+def _maximize(evaluate: _Evaluate, design: _Design, method: Method) -> Program[_Solution]:
+    """Maximize the likelihood by Newton's method with step halving. Raises `SharedRefusal` if that fails."""
+    estimate = np.zeros(design.z.shape[1])
+    step = np.zeros_like(estimate)
+    best_log_likelihood = -math.inf
     for iteration in range(MAX_ITERATIONS):
-        local = evaluate(estimate + step if iteration else None)
-        totals = (yield from add([*local[:2], *local.scores.sum(axis=0), *local.information[upper]])).astype(float)
-        log_likelihood, misfit, gradient = totals[0], totals[1], totals[2 : 2 + size]
-        if log_likelihood < best - 1e-9 * abs(best):
+        is_first = iteration == 0
+        local = evaluate(None if is_first else estimate + step)
+        pooled = yield from _pool_derivatives(local, method)
+        if pooled.log_likelihood < best_log_likelihood - 1e-9 * abs(best_log_likelihood):
             step /= 2
             continue
-        estimate, best = estimate + step, log_likelihood if iteration or not design.has_intercept else best
-        information = np.zeros((size, size))
-        information[upper] = information.T[upper] = totals[2 + size :]
-        eigenvalues, eigenvectors = np.linalg.eigh(information)
-        if not (design.has_intercept or iteration) and eigenvalues[0] <= 1e-10 * max(eigenvalues[-1], 1):
+        estimate = estimate + step
+        starts_from_outcomes = is_first and design.has_intercept  # this likelihood belongs to no coefficients
+        if not starts_from_outcomes:
+            best_log_likelihood = pooled.log_likelihood
+
+        eigenvalues, eigenvectors = np.linalg.eigh(pooled.information)
+        is_singular = eigenvalues[0] <= 1e-10 * max(eigenvalues[-1], 1)
+        if is_singular and is_first and not design.has_intercept:
             raise SharedRefusal(
                 f"the effect of '{_dominant_term(design, eigenvectors[:, 0])}' cannot be estimated, because each owner "
                 f"has its own {'baseline hazard' if method == 'cox' else 'intercept'} and the term does not vary "
                 "within any owner or stratum whose outcomes vary. Remove it."
             )
-        covariance = eigenvectors / eigenvalues @ eigenvectors.T
-        step = covariance @ gradient
-        if iteration and method == "linear":  # this step only corrects the rounding errors of the first
-            return estimate + step, covariance, misfit - gradient @ step
-        if iteration and np.abs(step).max() < _TOLERANCE:
-            return estimate + step, covariance, misfit
-        if iteration and gradient @ step < 1e-5 and np.abs(step).max() > 0.01:  # flat, but still far from a maximum
+        inverse_information = (eigenvectors / eigenvalues) @ eigenvectors.T
+        step = inverse_information @ pooled.gradient
+        if is_first:
+            continue
+
+        solution = _Solution(estimate + step, inverse_information, pooled.pearson_chi2, pooled.tied_shares)
+        deviance_reduction = float(pooled.gradient @ step)
+        largest_change = np.abs(step).max()
+        if method == "linear":  # the second step only corrects the rounding errors of the first
+            return replace(solution, pearson_chi2=pooled.pearson_chi2 - deviance_reduction)
+        if largest_change < _TOLERANCE:
+            return solution
+        if deviance_reduction < 1e-5 and largest_change > 0.01:  # flat, but still far from a maximum
             raise SharedRefusal(
                 f"the term '{_dominant_term(design, step)}' separates the outcomes: in part of the rows it predicts "
                 "them perfectly, so its coefficient is infinite. Remove the term, or merge its categories."
@@ -322,10 +472,13 @@ def _table_row(term: str, coefficient: float, error: float, residual_df: int | N
     """Return a coefficient with its 95% interval: by Student's t with `residual_df`, or else by Wald, with ratios."""
     statistic = coefficient / error
     if residual_df is None:
-        margin, tail = special.ndtri(0.975) * error, special.ndtr(-abs(statistic))
+        margin = special.ndtri(0.975) * error
+        tail = special.ndtr(-abs(statistic))
     else:
-        margin, tail = special.stdtrit(residual_df, 0.975) * error, special.stdtr(residual_df, -abs(statistic))
-    low, high = coefficient - margin, coefficient + margin
+        margin = special.stdtrit(residual_df, 0.975) * error
+        tail = special.stdtr(residual_df, -abs(statistic))
+    low = coefficient - margin
+    high = coefficient + margin
     row = {"coefficient": coefficient, "std_error": error, "low": low, "high": high}
     if residual_df is None:
         row |= {"ratio": np.exp(coefficient), "ratio_low": np.exp(low), "ratio_high": np.exp(high)}

@@ -1,6 +1,7 @@
 """Pools the counts of events and censored rows on a time grid, and reports survival curves with a log-rank test."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain, product
 
 import numpy as np
@@ -57,91 +58,153 @@ def find_groups(guard: DisclosureGuard, term: Term, *others: Variable) -> Progra
     return groups
 
 
+@dataclass(frozen=True)
+class _Timeline:
+    """The times of a request's grid.
+
+    Attributes:
+        ends: The end of each interval.
+        requested: The reporting times, by the index of the interval that ends there.
+        preferred: The round times, by the same index.
+    """
+
+    ends: Floats
+    requested: dict[int, float]
+    preferred: dict[int, float]
+
+
 def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
     """Estimate the survival curve of each group. Raises `FitError` if it could reveal individual rows."""
     assert formula.outcome is not None  # checked by `parse_request`
     assert formula.time is not None
     assert request.times is not None
     grid = Bins(*request.times)
-    event, time = guard.rows.event(formula.outcome), follow_up_times(formula, guard)
-    outcome, column = formula.outcome, formula.time.column
+    timeline = _make_timeline(request.times, request.report_at)
+    event = guard.rows.event(formula.outcome)
+    time = follow_up_times(formula, guard)
+    groups = yield from _find_safe_groups(formula, event, guard)
+
+    # Pool each group's counts on the grid.
+    local = _place_on_grid(time, event, groups.values(), grid, guard)
+    counts = (yield from add([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
+    curves = {name: SurvivalCurve(*group) for name, group in zip(groups, counts, strict=True)}
+    candidates = {name: _candidate_times(name, curve, grid) for name, curve in curves.items()}
+    has_small_counts = any(map(is_small, counts.ravel()))
+
+    time_column = formula.time.column
     divisor = float(formula.time.argument or 1)  # the time is a column, or a column divided by a number
-    terms = (yield from merge_small_categories(formula, [*chain(*formula.terms)], [(event,)], guard)).terms
-    groups = yield from find_groups(guard, terms[0] if terms else (), outcome)
-    if guard.patients < guard.count:
+
+    def rows_until(group: str, interval: int, level: Variable = event, described: str = time_column) -> Subset:
+        """Return the subset of a group's rows whose follow-up has ended with `level` by the end of an interval."""
+        limit = Variable(time_column, "<=", f"{timeline.ends[interval] * divisor:.14g}")
+        return guard.subset(described, (*groups[group], level, limit))
+
+    # Find the times at which an earlier fit has counted nearly the same rows.
+    # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
+    revealed = [event] if has_small_counts else guard.rows.levels(formula.outcome)
+    value_subsets = [
+        rows_until(name, index, level) for name in groups for index in candidates[name] for level in revealed
+    ]
+    test_subsets = []
+    if len(groups) > 1:
+        test_subsets = [rows_until(name, -1, described=LOG_RANK_PREFIX + time_column) for name in groups]
+    withheld = yield from guard.find_near_earlier(value_subsets + test_subsets)
+    is_rounded = has_small_counts or bool(withheld)
+    if is_rounded:
+        revealed = [event]
+
+    # Select the released times among the others, and tabulate the curves.
+    notes = _describe_curves(curves, event, grid, is_rounded)
+    allowed = {
+        name: [index for index in candidates[name] if rows_until(name, index) not in withheld] for name in curves
+    }
+    selected = select_times(curves, allowed, list(timeline.requested), list(timeline.preferred))
+    if selected != select_times(curves, candidates, list(timeline.requested), list(timeline.preferred)):
+        notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
+    table: list[dict[str, Cell]] = []
+    medians = []
+    for name, curve in curves.items():
+        released = selected[name]
+        if not released:
+            raise FitError(f"in the group '{name}', {_EARLIER_FIT} Use the same times as in the earlier fit.")
+        notes += _explain_omissions(name, curve, timeline.requested, released)
+        guard.add(rows_until(name, index, level) for index in released for level in revealed)
+        values = curve.table(timeline.ends, released, is_rounded=is_rounded)
+        table += [{"group": name, **row} for row in values]
+        medians.append(MedianSurvival(name, *curve.median(timeline.ends, released, values)))
+    notes += _describe_medians(medians, grid.low, timeline.ends[0])
+    has_test = withheld.isdisjoint(test_subsets)
+    if has_test:
+        guard.add(test_subsets)
+    yield CHECKED  # only now, so that the analyses of lower rank are checked against the released times
+
+    test = None
+    if has_test:
+        test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
+        notes += test_notes
+    else:
+        notes.append(f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid.")
+    return FitReport(table=to_columns(table), notes=tuple(notes), log_rank=test, medians=tuple(medians))
+
+
+def _find_safe_groups(formula: Formula, event: Variable, guard: DisclosureGuard) -> Program[dict[str, Term]]:
+    """Merge small categories, and return the group of each curve. Raises `FitError` if a group is not safe."""
+    outcome = formula.outcome
+    assert outcome is not None  # checked by `parse_request`
+    merged = yield from merge_small_categories(formula, [*chain(*formula.terms)], [(event,)], guard)
+    groups = yield from find_groups(guard, merged.terms[0] if merged.terms else (), outcome)
+    if guard.is_clustered:
         raise FitError(
             f"the {guard.count} rows belong to {guard.patients} patients, but a survival curve needs independent rows. "
             "Select one row per patient with an inclusion criterion of a study plan."
         )
     yield from guard.check_subsets(guard.subset(outcome.column, cell) for cell in ((), *groups.values()))
     yield from guard.check_leverage(guard.subsets, is_safe_alone=True)
+    return groups
 
-    # In units of intervals, and rounded so that floating-point errors do not move a time across a grid point.
+
+def _place_on_grid(
+    time: Floats, event: Variable, groups: Iterable[Term], grid: Bins, guard: DisclosureGuard
+) -> list[tuple[Floats, Mask]]:
+    """Return each group's local times in units of intervals, and which of them are events within the grid."""
+    # Rounding prevents floating-point errors from moving a time across a grid point.
     position = np.round((time - grid.low) / (grid.high - grid.low) * grid.count, 9)
     is_event = guard.rows.matches([event])[guard.mask] & (position <= grid.count)
-    members = [guard.select(cell)[guard.mask] for cell in groups.values()]
-    local = [(position[member], is_event[member]) for member in members]
-    counts = (yield from add([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
-    curves = {name: SurvivalCurve(*group) for name, group in zip(groups, counts, strict=True)}
-    candidates = {name: _candidate_times(name, curve, grid) for name, curve in curves.items()}
-    has_small_counts = any(map(is_small, counts.ravel()))
+    group_masks = [guard.select(cell)[guard.mask] for cell in groups]
+    return [(position[mask], is_event[mask]) for mask in group_masks]
 
-    ends = np.array(grid.edges[1:])
-    requested = _by_interval(request.report_at, request.times)
-    preferred = _by_interval(round_times(request.times), request.times)
+
+def _describe_medians(medians: Sequence[MedianSurvival], grid_start: float, first_end: float) -> Iterator[str]:
+    """Yield a note on the accuracy of the medians, if any curve reaches its median."""
+    reached = [each.median for each in medians if each.median is not None]
+    if reached:
+        width = first_end if min(reached) <= first_end else first_end - grid_start  # the first interval starts at 0
+        yield f"A median is accurate to one interval of the grid ({width:g}), unless the curve is flat there."
+
+
+def _make_timeline(grid: Grid, report_at: Sequence[float]) -> _Timeline:
+    """Find the ends of a grid's intervals, and the reporting times and round times among them."""
+    ends = np.array(Bins(*grid).edges[1:])
+    requested = _by_interval(report_at, grid)
+    preferred = _by_interval(round_times(grid), grid)
     for index, end in (preferred | requested).items():
         ends[index] = end  # without the grid's floating-point error
-
-    def until(name: str, index: int, level: Variable = event, described: str = column) -> Subset:
-        limit = Variable(column, "<=", f"{ends[index] * divisor:.14g}")
-        return guard.subset(described, (*groups[name], level, limit))
-
-    # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
-    outcomes = [event] if has_small_counts else guard.rows.levels(outcome)
-    periods = [until(name, index, level) for name in groups for index in candidates[name] for level in outcomes]
-    tested = [until(name, -1, described=LOG_RANK_PREFIX + column) for name in groups if len(groups) > 1]
-    withheld = yield from guard.find_near_earlier(periods + tested)
-    is_rounded = has_small_counts or bool(withheld)
-    notes = _describe_curves(curves, event, grid, is_rounded)
-    table: list[dict[str, Cell]] = []
-    medians = []
-    allowed = {name: [index for index in candidates[name] if until(name, index) not in withheld] for name in curves}
-    selected = select_times(curves, allowed, [*requested], [*preferred])
-    if selected != select_times(curves, candidates, [*requested], [*preferred]):
-        notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
-    for name, curve in curves.items():
-        released = selected[name]
-        if not released:
-            raise FitError(f"in the group '{name}', {_EARLIER_FIT} Use the same times as in the earlier fit.")
-        omitted = {index: end for index, end in requested.items() if index not in released}
-        notes += _explain_omissions(name, curve, omitted, [index for index in requested if index in released])
-        guard.add(until(name, index, level) for index in released for level in ([event] if is_rounded else outcomes))
-        values = curve.table(ends, released, is_rounded=is_rounded)
-        table += [{"group": name, **row} for row in values]
-        medians.append(MedianSurvival(name, *curve.median(ends, released, values)))
-    if reached := [each.median for each in medians if each.median is not None]:
-        width = ends[0] if min(reached) <= ends[0] else ends[0] - grid.low  # the first interval starts at 0
-        notes.append(f"A median is accurate to one interval of the grid ({width:g}), unless the curve is flat there.")
-    has_test = withheld.isdisjoint(tested)
-    if has_test:
-        guard.add(tested)
-    yield CHECKED  # only now, so that the analyses of lower rank are checked against the released times
-
-    test, test_notes = None, [f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."]
-    if has_test:
-        test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
-    return FitReport(table=to_columns(table), notes=(*notes, *test_notes), log_rank=test, medians=tuple(medians))
+    return _Timeline(ends, requested, preferred)
 
 
 def _by_interval(times: Iterable[float], grid: Grid) -> dict[int, float]:
+    """Return the times at which an interval of the grid ends, by the index of that interval."""
     return {index: time for time in times if (index := interval_ending_at(time, grid)) is not None}
 
 
 def _explain_omissions(
-    name: str, curve: SurvivalCurve, omitted: Mapping[int, float], reported: Sequence[int]
+    name: str, curve: SurvivalCurve, requested: Mapping[int, float], released: Sequence[int]
 ) -> Iterator[str]:
     """Yield a note for each reporting time at which a group has no value."""
-    for index, time in omitted.items():
+    reported = [index for index in requested if index in released]
+    for index, time in requested.items():
+        if index in released:
+            continue
         if index not in curve.describable:
             cause = f"fewer than {MIN_ROWS} rows are still at risk."
         elif index not in curve.accurate:
@@ -154,10 +217,12 @@ def _explain_omissions(
 
 
 def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list[Counts]:
-    """Return the arguments of `SurvivalCurve` for local rows. Follow-up ends with the grid."""
+    """Count each interval's local events, rows censored inside it, and rows censored at its end or after the grid."""
     end = np.clip(np.ceil(position), 1, intervals).astype(int)
-    kinds = is_event, ~is_event & (position < end), ~is_event & (position >= end)
-    return [np.bincount(end[kind] - 1, minlength=intervals) for kind in kinds]
+    is_censored_inside = ~is_event & (position < end)
+    is_censored_at_end = ~is_event & (position >= end)
+    masks = (is_event, is_censored_inside, is_censored_at_end)
+    return [np.bincount(end[mask] - 1, minlength=intervals) for mask in masks]
 
 
 def _candidate_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
@@ -174,6 +239,7 @@ def _candidate_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
 
 
 def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bins, is_rounded: bool) -> list[str]:
+    """Return the notes on the event, on rounding, on a coarse grid, and on groups with few events."""
     notes = [f"The event is {event}. Follow-up ends at {grid.high:g}. Survival refers to the end of each interval."]
     if is_rounded:
         notes.append(

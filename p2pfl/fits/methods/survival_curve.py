@@ -34,36 +34,48 @@ class SurvivalCurve:
     """The curve of one group. Each array has one element per interval of the grid.
 
     Attributes:
+        size: The number of rows in the group.
+        at_risk: The effective number at risk, in which a row that is censored inside the interval counts half.
         describable: The intervals at whose ends the value describes enough rows.
         accurate: Those of them at which the value is within `MAX_ERROR` of the estimate from exact times.
     """
 
     def __init__(self, events: Counts, censored_inside: Counts, censored_at_end: Counts) -> None:
-        self.events, self.censored_inside = events, censored_inside
+        self.events = events
+        self.censored_inside = censored_inside
         self._censored = censored_inside + censored_at_end
         self._at_start = (events + self._censored)[::-1].cumsum()[::-1]
         self._at_end = self._at_start - events - censored_inside
         self.size = int(self._at_start[0])
         self.at_risk: Floats = self._at_start - censored_inside / 2
-        lowest, self._survival, highest = (
-            np.cumprod(1 - events / np.maximum(self._at_start - share * censored_inside, 1)) for share in (1, 0.5, 0)
-        )
-        self._lowest = lowest
+
+        self._survival = _product_limit(events, self.at_risk)
+        self._lowest = _product_limit(events, self._at_start - censored_inside)  # if censoring precedes the events
+        highest = _product_limit(events, self._at_start)  # if it follows them
         self._highest_at_start = np.append(1, highest[:-1])
-        self._total_events: list[int] = events.cumsum().tolist()
-        self._grid_error = np.maximum(highest - self._survival, self._survival - lowest)
+        self._cumulative_events: list[int] = events.cumsum().tolist()
+        self._grid_error = np.maximum(highest - self._survival, self._survival - self._lowest)
         self._greenwood = np.cumsum(events / np.maximum(self.at_risk * (self.at_risk - events), 0.5))
         self._precision = _rounding_step(self.size)
-        is_describable = (self._at_start >= MIN_ROWS) & (self._at_end > 0) & (self.size - events.cumsum() >= MIN_ROWS)
+
+        event_free = self.size - events.cumsum()
+        is_describable = (self._at_start >= MIN_ROWS) & (self._at_end > 0) & (event_free >= MIN_ROWS)
         is_describable[-1] |= events.sum() == self.size  # a survival of 0 at an earlier time would date the last event
         self.describable: list[int] = np.flatnonzero(is_describable).tolist()
         self.accurate = [i for i in self.describable if self._grid_error[i] + self._precision / 2 <= MAX_ERROR]
 
     def is_apart(self, index: int, times: Sequence[int], *, may_equal: bool = False) -> bool:
-        """Return whether `MIN_ROWS` events, or none if `may_equal`, separate an interval from 0 and all `times`."""
-        totals = [0, *(self._total_events[time] for time in times)]
-        gaps = (abs(self._total_events[index] - total) for total in totals)
-        return index not in times and all(gap >= MIN_ROWS or (may_equal and gap == 0) for gap in gaps)
+        """Return whether at least `MIN_ROWS` events separate an interval's end from time 0 and from all `times`.
+
+        Args:
+            times: The indices of the intervals that are already selected.
+            may_equal: Whether a gap without any event is also allowed.
+        """
+        if index in times:
+            return False
+        totals = [0, *(self._cumulative_events[time] for time in times)]
+        gaps = (abs(self._cumulative_events[index] - total) for total in totals)
+        return all(gap >= MIN_ROWS or (may_equal and gap == 0) for gap in gaps)
 
     def main_times(self, candidates: Sequence[int], requested: Sequence[int]) -> list[int]:
         """Select the requested intervals among the candidates, and then the latest one that they leave possible."""
@@ -75,7 +87,8 @@ class SurvivalCurve:
             if index in times:
                 break
             # The end of a stretch without events would date the next event, if there is one.
-            if self.is_apart(index, times, may_equal=self._total_events[index] == self._total_events[-1]):
+            is_after_last_event = self._cumulative_events[index] == self._cumulative_events[-1]
+            if self.is_apart(index, times, may_equal=is_after_last_event):
                 return [*times, index]
         return times
 
@@ -127,31 +140,47 @@ class SurvivalCurve:
         These are the median and its 95% interval (Brookmeyer and Crowley, 1982). They use every interval with an event.
         A limit in an interval without one would show that a row was lost there.
         """
-        starts, survival = np.append(0, ends[:-1]), np.append(1, self._survival)
-        known = sorted({*np.flatnonzero(self.events[: times[-1] + 1]).tolist(), *times})
-        estimates: dict[int, Mapping[str, Any]] = {i: self._estimate(i, None) for i in known if self._survival[i] < 1}
+        starts = np.append(0, ends[:-1])
+        with_events = np.flatnonzero(self.events[: times[-1] + 1]).tolist()
+        intervals = [index for index in sorted({*with_events, *times}) if self._survival[index] < 1]
+        estimates: dict[int, Mapping[str, Any]] = {index: self._estimate(index, None) for index in intervals}
 
-        def crossing(name: str) -> float | None:
-            index = next((i for i, each in estimates.items() if round(each[name] or 0, 9) <= 0.5), None)
-            if index is None:
+        def crossing_time(column: str) -> float | None:
+            """Return the time at which the column "survival", "low" or "high" first falls to 0.5."""
+            crossed = [index for index in intervals if round(estimates[index][column] or 0, 9) <= 0.5]
+            if not crossed:
                 return None
+            index = crossed[0]
             row = table[int(np.searchsorted(times, index))]
-            if name != "survival" and row[name] is None:  # the limit could date the first or last event of a few rows
-                return float(row["start" if name == "low" else "time"])
-            share = float(name != "low")  # of the interval; the position among few events would reveal their number
-            if name == "survival" and self.events[index] >= MIN_ROWS:
-                share = round((survival[index] - 0.5) / (survival[index] - survival[index + 1]), 1)
-            return float(f"{starts[index] + share * (ends[index] - starts[index]):.6g}")
+            if column == "survival":
+                fraction = self._median_position(index)
+            elif row[column] is None:  # the limit could date the first or last event of a few rows
+                return float(row["start" if column == "low" else "time"])
+            else:
+                fraction = 0.0 if column == "low" else 1.0  # rounds the limits outward
+            time = starts[index] + fraction * (ends[index] - starts[index])
+            return float(f"{time:.6g}")
 
-        return [crossing(name) for name in ("survival", "low", "high")]
+        return [crossing_time(column) for column in ("survival", "low", "high")]
+
+    def _median_position(self, index: int) -> float:
+        """Interpolate where in an interval the survival falls to 0.5, from 0 at its start to 1 at its end."""
+        if self.events[index] < MIN_ROWS:  # the position among few events would reveal their number
+            return 1.0
+        before = self._survival[index - 1] if index else 1.0
+        after = self._survival[index]
+        return float(round((before - 0.5) / (before - after), 1))
 
     def _estimate(self, index: int, precision: float | None) -> dict[str, Cell]:
         """Return survival, Greenwood's standard error, and a 95% interval that includes grid and rounding errors.
 
         The error and the interval are computed from rounded values, because they would reveal the omitted digits.
         """
-        survival, margin = float(self._survival[index]), float(self._grid_error[index])
-        inflation = self.size * self._greenwood[index] * survival / (1 - survival) if 0 < survival < 1 else 1.0
+        survival = float(self._survival[index])
+        margin = float(self._grid_error[index])
+        inflation = 1.0  # Greenwood's variance, divided by the binomial variance without censoring
+        if 0 < survival < 1:
+            inflation = self.size * self._greenwood[index] * survival / (1 - survival)
         if precision:
             survival = round(round(survival / precision) * precision, 12)
             margin = (round(margin / precision) + 0.5) * precision
@@ -161,9 +190,13 @@ class SurvivalCurve:
             error = math.sqrt(inflation * survival * (1 - survival) / self.size)
             power = math.exp(special.ndtri(0.975) * error / survival / -math.log(survival))  # on the log-log scale
             # Greenwood's error does not grow while rows are only censored, although the true survival may fall.
-            thinning = self.at_risk[np.flatnonzero(self.events[: index + 1])[-1]] / self.at_risk[index]
-            widening = math.sqrt(2 ** round(math.log2(thinning)) if precision else thinning)
-            low, high = max(survival ** (power**widening) - margin, 0.0), min(survival ** (1 / power) + margin, 1.0)
+            last_event = np.flatnonzero(self.events[: index + 1])[-1]
+            at_risk_ratio = self.at_risk[last_event] / self.at_risk[index]
+            if precision:
+                at_risk_ratio = 2 ** round(math.log2(at_risk_ratio))
+            widening = math.sqrt(at_risk_ratio)
+            low = max(survival ** (power**widening) - margin, 0.0)
+            high = min(survival ** (1 / power) + margin, 1.0)
         return {"survival": survival, "std_error": error, "low": low, "high": high, "precision": precision}
 
 
@@ -186,12 +219,18 @@ def select_times(
     return {name: curve.release_times(candidates[name], requested, ordered) for name, curve in curves.items()}
 
 
+def _product_limit(events: Counts, at_risk: Floats | Counts) -> Floats:
+    """Return the product-limit estimate of survival at the end of each interval."""
+    return np.asarray(np.cumprod(1 - events / np.maximum(at_risk, 1)))
+
+
 def _round_counts(counts: Counts) -> Counts:
+    """Round counts to the nearest multiple of `MIN_ROWS`."""
     return (counts + MIN_ROWS // 2) // MIN_ROWS * MIN_ROWS
 
 
 def _round_censored(counts: Counts) -> Counts:
-    """Round up to `MIN_ROWS` rows to 0. With a lower limit, survival could prove that the limit was reached."""
+    """Round counts, and report `MIN_ROWS` or fewer as 0. Survival could prove that a lower limit was reached."""
     return _round_counts(np.where(counts <= MIN_ROWS, 0, counts))
 
 

@@ -4,9 +4,10 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 import pandas as pd
 from msgspec.structs import replace
 
@@ -24,7 +25,16 @@ from p2pfl.fits.pooling.columns import (
     format_code,
     is_text,
 )
-from p2pfl.fits.pooling.sums import Program, add, add_and_share, exact_moments, is_summable, mean_and_scatter
+from p2pfl.fits.pooling.sums import (
+    Exact,
+    Floats,
+    Program,
+    add,
+    add_and_share,
+    exact_moments,
+    is_summable,
+    mean_and_scatter,
+)
 from p2pfl.fits.requests.formula import Variable, to_number
 from p2pfl.fits.requests.plan import ParsedPlan, needed_columns
 from p2pfl.fits.requests.request import REVISION, FitError
@@ -75,6 +85,7 @@ class LocalTable:
         return [f"\0{row}" if pd.isna(id) else match_key(str(id)) for row, id in enumerate(ids)]
 
     def declaration(self, name: str) -> Column:
+        """Return the owner's declaration of a column regardless of letter case, or an empty declaration."""
         return self.declared.get(find_name(name, self.declared) or name, Column(name=name))
 
 
@@ -87,9 +98,11 @@ class ColumnFindings:
 
 
 def _read_rows(table: LocalTable) -> LocalRows:
+    """Normalize the columns of a table and number its patients, before the owners agree on any column."""
     frame = pd.DataFrame({name: _normalize(str(name), cells) for name, cells in table.frame.items()}, table.frame.index)
-    ids, names = pd.factorize(pd.Series(table.patient_ids(), dtype=object))
-    return LocalRows(frame, {}, {}, ids if len(names) < len(ids) else None)
+    patient_of_row, patients = pd.factorize(pd.Series(table.patient_ids(), dtype=object))
+    has_repeated_patients = len(patients) < len(patient_of_row)
+    return LocalRows(frame, columns={}, missing={}, patients=patient_of_row if has_repeated_patients else None)
 
 
 def agree_on_stamps(table: LocalTable, names: Sequence[str]) -> Program[LocalRows]:
@@ -107,6 +120,7 @@ def agree_on_stamps(table: LocalTable, names: Sequence[str]) -> Program[LocalRow
 
 
 def _combine_stamps(stamps: Sequence[str]) -> str:
+    """Hash all owners' stamps of a column regardless of their order, or return "" if there are none."""
     joined = "".join(sorted(stamps))
     return hashlib.blake2b(joined.encode(), digest_size=6).hexdigest() if joined else ""
 
@@ -115,7 +129,7 @@ def agree_on_columns(table: LocalTable, plan: ParsedPlan) -> Program[LocalRows]:
     """Combine the owners' descriptions of the columns of a plan, and compare their revisions, in one sum."""
     rows = _read_rows(table)
     factors = {variable.column for fit in plan.fits for variable in fit.formula.variables if variable.operation == "C"}
-    local = {name: _describe(rows, name, name in factors, table.declaration(name).unit) for name in plan.columns}
+    local = {name: _describe_column(rows, name, name in factors, table.declaration(name).unit) for name in plan.columns}
     local = {name: replace(each, stamp=table.stamps.get(match_key(name), "")) for name, each in local.items()}
     counted = dict.fromkeys([*local, *needed_columns((each.name for each in plan.derived), plan.derived)])
     unusable = [int((~rows.has_values([name])).sum()) for name in counted]
@@ -126,31 +140,33 @@ def agree_on_columns(table: LocalTable, plan: ParsedPlan) -> Program[LocalRows]:
     columns = {}
     for name in local:
         try:
-            columns[name] = _combine(name, [owner[name] for owner in described if name in owner])
+            columns[name] = _combine_descriptions(name, [owner[name] for owner in described if name in owner])
         except FitError as error:
             columns[name] = ColumnDescription("empty", problem=str(error))
     return LocalRows(rows.frame, columns, dict(zip(counted, map(int, missing), strict=True)), rows.patients)
 
 
 def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, ColumnFindings]]:
-    """Return what any owner notices about each column."""
+    """Share what each owner notices about codes, units and odd values, and return the findings for each column."""
     notices = [*(yield from _compare_with_others(rows)), *_suspicious_values(rows, table)]
     if table.group is not None:
         notices.append(_HAS_GROUP)
-    is_binary = {name: find_cells(rows.frame, name).nunique() <= 2 for name in rows.columns}
-    nonbinary, shared = yield from add_and_share([int(not each) for each in is_binary.values()], notices, list[Notice])
+    is_nonbinary = [int(find_cells(rows.frame, name).nunique() > 2) for name in rows.columns]
+    totals, notices_by_owner = yield from add_and_share(is_nonbinary, notices, list[Notice])
+    all_notices = set(chain(*notices_by_owner))
     findings = {}
-    for (name, column), count in zip(rows.columns.items(), nonbinary, strict=True):
-        kinds = [kind for kind in _NOTICES if (name, kind) in chain(*shared)]
+    for (name, column), nonbinary_owners in zip(rows.columns.items(), totals, strict=True):
+        kinds = [kind for kind in _NOTICES if (name, kind) in all_notices]
         problem = column.problem
-        if "codes" in kinds and not count and {*column.values} <= _BINARY_CODES:
+        is_binary_everywhere = nonbinary_owners == 0 and _BINARY_CODES.issuperset(column.values)
+        if "codes" in kinds and is_binary_everywhere:
             problem = (
                 f"column {name!r} has two values at each owner, but the owners code them differently (the codes "
                 f"include {format_names(column.values, conjunction='and')}). They must use the same codes, for "
                 f"example with --recode {shell_quote(f'{name}:1=0,2=1')}."
             )
         notes = [f"An owner {_NOTICES[kind].format(name)}, which can bias the result." for kind in kinds]
-        if _HAS_GROUP in chain(*shared):
+        if _HAS_GROUP in all_notices:
             notes.append(_GROUP_NOTE)
         findings[name] = ColumnFindings(notes, problem)
     return findings
@@ -167,28 +183,52 @@ def _compare_with_others(rows: LocalRows) -> Program[list[Notice]]:
         if description.problem or not is_summable(numbers[name]):  # only the fits that use the column are refused
             numbers[name] = np.zeros(0)
     moments = {name: exact_moments(values[:, None]) for name, values in numbers.items()}
-    totals = iter((yield from add([n for name in counts for n in (*counts[name].tolist(), *moments[name].flat)])))
+    local = [number for name in counts for number in (*counts[name].tolist(), *moments[name].flat)]
+    totals = iter((yield from add(local)))
     notices = []
-    for name, own in counts.items():
-        others = np.array([int(next(totals)) for _ in own]) - own
+    for name, own_counts in counts.items():
+        other_counts = np.array([int(next(totals)) for _ in own_counts]) - own_counts
         other_moments = np.array([next(totals) for _ in range(4)]).reshape(2, 2) - moments[name]
-        size, values = rows.count(rows.has_values([name])), numbers[name]
-        if min(size, len(values), other_moments[0, 0]) < MIN_ROWS:
+        other_rows = int(other_moments[0, 0])
+        own_patients = rows.count(rows.has_values([name]))
+        if min(own_patients, len(numbers[name]), other_rows) < MIN_ROWS:
             continue
-        chance_of_none = (1 - others[own == 0].sum() / int(other_moments[0, 0])) ** size
-        # A constant column identifies the site. Rows without a known value have one that is rare at all owners.
-        has_own_value = own[others == 0].any() or (rows.columns[name].kind == "binary" and own.sum() < size)
-        if has_own_value and chance_of_none < _MAX_CHANCE and find_cells(rows.frame, name).nunique() > 1:
+        if _has_different_codes(rows, name, own_counts, other_counts, other_rows):
             notices.append((name, "codes"))
-        [mean], [[scatter]] = mean_and_scatter(other_moments)
-        if rows.columns[name].kind == "number" and scatter > 0:
-            reference = mean, (scatter / int(other_moments[0, 0])) ** 0.5
-            if scale_mismatch(values, (values.mean(), values.std()), reference):
-                notices.append((name, "unit"))
+        if rows.columns[name].kind == "number" and _has_different_scale(numbers[name], other_moments):
+            notices.append((name, "unit"))
     return notices
 
 
+def _has_different_codes(
+    rows: LocalRows, name: str, own_counts: npt.NDArray[np.int64], other_counts: npt.NDArray[np.int64], other_rows: int
+) -> bool:
+    """Return whether this owner lacks values of a column that are common elsewhere, and has one that the others lack.
+
+    The two arrays have the number of patients with each known value, here and at the other owners.
+    """
+    if find_cells(rows.frame, name).nunique() <= 1:  # a constant column identifies the site
+        return False
+    patients = rows.count(rows.has_values([name]))
+    absent_share = other_counts[own_counts == 0].sum() / other_rows
+    chance_of_absence = (1 - absent_share) ** patients
+    # Rows without a known value have one that is rare at all owners.
+    has_rare_value = rows.columns[name].kind == "binary" and own_counts.sum() < patients
+    has_own_value = has_rare_value or own_counts[other_counts == 0].any()
+    return bool(has_own_value and chance_of_absence < _MAX_CHANCE)
+
+
+def _has_different_scale(values: Floats, other_moments: Exact) -> bool:
+    """Return whether the local values are much larger or smaller than those of the other owners."""
+    [mean], [[scatter]] = mean_and_scatter(other_moments)
+    if scatter <= 0:
+        return False
+    std = (scatter / int(other_moments[0, 0])) ** 0.5
+    return bool(scale_mismatch(values, (values.mean(), values.std()), (mean, std)))
+
+
 def _suspicious_values(rows: LocalRows, table: LocalTable) -> Iterator[Notice]:
+    """Yield a notice for each column with a likely code for "missing", or with values outside its declared range."""
     frame = pd.DataFrame({name: find_cells(rows.frame, name) for name in rows.columns})
     yield from ((name, "missing code") for name, _ in missing_code_notes(frame))
     for name, cells in frame.items():
@@ -206,17 +246,23 @@ def _normalize(name: str, cells: "pd.Series[Any]") -> "pd.Series[Any]":
     return merge_spellings(name, cells.astype(object).map(str, na_action="ignore"))[0]
 
 
-def _describe(rows: LocalRows, name: str, is_factor: bool, unit: str) -> ColumnDescription:
+def _describe_column(rows: LocalRows, name: str, is_factor: bool, unit: str) -> ColumnDescription:
+    """Describe a local column for the other owners, naming only the values that are declared or common."""
     cells = find_cells(rows.frame, name)
     once_per_patient = cells if rows.patients is None else cells[~_repeats(cells, rows.patients)]
     counts = once_per_patient.value_counts()
-    counts = counts.drop(UNDECLARED, errors="ignore") if is_text(cells) else counts
-    common = list(counts.index if isinstance(cells.dtype, pd.CategoricalDtype) else counts.index[counts >= MIN_ROWS])
+    kind: Literal["number", "binary", "category"]
+    if is_text(cells):
+        kind = "category"
+        counts = counts.drop(UNDECLARED, errors="ignore")
+    else:
+        kind = "number" if len(counts) > 2 else "binary"
     if not counts.any():
         return ColumnDescription("empty")
-    is_number = not is_text(cells) and len(counts) > 2
-    if is_number and not is_factor and (len(counts) > _MAX_CODES or (counts.index.to_numpy() % 1).any()):
-        return ColumnDescription("number", unit=unit)
+    if kind == "number" and not is_factor:
+        is_continuous = len(counts) > _MAX_CODES or (counts.index.to_numpy() % 1).any()
+        if is_continuous:
+            return ColumnDescription("number", unit=unit)
     if len(counts) > MAX_CATEGORIES:
         problem = (
             f"column {name!r} has more than {MAX_CATEGORIES} different values, so it cannot be used as a category. If "
@@ -224,9 +270,11 @@ def _describe(rows: LocalRows, name: str, is_factor: bool, unit: str) -> ColumnD
         )
         return ColumnDescription("empty", problem=problem)
     spell: Callable[[Any], str] = str if is_text(cells) else format_code
-    coding = next((pair for pair in YES_NO if {match_key(spell(value)) for value in counts.index} <= set(pair)), ())
-    kind: Any = "category" if is_text(cells) else "number" if is_number else "binary"
-    values = tuple(sorted(map(spell, common)))
+    keys = {match_key(spell(value)) for value in counts.index}
+    coding = next((pair for pair in YES_NO if keys.issubset(pair)), ())
+    is_declared = isinstance(cells.dtype, pd.CategoricalDtype)
+    shareable = counts.index if is_declared else counts.index[counts >= MIN_ROWS]
+    values = tuple(sorted(map(spell, shareable)))
     return ColumnDescription(kind, values, coding, unit, ranks=_declared_ranks(cells, values))
 
 
@@ -249,10 +297,12 @@ def _combine_ranks(values: Sequence[str], descriptions: Sequence[ColumnDescripti
 
 
 def _repeats(cells: "pd.Series[Any]", patients: Any) -> Any:
+    """Return which rows repeat the value of an earlier row of the same patient."""
     return pd.DataFrame({"cell": cells.to_numpy(), "patient": patients}).duplicated().to_numpy()
 
 
-def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDescription:
+def _combine_descriptions(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDescription:
+    """Merge all owners' descriptions of a column. Raises `FitError` if it is unusable, or if types or units differ."""
     for description in descriptions:
         if description.problem:
             raise FitError(description.problem)
@@ -266,6 +316,18 @@ def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDesc
             f"the owners declare different units for column {name!r} ({format_names([*units.values()])}). They must "
             f"convert it to one unit, with --factor {shell_quote(f'{name}=NUMBER')}."
         )
+    values = _combine_values(name, known)
+    kind: Literal["number", "binary", "category"] = "number"
+    if "category" in kinds:
+        kind = "category"
+    elif kinds == {"binary"} and len(values) <= 2:
+        kind = "binary"
+    stamp = _combine_stamps([each.stamp for each in descriptions])
+    return ColumnDescription(kind, values, stamp=stamp, ranks=_combine_ranks(values, known))
+
+
+def _combine_values(name: str, known: Sequence[ColumnDescription]) -> tuple[str, ...]:
+    """Return the sorted union of the owners' values of a column. Raises `FitError` if only some have numbers."""
     tables = [
         [Column(name=name, kind="category" if each.kind == "category" else "number", categories=each.values)]
         for each in known
@@ -279,10 +341,6 @@ def _combine(name: str, descriptions: Sequence[ColumnDescription]) -> ColumnDesc
         ) from None
     values = set(merged.categories or ())
     codings = {description.coding for description in known}
-    if len(codings) == 1:
+    if len(codings) == 1:  # all owners spell "no" and "yes" alike, so both are known even if one is rare
         values |= set(codings.pop()) - set(map(match_key, values))
-    ordered = tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))
-    is_binary = kinds == {"binary"} and len(ordered) <= 2
-    kind: Any = "category" if "category" in kinds else "binary" if is_binary else "number"
-    stamp = _combine_stamps([each.stamp for each in descriptions])
-    return ColumnDescription(kind, ordered, stamp=stamp, ranks=_combine_ranks(ordered, known))
+    return tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))

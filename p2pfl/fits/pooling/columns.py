@@ -3,7 +3,7 @@
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -28,7 +28,7 @@ ORIGINAL = "\0original "  # with a column's name, its cells before any became `U
 DRAW = "\0draw"  # a column of secret random numbers from 0 to 1, one per patient
 TRAINED = "\0trained"  # a column that is 1 in the rows that training uses, to which earlier releases limited all fits
 
-_OPERATORS = dict(zip(COMPARISONS, (operator.lt, operator.le, operator.gt, operator.ge), strict=False))
+_OPERATORS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _OPPOSITES: dict[str, Operation] = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "==": "!=", "!=": "=="}
 YES_NO = (("0", "1"), ("no", "yes"), ("false", "true"), ("n", "y"))
 
@@ -60,13 +60,14 @@ class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
         return dict(zip(self.values, self.ranks, strict=False)).get(value, len(self.values))
 
 
-class _Cells(NamedTuple):
+@dataclass(frozen=True)
+class _ColumnArrays:
     """A column as arrays. A text column has the index of each cell in its distinct `texts`."""
 
     numbers: Floats
     is_present: Mask
-    codes: Any
-    texts: "pd.Series[Any] | None"
+    codes: Any = None
+    texts: "pd.Series[Any] | None" = None
 
 
 @dataclass(frozen=True)
@@ -84,7 +85,7 @@ class LocalRows:
     missing: Mapping[str, int]
     patients: npt.NDArray[np.intp] | None = None
     derived: tuple[DerivedColumn, ...] = ()
-    _cells: dict[str, _Cells] = field(default_factory=dict, init=False)
+    _arrays: dict[str, _ColumnArrays] = field(default_factory=dict, init=False)
     _masks: dict[Variable, Mask] = field(default_factory=dict, init=False)
 
     def count(self, mask: Mask) -> int:
@@ -117,6 +118,7 @@ class LocalRows:
         return replace(self.with_derived(definitions), columns=self.columns)
 
     def _share_categories(self, column: DerivedColumn) -> "pd.Series[Any]":
+        """Encode the original cells of a column again, with the categories that any owner has declared."""
         cells = find_cells(self.frame, column.name)
         original = find_cells(self.frame, ORIGINAL + column.name)
         if original.isna().all():
@@ -159,37 +161,51 @@ class LocalRows:
         values = self._column(variable.column).numbers
         if variable.operation == "^":
             values = values ** int(variable.argument)
-        return np.nan_to_num(np.log(values) if variable.operation == "log" else values, posinf=0, neginf=0)
+        elif variable.operation == "log":
+            values = np.log(values)
+        return np.nan_to_num(values, posinf=0, neginf=0)
 
-    def _column(self, name: str) -> _Cells:
-        if name not in self._cells and FALLBACK_SEPARATOR in name:
-            first, others = map(self._column, name.split(FALLBACK_SEPARATOR, 1))
-            numbers = np.where(first.is_present, first.numbers, others.numbers)
-            self._cells[name] = _Cells(numbers, ~np.isnan(numbers), None, None)
-        if name not in self._cells:
-            cells = find_cells(self.frame, name)
-            if is_text(cells):
-                codes, values = pd.factorize(cells)
-                texts = pd.Series(np.asarray(values, object))
-                numbers = np.array([*(to_number(str(text)) for text in texts), None], float)[codes]
-                self._cells[name] = _Cells(numbers, codes >= 0, codes, texts)
-            else:
-                self._cells[name] = _Cells(numbers := cells.to_numpy(), ~np.isnan(numbers), None, None)
-        return self._cells[name]
+    def _column(self, name: str) -> _ColumnArrays:
+        """Return a column as arrays. The result is cached."""
+        if name not in self._arrays:
+            self._arrays[name] = self._read_column(name)
+        return self._arrays[name]
+
+    def _read_column(self, name: str) -> _ColumnArrays:
+        """Convert a column to arrays. If the name lists several columns, each row takes the first value that exists."""
+        if FALLBACK_SEPARATOR in name:
+            first, fallback = map(self._column, name.split(FALLBACK_SEPARATOR, 1))
+            numbers = np.where(first.is_present, first.numbers, fallback.numbers)
+            return _ColumnArrays(numbers, ~np.isnan(numbers))
+        cells = find_cells(self.frame, name)
+        if not is_text(cells):
+            numbers = cells.to_numpy()
+            return _ColumnArrays(numbers, ~np.isnan(numbers))
+        codes, values = pd.factorize(cells)
+        texts = pd.Series(np.asarray(values, object))
+        number_by_code = [to_number(str(text)) for text in texts]
+        number_by_code.append(None)  # for empty cells, which have the code -1
+        return _ColumnArrays(np.array(number_by_code, float)[codes], codes >= 0, codes, texts)
 
     def _compare(self, condition: Variable) -> Mask:
-        cells, value = self._column(condition.column), condition.argument
+        """Return which rows meet one comparison. An empty cell never does."""
+        cells = self._column(condition.column)
+        value = condition.argument
         if condition.operation in _OPERATORS:
             return np.asarray(_OPERATORS[condition.operation](cells.numbers, float(value)))
         if cells.texts is None:
-            is_equal = cells.numbers == (np.nan if (number := to_number(value)) is None else number)
+            number = to_number(value)
+            is_equal = cells.numbers == (np.nan if number is None else number)
         else:
             known = self.columns[condition.column].values if condition.column in self.columns else ()
             names = known if value in known else (value,)
-            is_equal = np.append(category_indices(cells.texts, names) == names.index(value), False)[cells.codes]
-        return np.asarray(cells.is_present & (is_equal == (condition.operation == "==")))
+            is_equal_by_code = category_indices(cells.texts, names) == names.index(value)
+            is_equal = np.append(is_equal_by_code, False)[cells.codes]  # empty cells have the code -1
+        is_match = is_equal if condition.operation == "==" else ~is_equal
+        return np.asarray(cells.is_present & is_match)
 
     def _derive(self, column: DerivedColumn) -> Any:
+        """Compute the cells of a derived column: a duration in days, or categories."""
         if column.shares_categories:
             return self._share_categories(column)
         if column.kind == "days":
@@ -209,9 +225,13 @@ class LocalRows:
 
     def is_factor(self, variable: Variable) -> bool:
         """Return whether a variable is encoded as one indicator per category."""
-        return variable.operation == "C" or (
-            not variable.operation and self.columns[variable.column].kind == "category"
-        )
+        if variable.operation:
+            return variable.operation == "C"
+        return self.columns[variable.column].kind == "category"
+
+    def is_cut(self, variable: Variable) -> bool:
+        """Return whether a variable's column was derived by cutting a number into ranges."""
+        return any(each.name == variable.column and each.kind == "cut" for each in self.derived)
 
     def is_threshold(self, variable: Variable) -> bool:
         """Return whether a variable compares a column with an arbitrary number, rather than with a known category."""
@@ -224,12 +244,12 @@ class LocalRows:
 
         The first comparison selects the reference category.
         """
-        column, description = variable.column, self.columns[variable.column]
+        column = variable.column
+        description = self.columns[variable.column]
         if variable.operation in COMPARISONS:
             value = self._spelling(variable)
-            return [
-                Variable(column, operation, value) for operation in (_OPPOSITES[variable.operation], variable.operation)
-            ]
+            opposite = _OPPOSITES[variable.operation]
+            return [Variable(column, opposite, value), Variable(column, variable.operation, value)]
         if description.kind == "category" and not self.is_factor(variable):
             raise FitError(f"{variable} needs numbers, but column {column!r} is categorical")
         if not self.is_factor(variable) and description.kind != "binary":
@@ -242,12 +262,14 @@ class LocalRows:
         if description.kind == "binary" and len(description.values) == 1:
             return [Variable(column, "==", description.values[0]), Variable(column, "!=", description.values[0])]
         reference = self._spelling(variable) if variable.operation == "C" and variable.argument else None
-        return [Variable(column, "==", value) for value in sorted(description.values, key=lambda v: v != reference)]
+        reference_first = sorted(description.values, key=lambda value: value != reference)
+        return [Variable(column, "==", value) for value in reference_first]
 
     def event(self, variable: Variable) -> Variable:
         """Return the comparison that selects the rows in which a binary outcome occurred."""
         levels = self.levels(variable)
-        if variable.operation in COMPARISONS or tuple(match_key(level.argument) for level in levels) in YES_NO:
+        is_yes_no = tuple(match_key(level.argument) for level in levels) in YES_NO
+        if variable.operation in COMPARISONS or is_yes_no:
             return levels[-1]
         values = f" (its values are {format_names([level.argument for level in levels])})" if levels else ""
         named = [level.argument for level in levels if level.argument != "others"]
@@ -282,7 +304,8 @@ class LocalRows:
 
     def _spelling(self, variable: Variable) -> str:
         """Return the argument of a comparison or of "C" as the agreed categories spell it."""
-        description, number = self.columns[variable.column], to_number(variable.argument)
+        description = self.columns[variable.column]
+        number = to_number(variable.argument)
         if description.kind != "category" and variable.operation != "C":
             if number is None:
                 raise FitError(f"column {variable.column!r} is numeric, so {variable.argument!r} must be a number")
@@ -303,8 +326,10 @@ def with_declared_categories(cells: "pd.Series[Any]", declared: Sequence[str]) -
     """Return a column with declared categories, which the other owners may learn. Others become `UNDECLARED`."""
     names = [*(name for name in declared if name != MISSING or (cells == MISSING).any()), UNDECLARED]
     indices = category_indices(cells, names)
-    markers = [cell for cell in cells[indices < 0].dropna().unique() if is_missing_among(str(cell), declared)]
-    codes = np.where(cells.isna() | cells.isin(markers), -1, indices % len(names))
+    is_undeclared = indices < 0
+    markers = [cell for cell in cells[is_undeclared].dropna().unique() if is_missing_among(str(cell), declared)]
+    is_empty = cells.isna() | cells.isin(markers)
+    codes = np.where(is_empty, -1, indices % len(names))  # the index -1 wraps around to `UNDECLARED`
     return pd.Series(pd.Categorical.from_codes(codes.tolist(), pd.Index(names)), index=cells.index)
 
 
@@ -315,8 +340,10 @@ def find_cells(frame: pd.DataFrame, column: str) -> "pd.Series[Any]":
 
 
 def is_text(cells: "pd.Series[Any]") -> bool:
+    """Return whether a normalized column has texts or categories. Numeric columns are always float64."""
     return cells.dtype != np.float64
 
 
 def format_code(number: float) -> str:
+    """Return the spelling of a number as a category, such as "1" for 1.0."""
     return repr(float(number) + 0.0).removesuffix(".0")  # adding 0.0 turns -0.0 into 0.0

@@ -6,13 +6,12 @@ one large integer, which secure aggregation adds exactly.
 """
 
 import hashlib
-import operator
 import secrets
 import zlib
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -35,6 +34,9 @@ _NOISE_BITS = 370  # hides any total, and leaves room for the sum over 4,096 own
 _MESSAGE_BYTES = 4096  # per owner
 _ITEMS_PER_MESSAGE = 60
 _MAX_DECOMPRESSED_BYTES = 1 << 20
+_MESSAGES_START = _VALUES_PER_SUM * _VALUE_BYTES  # in bytes; after the values, each owner has a slot for its message
+_COUNTS_PER_VALUE = 6
+_COUNT_BITS = 24
 
 
 @dataclass(frozen=True)
@@ -61,13 +63,25 @@ def add(values: npt.ArrayLike) -> Program[Exact]:
     return totals
 
 
+def add_arrays(arrays: Sequence[npt.ArrayLike]) -> Program[list[Exact]]:
+    """Return the exact elementwise total of each of several arrays, which are sent together."""
+    parts = [np.asarray(array) for array in arrays]
+    totals = yield from add(np.concatenate([part.ravel() for part in parts]))
+    ends = np.cumsum([part.size for part in parts])
+    return [total.reshape(part.shape) for total, part in zip(np.split(totals, ends[:-1]), parts, strict=True)]
+
+
 def add_counts(counts: Sequence[int]) -> Program[list[int]]:
     """Return the totals of counts from 0 to 4,095. Six counts share one value, so that many fit into one sum."""
-    shifts = range(0, 144, 24)
-    starts = range(0, len(counts), len(shifts))
-    packed = [sum(map(operator.lshift, counts[start : start + len(shifts)], shifts)) for start in starts]
+    shifts = [slot * _COUNT_BITS for slot in range(_COUNTS_PER_VALUE)]
+    packed = []
+    for start in range(0, len(counts), _COUNTS_PER_VALUE):
+        batch = counts[start : start + _COUNTS_PER_VALUE]
+        packed.append(sum(count << shift for count, shift in zip(batch, shifts, strict=False)))
     totals = yield from add(np.array(packed, dtype=object))
-    return [int(total) >> shift & 0xFFFFFF for total in totals for shift in shifts][: len(counts)]
+    mask = (1 << _COUNT_BITS) - 1
+    unpacked = [(int(total) >> shift) & mask for total in totals for shift in shifts]
+    return unpacked[: len(counts)]
 
 
 def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]) -> Program[tuple[Exact, list[_T]]]:
@@ -76,7 +90,8 @@ def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]
     flat = array.ravel().tolist()
     totals, messages = yield Contribution(flat[:_VALUES_PER_SUM], message)
     for start in range(_VALUES_PER_SUM, len(flat), _VALUES_PER_SUM):
-        totals += (yield Contribution(flat[start : start + _VALUES_PER_SUM]))[0]
+        further_totals, _ = yield Contribution(flat[start : start + _VALUES_PER_SUM])
+        totals += further_totals
     try:
         return np.array(totals, dtype=object).reshape(array.shape), [msgspec.convert(m, message_type) for m in messages]
     except msgspec.ValidationError as error:
@@ -88,6 +103,7 @@ def together(*programs: Program[Any]) -> Program[list[Any]]:
     results: list[Any] = [None] * len(programs)
     received: dict[int, Any] = dict.fromkeys(range(len(programs)))
     while True:
+        # Advance each unfinished program to its next contribution.
         pending = {}
         for index, answer in received.items():
             try:
@@ -97,12 +113,15 @@ def together(*programs: Program[Any]) -> Program[list[Any]]:
         if not pending:
             return results
         values = np.array([value for each in pending.values() for value in each.values], dtype=object)
-        totals, messages = yield from add_and_share(values, {k: c.message for k, c in pending.items()}, dict[str, Any])
+        message_by_program = {index: each.message for index, each in pending.items()}
+        totals, messages = yield from add_and_share(values, message_by_program, dict[str, Any])
+        # Give each program its part of the totals and of every owner's message. JSON has turned the keys into strings.
         remaining = iter(totals)
-        received = {
-            index: ([next(remaining) for _ in each.values], [message.get(str(index)) for message in messages])
-            for index, each in pending.items()
-        }
+        received = {}
+        for index, contribution in pending.items():
+            program_totals = list(islice(remaining, len(contribution.values)))
+            program_messages = [message.get(str(index)) for message in messages]
+            received[index] = (program_totals, program_messages)
 
 
 def attempt(program: Program[_T]) -> Program[_T | SharedRefusal]:
@@ -114,7 +133,7 @@ def attempt(program: Program[_T]) -> Program[_T | SharedRefusal]:
         except SharedRefusal:
             raise
         except FitError as error:
-            yield Contribution((), refusal=str(error))
+            yield Contribution((), refusal=str(error))  # raises `SharedRefusal` at all owners
     except SharedRefusal as refusal:
         return refusal
     return result
@@ -127,7 +146,8 @@ def share_list(items: Sequence[_T], list_type: type[list[_T]]) -> Program[list[_
     if len(set(summaries)) == 1:
         return list(items)
     shared: list[_T] = []
-    for start in range(0, max(summaries)[0], _ITEMS_PER_MESSAGE):
+    longest = max(length for length, _ in summaries)
+    for start in range(0, longest, _ITEMS_PER_MESSAGE):
         _, lists = yield from add_and_share([], items[start : start + _ITEMS_PER_MESSAGE], list_type)
         shared += chain(*lists)
     return list(dict.fromkeys(shared))
@@ -148,7 +168,8 @@ def exact_moments(values: Floats) -> Exact:
     means = values.mean(axis=0) if len(values) else np.zeros(values.shape[1])
     centered = np.column_stack([np.ones(len(values)), values - means])
     to_fractions = np.vectorize(Fraction, otypes=[object])
-    moments, shift = to_fractions(_checked(centered.T @ centered)), to_fractions(np.array([0.0, *means]))
+    moments = to_fractions(_check_range(centered.T @ centered))
+    shift = to_fractions(np.array([0.0, *means]))
     cross = np.outer(moments[0], shift)
     return np.asarray(moments + cross + cross.T + moments[0, 0] * np.outer(shift, shift))
 
@@ -159,9 +180,18 @@ def mean_and_scatter(moments: Exact) -> tuple[Floats, Floats]:
     return means.astype(float), (moments[1:, 1:] - np.outer(means, moments[0, 1:])).astype(float)
 
 
+def symmetric_matrix(upper_triangle: npt.NDArray[Any], size: int) -> npt.NDArray[Any]:
+    """Build a symmetric matrix from its upper triangle, which is in the order of `np.triu_indices`."""
+    rows, columns = np.triu_indices(size)
+    matrix = np.zeros((size, size), upper_triangle.dtype)
+    matrix[rows, columns] = upper_triangle
+    matrix[columns, rows] = upper_triangle
+    return matrix
+
+
 def contribution_bits(owners: int) -> int:
     """Return the number of bits in the integers that `encode_program` yields for at least this many owners."""
-    return 8 * (_VALUES_PER_SUM * _VALUE_BYTES + owners * _MESSAGE_BYTES)
+    return 8 * (_MESSAGES_START + owners * _MESSAGE_BYTES)
 
 
 def encode_program(
@@ -175,15 +205,15 @@ def encode_program(
     Args:
         position: This owner's index in an order that all owners share.
     """
-    values_bytes = _VALUES_PER_SUM * _VALUE_BYTES
-    slot_bytes = (bits // 8 - values_bytes) // owners
+    slot_bytes = (bits // 8 - _MESSAGES_START) // owners
 
     def pack(fields: Sequence[int], message: object, refusal: str) -> int:
+        """Return one integer that has the encoded values, and then the compressed message in this owner's slot."""
         text = zlib.compress(msgspec.json.encode((refusal, message)))
         if len(text) > slot_bytes:
             raise FitError("the fit involves too many categories or subsets. Use fewer categories or intervals.")
         values = b"".join(field.to_bytes(_VALUE_BYTES, "little") for field in fields)
-        return int.from_bytes(values.ljust(values_bytes + position * slot_bytes, b"\0") + text, "little")
+        return int.from_bytes(values.ljust(_MESSAGES_START + position * slot_bytes, b"\0") + text, "little")
 
     received: Any = None
     refusal = ""
@@ -194,8 +224,7 @@ def encode_program(
                 contribution = program.throw(SharedRefusal(refusal)) if refusal else program.send(received)
             if contribution.refusal:
                 raise FitError(contribution.refusal)
-            _checked(np.array(contribution.values, dtype=float))
-            fields = [round(Fraction(value) * (1 << _FRACTION_BITS)) + _OFFSET for value in contribution.values]
+            fields = _encode_values(contribution.values)
             packed = pack(fields, contribution.message, "")
         except StopIteration as finished:
             report: StudyReport = finished.value
@@ -203,24 +232,42 @@ def encode_program(
         except SharedRefusal as error:
             return StudyReport(refusal=str(error), sums=sums)
         except FitError as error:
-            packed = pack([secrets.randbits(_NOISE_BITS) for _ in range(_VALUES_PER_SUM)], None, str(error)[:2000])
+            noise = [secrets.randbits(_NOISE_BITS) for _ in range(_VALUES_PER_SUM)]
+            packed = pack(noise, None, str(error)[:2000])
         total = (yield packed).to_bytes(bits // 8 + 8, "little")
         sums += 1
-        slots = [_decode_slot(total[values_bytes + index * slot_bytes :][:slot_bytes]) for index in range(owners)]
-        if refusal := next((refusal for refusal, _ in slots if refusal), ""):
-            continue
-        starts = range(0, len(fields) * _VALUE_BYTES, _VALUE_BYTES)
-        numbers = (int.from_bytes(total[start : start + _VALUE_BYTES], "little") - owners * _OFFSET for start in starts)
-        received = [Fraction(number, 1 << _FRACTION_BITS) for number in numbers], [message for _, message in slots]
+        slot_starts = [_MESSAGES_START + index * slot_bytes for index in range(owners)]
+        slots = [_decode_slot(total[start : start + slot_bytes]) for start in slot_starts]
+        refusal = next((reason for reason, _ in slots if reason), "")
+        if not refusal:
+            messages = [message for _, message in slots]
+            received = (_decode_totals(total, len(fields), owners), messages)
 
 
-def _checked(values: Floats) -> Floats:
+def _encode_values(values: Sequence[float | Fraction]) -> list[int]:
+    """Convert values to nonnegative fixed-point integers. Raises `FitError` if one is out of range."""
+    _check_range(np.array(values, dtype=float))
+    return [round(Fraction(value) * (1 << _FRACTION_BITS)) + _OFFSET for value in values]
+
+
+def _decode_totals(data: bytes, count: int, owners: int) -> list[Fraction]:
+    """Read the first `count` fixed-point totals of a sum, and remove the offset that each owner has added."""
+    totals = []
+    for start in range(0, count * _VALUE_BYTES, _VALUE_BYTES):
+        field = int.from_bytes(data[start : start + _VALUE_BYTES], "little")
+        totals.append(Fraction(field - owners * _OFFSET, 1 << _FRACTION_BITS))
+    return totals
+
+
+def _check_range(values: Floats) -> Floats:
+    """Return the values, or raise `FitError` if one is not finite or is too large for a sum."""
     if not (np.abs(values) < _MAX_MAGNITUDE).all():
         raise FitError("a column contains infinite or extremely large values. Convert it to a larger unit.")
     return values
 
 
 def _decode_slot(data: bytes) -> tuple[str, object]:
+    """Return the refusal and the message in one owner's slot. Raises `NetworkError` if the slot is malformed."""
     try:
         text = zlib.decompressobj().decompress(data, _MAX_DECOMPRESSED_BYTES)
         return msgspec.json.decode(text, type=tuple[str, object])

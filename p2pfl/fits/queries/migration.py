@@ -22,6 +22,7 @@ def open_history(network: str, dataset: str, version: str = "", criteria: Term =
 
 
 def _logged_queries(network: str, dataset: str, version: str, criteria: Term) -> Iterator[Subset]:
+    """Yield a subset for each queried column whose totals the release log lists for a dataset."""
     groups_by_column = load_groups_by_column(network)
     if not groups_by_column:
         return
@@ -30,8 +31,11 @@ def _logged_queries(network: str, dataset: str, version: str, criteria: Term) ->
     for column, groups in groups_by_column.items():
         if _split_names(column) <= logged:
             other_versions = (each for each in map(group_version, groups) if each != version)
-            yield query_subset(column, criteria, next(other_versions, version) if version else "")
+            # If any query saw another version of the data, the column counts as amended. Only the grid has versions.
+            queried_version = next(other_versions, version) if version else ""
+            yield query_subset(column, criteria, queried_version)
 
 
 def _split_names(names: str) -> set[str]:
+    """Return the `match_key` of each name in a comma-separated list, as the release log stores it."""
     return set(map(match_key, names.split(", ")))

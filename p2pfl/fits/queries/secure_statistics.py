@@ -140,6 +140,7 @@ async def query_columns(
     def make_run(
         scope: QueryScope, tracker: ParticipantTracker, record: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[Totals]:
+        """Create the secure sums of the query, with the history of the dataset in `scope`."""
         sums = QuerySums(local, table or LocalTable(pd.DataFrame()), open_history(*scope), owners=min_peers)
         return sums.make_run(tracker, record, peer_options, compares=False)
 
@@ -191,7 +192,11 @@ def _first_inexact_integer(values: npt.NDArray[np.integer]) -> int | None:
 
 def _build_query(columns: Columns, bins: Binned | Mapping[str, Binned] | None) -> ColumnStatisticsQuery:
     """Build the statistics query for the columns and bins. The result does not depend on the column order."""
-    by_column = bins if isinstance(bins, Mapping) else {} if bins is None else dict.fromkeys(columns, bins)
+    by_column: Mapping[str, Binned] = {}
+    if isinstance(bins, Mapping):
+        by_column = bins
+    elif bins is not None:
+        by_column = dict.fromkeys(columns, bins)
     unknown = sorted(by_column.keys() - columns.keys())
     if unknown:
         raise UsageError(

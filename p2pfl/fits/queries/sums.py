@@ -89,12 +89,14 @@ class QuerySums:
         described = {subset.key for subset in earlier if subset.is_total}
         with_thresholds = {subset.key for subset in earlier if not subset.is_total and not subset.is_query}
         has_other_rows = any(subset.key in described for subset in new)
-        if compares or has_other_rows or with_thresholds.intersection(map(match_key, query.histograms)):
+        edges_may_conflict = any(match_key(column) in with_thresholds for column in query.histograms)
+        if compares or has_other_rows or edges_may_conflict:
             name = f"{options['query_name']}, compared with earlier fits"
             renamed: dict[str, Any] = {**options, "query_name": name}
             return SequenceRun(self, tracker, record, **renamed)
 
         def record_all() -> None:
+            """Log the release, report that the query was accepted, and add its subsets to the history."""
             record()
             self._on_accepted()
             self._history.record(new)
@@ -105,7 +107,8 @@ class QuerySums:
         """Return the generator of this owner's contributions. It raises `FitError` at all owners for a refusal."""
 
         def run(program: Program[None]) -> Generator[int, int, None]:
-            report = yield from encode_program(_confirmed(program), position, peers, self._check_bits)
+            """Run a program as secure sums, and raise `FitError` if any owner refuses."""
+            report = yield from encode_program(_run_and_confirm(program), position, peers, self._check_bits)
             if report.refusal:
                 raise FitError(report.refusal)
 
@@ -116,6 +119,7 @@ class QuerySums:
         return totals
 
     def _check(self) -> Program[None]:
+        """Check each column against the earlier answers, find the safe histogram edges, and record the query."""
         query = self._query
         frame = self._table.frame.assign(**{DRAW: self._history.draw(self._table.patient_ids())})
         rows = yield from agree_on_stamps(replace(self._table, frame=frame), query.columns)
@@ -139,7 +143,7 @@ class QuerySums:
         self._history.record(new)
 
     def _share_categories(self) -> Program[None]:
-        """Count the categories of all owners. Only they can name them, because a scientist could list guesses."""
+        """Exchange the declared categories, and recount if they differ. A scientist's list could contain guesses."""
         declarations = {}
         for name, declared in self._query.categories.items():
             declarations[name] = yield from share_list([declared], list[tuple[str, ...]])
@@ -181,15 +185,16 @@ class QuerySums:
             _, remaining = merge_small_bins(totals[key].histogram, edges, withheld)
             released += [self._safe_edges[name][edge] for edge in remaining[1:-1]]
         self._history.record(released)
-        yield from ()
+        yield from ()  # as a `Program`, a failure to record stops all owners
 
     def _edges(self, column: str) -> tuple[float, ...]:
+        """Return the bin edges of a column's histogram."""
         bins = self._query.sums.columns[self._query.histograms[column]]
         assert bins is not None
         return bins.edges
 
 
-def _confirmed(program: Program[None]) -> Program[StudyReport]:
+def _run_and_confirm(program: Program[None]) -> Program[StudyReport]:
     """Run a program, and then an empty sum that stops all owners if one of them has failed."""
     yield from program
     yield from add([])

@@ -18,8 +18,8 @@ from typing import Literal, NoReturn, TypeAlias, cast, get_args
 
 import msgspec
 
-from p2pfl.fits.requests.request import MAX_FORMULA_LENGTH, MAX_INTERVALS, METHOD_TITLES, FitError, FitRequest
-from p2pfl.fits.requests.times import check_reporting_times
+from p2pfl.fits.requests.request import MAX_FORMULA_LENGTH, MAX_INTERVALS, METHOD_TITLES, FitError, FitRequest, Method
+from p2pfl.fits.requests.times import Grid, check_reporting_times
 from p2pfl.fits.requests.unsupported import refuse_unsupported_formula, refuse_unsupported_word
 from p2pfl.printable import printable
 from p2pfl.specs import did_you_mean_suffix
@@ -60,8 +60,10 @@ class Variable(msgspec.Struct, frozen=True, order=True, array_like=True):
             return f"log({self.column})"
         if self.operation in ("", "C"):
             return self.column
-        operator = "^" if self.operation == "^" else " = " if self.operation == "==" else f" {self.operation} "
-        return f"{self.column}{operator}{self.argument}"
+        if self.operation == "^":
+            return f"{self.column}^{self.argument}"
+        operator = "=" if self.operation == "==" else self.operation
+        return f"{self.column} {operator} {self.argument}"
 
 
 Term: TypeAlias = tuple[Variable, ...]  # one variable, or an interaction of several
@@ -108,16 +110,18 @@ def make_request(method: str, formula: str, times: tuple[float, float, int] | No
         refuse_unsupported_word(method)
         suggestion = did_you_mean_suffix(method, METHOD_TITLES) or "."
         raise FitError(f"unknown fit {method!r}{suggestion} The fits are: {', '.join(METHOD_TITLES)}.")
-    try:
-        grid = (
-            None if times is None else msgspec.convert(list(map(float, times)), tuple[float, float, int], strict=False)
-        )
-    except (TypeError, ValueError, msgspec.ValidationError):
-        raise FitError(f"the times {times!r} are invalid. Use (start, end, intervals), such as (0, 60, 60).") from None
-    request = FitRequest(method=known, formula=formula, times=grid)
+    request = FitRequest(method=known, formula=formula, times=None if times is None else _parse_grid(times))
     request = msgspec.structs.replace(request, formula=parse_request(request).text)
     parse_request(request)  # the uniform spacing may exceed the maximum length
     return request
+
+
+def _parse_grid(times: Grid) -> Grid:
+    """Convert a user's start, end and number of intervals to two floats and an integer, or raise `FitError`."""
+    try:
+        return msgspec.convert(list(map(float, times)), tuple[float, float, int], strict=False)
+    except (TypeError, ValueError, msgspec.ValidationError):
+        raise FitError(f"the times {times!r} are invalid. Use (start, end, intervals), such as (0, 60, 60).") from None
 
 
 def parse_request(request: FitRequest, spellings: dict[str, str] | None = None) -> Formula:
@@ -134,39 +138,56 @@ def parse_request(request: FitRequest, spellings: dict[str, str] | None = None) 
     except FitError:
         refuse_unsupported_formula(request.formula)
         raise
-    predictors = {variable.column for term in (*formula.terms, formula.strata) for variable in term}
-    responses = {variable.column for variable in (formula.time, formula.outcome) if variable}
-    is_survival = method in ("cox", "kaplan-meier")
-    problems = {
-        "needs an outcome before the ~": formula.outcome is None and method != "baseline",
-        "needs the outcome Surv(TIME, EVENT)": formula.time is None and is_survival,
-        "cannot have the outcome Surv(…)": formula.time is not None and not is_survival,
-        "needs a column as its time, or a column divided by a number": formula.time is not None
-        and formula.time.operation not in ("", "/"),
-        "cannot have an offset": formula.offset is not None and method != "poisson",
-        "cannot have strata": bool(formula.strata) and method != "cox",
-        "needs a column after the ~": not formula.terms and method in ("cox", "baseline"),
-        "cannot have interactions": method == "baseline" and any(len(term) > 1 for term in formula.terms),
-        "has one term after the ~: a column, a combination such as arm:sex, or 1": method == "kaplan-meier"
-        and len(formula.terms) > 1,
-        "cannot multiply a column by itself, except as I(NAME^2) or I(NAME^3)": any(map(_is_power, formula.terms)),
-        "cannot use a column on both sides of the ~": bool(predictors & responses),
-        f"can use at most {_MAX_COLUMNS} columns": len(formula.columns) > _MAX_COLUMNS,
-    }
-    if problem := next((text for text, applies in problems.items() if applies), ""):
+    problem = _find_formula_problem(method, formula)
+    if problem:
         raise FitError(f"a {METHOD_TITLES[method]} {problem}. A valid formula is: {_EXAMPLES[method]}")
     if method != "kaplan-meier":
         if request.times is not None:
             raise FitError(f"a {METHOD_TITLES[method]} has no time grid. Remove --times (times= in Python).")
-    elif request.times is None or not (
-        0 <= request.times[0] < request.times[1] < math.inf and 1 <= request.times[2] <= MAX_INTERVALS
-    ):
+    elif request.times is None or not _is_valid_grid(request.times):
         raise FitError(
             f"a Kaplan-Meier estimate needs a grid of times from 0 or later, with 1 to {MAX_INTERVALS} intervals. For "
             "60 intervals from 0 to 60, use --times 0:60:60 (times=(0, 60, 60) in Python)."
         )
     check_reporting_times(request)
     return formula
+
+
+def _is_valid_grid(grid: Grid) -> bool:
+    start, end, intervals = grid
+    return 0 <= start < end < math.inf and 1 <= intervals <= MAX_INTERVALS
+
+
+def _find_formula_problem(method: Method, formula: Formula) -> str:
+    """Return why a formula does not suit a method, as a phrase that follows the method's title, or else ""."""
+    is_survival = method in ("cox", "kaplan-meier")
+    if formula.outcome is None and method != "baseline":
+        return "needs an outcome before the ~"
+    if formula.time is None and is_survival:
+        return "needs the outcome Surv(TIME, EVENT)"
+    if formula.time is not None and not is_survival:
+        return "cannot have the outcome Surv(…)"
+    if formula.time is not None and formula.time.operation not in ("", "/"):
+        return "needs a column as its time, or a column divided by a number"
+    if formula.offset is not None and method != "poisson":
+        return "cannot have an offset"
+    if formula.strata and method != "cox":
+        return "cannot have strata"
+    if not formula.terms and method in ("cox", "baseline"):
+        return "needs a column after the ~"
+    if method == "baseline" and any(len(term) > 1 for term in formula.terms):
+        return "cannot have interactions"
+    if method == "kaplan-meier" and len(formula.terms) > 1:
+        return "has one term after the ~: a column, a combination such as arm:sex, or 1"
+    if any(map(_is_power, formula.terms)):
+        return "cannot multiply a column by itself, except as I(NAME^2) or I(NAME^3)"
+    predictors = {variable.column for term in (*formula.terms, formula.strata) for variable in term}
+    responses = {variable.column for variable in (formula.time, formula.outcome) if variable}
+    if predictors & responses:
+        return "cannot use a column on both sides of the ~"
+    if len(formula.columns) > _MAX_COLUMNS:
+        return f"can use at most {_MAX_COLUMNS} columns"
+    return ""
 
 
 def parse_criterion(text: str, spellings: dict[str, str]) -> Variable:
@@ -183,14 +204,17 @@ def parse_criterion(text: str, spellings: dict[str, str]) -> Variable:
 def to_number(text: str) -> float | None:
     """Return the finite number that a text denotes, or None."""
     try:
-        return number if math.isfinite(number := float(text)) else None
+        number = float(text)
     except ValueError:
         return None
+    return number if math.isfinite(number) else None
 
 
 def quote(name: str) -> str:
     """Return a name or value as it must be written in a formula."""
-    mark = "" if _WORD.fullmatch(name) else next((mark for mark in "`'" if mark not in name), '"')
+    if _WORD.fullmatch(name):
+        return name
+    mark = next((mark for mark in "`'" if mark not in name), '"')
     return f"{mark}{name}{mark}"
 
 
@@ -204,12 +228,14 @@ class _Parser:
     """A parser for the grammar in the module's docstring."""
 
     def __init__(self, text: str, example: str, spellings: dict[str, str]) -> None:
-        self._tokens = [{"**": "^", "=": "=="}.get(token, token) for token in _TOKEN.findall(printable(text))]
+        synonyms = {"**": "^", "=": "=="}
+        self._tokens = [synonyms.get(token, token) for token in _TOKEN.findall(printable(text))]
         self._position = 0
         self._example = example
         self._spellings = spellings
 
     def parse(self) -> Formula:
+        """Parse a whole formula. Repeated terms are dropped, and main effects come before interactions."""
         time = outcome = offset = None
         if self._accept("Surv", "("):
             time = self._variable()
@@ -220,7 +246,8 @@ class _Parser:
             outcome = self._condition()
         self._expect("~")
         terms: list[Term] = []
-        complete, strata = [], []
+        complete = []
+        strata = []
         while True:
             if offset is None and self._accept("offset", "("):
                 self._expect("log", "(")
@@ -245,12 +272,14 @@ class _Parser:
         return Formula(outcome, time, tuple(unique.values()), offset, tuple(complete), self._text(), tuple(strata))
 
     def parse_criterion(self) -> Variable:
+        """Parse a text that consists of exactly one comparison."""
         criterion = self._condition()
         if criterion.operation not in COMPARISONS or self._peek():
             raise FitError("it is not one comparison")
         return criterion
 
     def _product(self) -> list[Term]:
+        """Parse `a * b`, and expand it to the terms `a`, `b` and `a:b`."""
         terms = [self._crossing()]
         while self._accept("*"):
             factor = self._crossing()
@@ -260,16 +289,21 @@ class _Parser:
         return terms
 
     def _crossing(self) -> Term:
+        """Parse one variable, or an interaction such as `a:b`."""
         variables = [self._variable()]
         while self._accept(":"):
             variables.append(self._variable())
         return tuple(dict.fromkeys(variables))
 
     def _condition(self) -> Variable:
+        """Parse a variable, or a comparison without `I(…)` such as `age > 60`."""
         variable = self._variable()
-        return self._operation(variable.column) if not variable.operation and self._peek() in COMPARISONS else variable
+        if not variable.operation and self._peek() in COMPARISONS:
+            return self._operation(variable.column)
+        return variable
 
     def _variable(self) -> Variable:
+        """Parse a column name, or a call of `C`, `log` or `I`."""
         if any(self._accept(name, "(") for name in ("C", "factor", "as.factor")):
             variable = Variable(self._column(), "C")
             if self._accept(","):
@@ -292,6 +326,7 @@ class _Parser:
         return variable
 
     def _operation(self, column: str) -> Variable:
+        """Parse the operator and the value after a column name: a comparison, a power or a division."""
         operation = self._peek()
         if operation not in (*COMPARISONS, "^", "/"):
             self._fail("a comparison, ^ or /")
@@ -306,6 +341,7 @@ class _Parser:
         return Variable(column, cast("Operation", operation), argument)
 
     def _column(self) -> str:
+        """Parse a column name, and return the spelling with which it first appeared."""
         if self._peek() == "0":
             raise FitError("the intercept cannot be removed. Remove the 0 from the formula.")
         if self._peek() == ".":
@@ -314,9 +350,12 @@ class _Parser:
         return self._spellings.setdefault(match_key(name), name)
 
     def _value(self) -> str:
-        return "-" * self._accept("-") + self._word("a value")
+        """Parse a number or a category, which may start with a minus sign."""
+        sign = "-" if self._accept("-") else ""
+        return sign + self._word("a value")
 
     def _word(self, expected: str) -> str:
+        """Consume a name or value, and return it without quotes. `expected` describes it in an error message."""
         token = self._peek()
         is_quoted = len(token) > 2 and token[0] in "`'\""
         if not (is_quoted or _WORD.fullmatch(token) or to_number(token) is not None):
@@ -331,7 +370,8 @@ class _Parser:
         """Consume the given tokens if they are next, ignoring letter case."""
         following = self._tokens[self._position : self._position + len(tokens)]
         matches = list(map(str.lower, following)) == list(map(str.lower, tokens))
-        self._position += len(tokens) * matches
+        if matches:
+            self._position += len(tokens)
         return matches
 
     def _expect(self, *tokens: str) -> None:
@@ -347,5 +387,6 @@ class _Parser:
         )
 
     def _text(self, end: int | None = None) -> str:
+        """Return the tokens before `end`, or all tokens, as text with uniform spacing."""
         spaced = {token: f" {token} " for token in ("~", "+", "*", "/", *COMPARISONS)} | {",": ", "}
         return "".join(spaced.get(token, token) for token in self._tokens[:end]).strip()

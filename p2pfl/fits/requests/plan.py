@@ -1,6 +1,7 @@
 """Defines the plan of a study as it is sent to the owners, and checks it. No part of a plan is evaluated as code."""
 
-from collections.abc import Iterable, Iterator
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
@@ -66,8 +67,11 @@ class DerivedColumn(msgspec.Struct, frozen=True, order=True, array_like=True):
             return f"the days from {self.sources[0]} to {', or else '.join(self.sources[1:])}"
         if self.kind == "cut":
             return f"{self.sources[0]}, cut at {', '.join(f'{point:.15g}' for point in self.points)}"
-        members = [[value for value, index in self.targets if index == k] for k in range(len(self.labels))]
-        merged = (f"{label} ({', '.join(each)})" for label, each in zip(self.labels, members, strict=True) if each)
+        merged = []
+        for index, label in enumerate(self.labels):
+            values = [value for value, target in self.targets if target == index]
+            if values:
+                merged.append(f"{label} ({', '.join(values)})")
         return f"{self.sources[0]}, merged into {', '.join(merged)}"
 
 
@@ -154,7 +158,7 @@ def parse_plan(plan: StudyPlan) -> ParsedPlan:
     if max(len(plan.derived), *(len(plan.include + fit.include) for fit in plan.fits)) > MAX_CRITERIA:
         raise FitError(f"a plan can have at most {MAX_CRITERIA} derived columns, and as many criteria per analysis")
     for names in ([fit.name for fit in plan.fits], [column.name for column in plan.derived]):
-        if len({*map(match_key, names)}) < len(names) or any(len(name) > MAX_NAME_LENGTH for name in names):
+        if _has_duplicates(names) or any(len(name) > MAX_NAME_LENGTH for name in names):
             raise FitError(f"analyses and derived columns need distinct names of up to {MAX_NAME_LENGTH} characters")
     spellings: dict[str, str] = {}
     derived: list[DerivedColumn] = []
@@ -170,7 +174,8 @@ def parse_plan(plan: StudyPlan) -> ParsedPlan:
     def parse_criteria(texts: Iterable[str]) -> Term:
         return tuple(parse_criterion(text, spellings) for text in texts)
 
-    criteria, fits = parse_criteria(plan.include), []
+    criteria = parse_criteria(plan.include)
+    fits = []
     for fit in plan.fits:
         with naming(fit.name):
             fits.append(ParsedFit(fit, parse_request(fit, spellings), criteria + parse_criteria(fit.include)))
@@ -180,22 +185,34 @@ def parse_plan(plan: StudyPlan) -> ParsedPlan:
     return parsed
 
 
+def _has_duplicates(names: Sequence[str]) -> bool:
+    """Return whether two of the names are equal, or are only different spellings."""
+    return len(set(map(match_key, names))) < len(names)
+
+
 def _check_derived(column: DerivedColumn, *, is_new: bool) -> None:
-    labels, points = column.labels, (-float("inf"), *column.points, float("inf"))
-    texts = (column.name, *column.sources, *labels, *(value for value, _ in column.targets))
-    problems = {
-        "needs a name that no column before it has or uses": not is_new,
-        "has an empty or unprintable name": any(not text.strip() or printable(text) != text for text in texts),
-        "has the wrong number of columns": column.kind != "days" and len(column.sources) != 1,
-        f"needs a start and 1 to {_MAX_ENDS} ends": column.kind == "days"
-        and not 1 <= len(column.sources[1:]) <= _MAX_ENDS,
-        f"needs 2 to {MAX_CRITERIA} distinct categories": column.kind != "days"
-        and not 2 <= len({*map(match_key, labels)}) == len(labels) <= MAX_CRITERIA,
-        "needs cut points in ascending order": column.kind == "cut"
-        and (len(points) != len(labels) + 1 or not all(low < high for low, high in pairwise(points))),
-        "lists a value twice": len({match_key(value) for value, _ in column.targets}) < len(column.targets),
-        "refers to an unknown category": column.kind == "merge"
-        and not all(0 <= index < len(labels) for _, index in (*column.targets, ("", column.others))),
-    }
-    if problem := next((text for text, applies in problems.items() if applies), ""):
-        raise FitError(f"the derived column {problem}")
+    """Raise `FitError` if the definition of a derived column is invalid. `is_new` is whether its name is unused."""
+    labels = column.labels
+    merged_values = [value for value, _ in column.targets]
+    if not is_new:
+        raise FitError("the derived column needs a name that no column before it has or uses")
+    for text in (column.name, *column.sources, *labels, *merged_values):
+        if not text.strip() or printable(text) != text:
+            raise FitError("the derived column has an empty or unprintable name")
+    if column.kind == "days":
+        if not 1 <= len(column.sources[1:]) <= _MAX_ENDS:
+            raise FitError(f"the derived column needs a start and 1 to {_MAX_ENDS} ends")
+    elif len(column.sources) != 1:
+        raise FitError("the derived column has the wrong number of columns")
+    elif _has_duplicates(labels) or not 2 <= len(labels) <= MAX_CRITERIA:
+        raise FitError(f"the derived column needs 2 to {MAX_CRITERIA} distinct categories")
+    if column.kind == "cut":
+        ranges = list(pairwise((-math.inf, *column.points, math.inf)))
+        if len(ranges) != len(labels) or not all(low < high for low, high in ranges):
+            raise FitError("the derived column needs cut points in ascending order")
+    if _has_duplicates(merged_values):
+        raise FitError("the derived column lists a value twice")
+    if column.kind == "merge":
+        indices = [column.others, *(index for _, index in column.targets)]
+        if not all(0 <= index < len(labels) for index in indices):
+            raise FitError("the derived column refers to an unknown category")

@@ -156,15 +156,18 @@ class StudyReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def only_fit(self) -> FitReport:
         """Return the report of a plan with one fit."""
-        return msgspec.structs.replace(next(iter(self.fits), FitReport()), sums=self.sums, refusal=self.refusal)
+        report = self.fits[0] if self.fits else FitReport()  # a refused plan has no fits
+        return msgspec.structs.replace(report, sums=self.sums, refusal=self.refusal)
 
 
 def to_columns(rows: list[dict[str, Cell]]) -> dict[str, tuple[Cell, ...]]:
     """Convert table rows to the columns of a `FitReport`. A value that a row lacks becomes None."""
-    return {name: tuple(row.get(name) for row in rows) for name in dict.fromkeys(key for row in rows for key in row)}
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: tuple(row.get(name) for row in rows) for name in names}
 
 
 def _are_close(first: object, second: object) -> bool:
+    """Return whether two nested values are equal, allowing for rounding errors in their floats."""
     if isinstance(first, float) and isinstance(second, float):
         return math.isclose(first, second, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE**2)
     if isinstance(first, dict) and isinstance(second, dict):

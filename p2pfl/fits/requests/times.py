@@ -40,6 +40,7 @@ def check_reporting_times(request: FitRequest) -> None:
 def round_times(grid: Grid) -> list[float]:
     """Return the round times at which an interval ends, the roundest first. They do not depend on any data."""
     start, end, count = grid
+    # A grid that ends after a whole number of years gets steps in years. Any other grid gets decimal steps.
     year = next((year for year in _YEARS if end % year == 0 and 2 <= end / year <= 25), None)
     if year:
         steps = [year * factor for factor in (5, 2, 1, 0.5)]
@@ -50,5 +51,6 @@ def round_times(grid: Grid) -> list[float]:
     times = [time for time in dict.fromkeys(multiples) if interval_ending_at(time, grid) is not None]
     if len(times) >= _MIN_ROUND_TIMES:
         return times
+    # Too few round times are on the grid, so use up to six evenly spaced grid points.
     stride = math.ceil(count / 6)
     return [start + (end - start) * index / count for index in range(stride, count, stride)] + [end]

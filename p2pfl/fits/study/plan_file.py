@@ -59,10 +59,12 @@ class _PlanFile(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
     """Return a plan and its TOML text, given a file or its content as a mapping. Raises `FitError` if it is invalid."""
-    name, text = "the plan" if isinstance(source, Mapping) else printable(os.fspath(source)), ""
+    name = "the plan" if isinstance(source, Mapping) else printable(os.fspath(source))
+    text = ""
     try:
         if not isinstance(source, Mapping):
-            source = parse_toml(text := read_text(Path(source), _MAX_BYTES))
+            text = read_text(Path(source), _MAX_BYTES)
+            source = parse_toml(text)
         _refuse_unsupported_keys(source)
         written = msgspec.convert(source, _PlanFile)
         derived = tuple(_to_derived(*item) for item in written.derive.items())
@@ -73,6 +75,7 @@ def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
     except InvalidTomlError as error:
         raise FitError(f"{name} is not valid TOML: {toml_hint(text) or error}") from error
     except msgspec.ValidationError as error:
+        # Turn msgspec's path "$.analysis[0]" into "analysis 1".
         problem = re.sub(r"\[(\d+)\]", lambda index: f" {int(index[1]) + 1}", str(error)).replace("$.", "")
         raise FitError(f"{name}: {printable(problem)}. The manual page 'Study plans' lists the keys.") from error
     except (TextDecodeError, FitError) as error:
@@ -81,11 +84,15 @@ def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
 
 
 def _refuse_unsupported_keys(source: Mapping[str, Any]) -> None:
+    """Raise `FitError` if a key of an analysis asks for a feature that only other libraries have."""
     analyses = source.get("analysis")
-    if isinstance(analyses, list):
-        for key in (key for analysis in analyses if isinstance(analysis, Mapping) for key in analysis):
-            with naming(str(key)):
-                refuse_unsupported_word(str(key))
+    if not isinstance(analyses, list):
+        return
+    for analysis in analyses:
+        if isinstance(analysis, Mapping):
+            for key in map(str, analysis):
+                with naming(key):
+                    refuse_unsupported_word(key)
 
 
 def _match_labels(labels: Mapping[str, str], plan: ParsedPlan) -> tuple[tuple[str, str], ...]:
@@ -112,10 +119,13 @@ def _as_tuple(texts: str | list[str]) -> tuple[str, ...]:
 
 
 def _to_request(analysis: _Analysis) -> FitRequest:
+    """Validate one analysis of a plan file, and convert it to a request."""
     with naming(analysis.name):
         times: Any = analysis.times.split(":") if isinstance(analysis.times, str) else analysis.times
-        request, ties = make_request(analysis.method, analysis.formula, times), analysis.ties.strip().lower()
-        if ties != "efron" and (ties, request.method) != ("breslow", "cox"):
+        request = make_request(analysis.method, analysis.formula, times)
+        ties = analysis.ties.strip().lower()
+        allowed_ties = ("efron", "breslow") if request.method == "cox" else ("efron",)  # "efron" is the default
+        if ties not in allowed_ties:
             raise FitError('only a Cox model has the key ties, which is "efron" or "breslow"')
         if not analysis.adjust_for_site and request.method == "cox":
             raise FitError("a Cox model always adjusts for site, because owners do not pool exact times")
@@ -132,7 +142,9 @@ def _to_request(analysis: _Analysis) -> FitRequest:
 
 
 def _to_derived(name: str, written: _Derivation) -> DerivedColumn:
-    match sorted(msgspec.to_builtins(written)):
+    """Convert an entry of a plan's `derive` table to a duration, a cut or a merge, depending on its keys."""
+    given_keys = sorted(msgspec.to_builtins(written))
+    match given_keys:
         case ["days_from", "to"]:
             return DerivedColumn(name, "days", (written.days_from, *_as_tuple(written.to)))
         case ["at", "cut"]:
@@ -152,6 +164,7 @@ def _to_derived(name: str, written: _Derivation) -> DerivedColumn:
 
 
 def _to_toml(content: dict[str, Any]) -> str:
+    """Return a plan as TOML: first its general keys, and then one `[[analysis]]` table for each analysis."""
     analyses = content.pop("analysis")
     tables = (
         "".join(f"{key} = {toml_value(value)}\n" for key, value in table.items()) for table in (content, *analyses)
