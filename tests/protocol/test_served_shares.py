@@ -92,6 +92,15 @@ def test_snapshot_is_released_once_its_recipients_have_passed_its_round() -> Non
     assert served.release_unneeded() == [Drop("snapshot-5")]
 
 
+def test_snapshot_is_released_once_its_recipient_trains_from_it() -> None:
+    served = ServedShares()
+    served.serve_snapshot(5, "snapshot-5", VECTOR, recipient="a")
+    served.mark_started("a", 4)
+    assert served.release_unneeded() == []
+    served.mark_started("a", 5)
+    assert served.release_unneeded() == [Drop("snapshot-5")]
+
+
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 30)), max_size=30))
 def test_served_shares_are_bounded_and_dropped_exactly_once(reports: list[tuple[str, int]]) -> None:
     served, bodies = ServedShares(), set()

@@ -139,8 +139,12 @@ class ServedShares:
         for share_round, share in self._shares.items():
             if share_round < round:
                 share.pending.discard(peer)
+        self.mark_started(peer, round - 1)
+
+    def mark_started(self, peer: PeerId, round: int) -> None:
+        """Record that a peer has a model for `round`, and needs no snapshot of that round or an earlier one."""
         for token, recipients in self._snapshot_recipients.items():
-            if self._snapshots[token] < round:
+            if self._snapshots[token] <= round:
                 recipients.discard(peer)
 
     def mark_declined(self, peer: PeerId, token: str) -> None:
@@ -186,7 +190,7 @@ class ServedShares:
 
         Args:
             complete: Whether to include the frozen parameters. See `Serve`.
-            recipient: The peer that needs the snapshot until it has passed the round.
+            recipient: The peer that needs the snapshot until it has started the round.
         """
         self._snapshot_recipients.setdefault(token, set()).add(recipient)
         if token in self._snapshots:

@@ -283,6 +283,7 @@ class SynchronousRound:
         # A peer that offers this round has finished the previous one. Release the old share before downloading a new
         # one.
         self._mark_passed(peer, offer.round)
+        self._served.mark_started(peer, offer.round)
         return [*self._served.release_unneeded(), fetch]
 
     def _offer_rejection_reason(self, current: RoundState, peer: PeerId, offer: ModelOffer) -> str:
