@@ -51,6 +51,7 @@ class PeerAverager:
         excluded_peers: Peers whose models were left out of the latest average. With secure aggregation, this lists all
             contributors to the sum, because the diverged model cannot be identified.
         local_diverged: Whether the local model had diverged in the latest averaging.
+        reads_in_blocks: Whether the trained model is only read, block by block, so that it can be a `BorrowedVector`.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class PeerAverager:
         self.layout = layout
         self.shared = shared or select_shared_tensors(layout)
         self.shares = share_layout(self.shared.layout, method.algorithm)
+        self.reads_in_blocks = method.plain and self.shared.is_full_model and not is_masked
         if is_masked or method.compressor != NO_COMPRESSION or not self.sends_trained_model:
             # Masks and compressors have their own formats, and rounding errors in a correction would accumulate.
             self.shares = self.shares.widened()

@@ -2,6 +2,7 @@
 
 import torch
 
+from p2pfl.vectors.borrowed import BorrowedVector
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 DISTINCT_RATIO = 0.8  # two sites with unrelated updates of equal size have a ratio of 1
@@ -29,7 +30,8 @@ class DriftMeter:
         self._round: tuple[Vector, Vector] | None = None  # the sampled weights before and after its training
 
     def record_training(self, start: Vector, trained: Vector) -> None:
-        self._round = start[self._indices], trained[self._indices]
+        sample = trained.loan.select(self._indices) if isinstance(trained, BorrowedVector) else trained[self._indices]
+        self._round = start[self._indices], sample
 
     def record_average(self, average: Vector) -> None:
         if self._round is None:

@@ -1,7 +1,8 @@
 """Presents a user's loop to a peer as its learner, by passing control between their two threads.
 
 The loop runs only while the peer's worker thread waits in `train`. At all other times, the loop waits, and executes
-what the worker asks of the model. The loop's thread is therefore the only one that uses the model.
+what the worker asks of the model. The loop's thread is therefore the only one that changes the model. While
+it waits, the peer may read the trained weights in place. See `vectors.borrowed`.
 """
 
 import threading
@@ -13,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Literal
+from typing import Literal, TypeVar
 
 from torch import nn
 
@@ -27,11 +28,13 @@ from p2pfl.loop.weights import LoopWeights
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
 from p2pfl.protocol.messages import Settings
 from p2pfl.recipe.recipe import NetworkRecipe
+from p2pfl.vectors.borrowed import BorrowedVector
 from p2pfl.vectors.layout import ModelLayout, Vector
 from p2pfl.vectors.wire import round_to_dtypes
 
 _POLL_S = 0.5  # for stop requests, and for Ctrl-C on Windows
 _OVERLAP_PULL = 0.25  # with overlap, an update takes effect a round late, so a full one would oscillate
+_T = TypeVar("_T")
 
 
 class LoopLearner:
@@ -59,6 +62,7 @@ class LoopLearner:
         self._has_news = threading.Event()
         self._has_left = False
         self._has_started = False
+        self._has_shared = False
         self._loaded: Vector | None = None  # the weights with which the round starts
         self._is_written = False
         self._anchor: Vector | None = None  # the weights toward which the previous round has trained
@@ -98,14 +102,28 @@ class LoopLearner:
         self._ask_loop(self._write_loaded)
         self._ask_loop(partial(self.weights.read, out))
         if self._is_round_trained:
-            self._is_round_trained = False
             self._complete_update(out)
         else:  # the peer does not load the weights that it has read
             self._loaded = out
             self._is_written = True
 
+    def lend_parameters(self) -> BorrowedVector | None:
+        """Return the trained weights without copying them, or None if they must be read with `parameters`."""
+        if self._corrects_update or self.recipe.overlap:
+            return None
+        trained = self._ask_loop(self.weights.lend)
+        if trained is not None:
+            self._complete_update(trained)
+        return trained
+
+    @property
+    def _corrects_update(self) -> bool:
+        return self._gain != 1 or self._anchor is not None
+
     def _complete_update(self, trained: Vector) -> None:
         """Make up for the steps that this loop lacks in a round. See `end_round`."""
+        self._is_round_trained = False
+        self._has_shared = True
         start = self._loaded
         assert start is not None  # the round has started
         size = parameter_count(self.weights.layout)
@@ -114,7 +132,7 @@ class LoopLearner:
         if self._anchor is not None:
             pull = self._missing_part * _OVERLAP_PULL if self.recipe.overlap else self._missing_part
             trained.sub_(start, alpha=pull).add_(self._anchor, alpha=pull)
-        if self._gain != 1 or self._anchor is not None:
+        if self._corrects_update:
             round_to_dtypes(self.weights.layout, trained)
         self.drift.record_training(start, trained)
         self._anchor = trained
@@ -125,6 +143,10 @@ class LoopLearner:
     def load(self, vector: Vector) -> None:
         self._loaded = vector
         self._is_written = False  # it is written when the loop resumes
+        if self._has_shared:
+            self.drift.record_average(vector)
+            if not (self.drift.is_distinct or self.roster.own.is_distinct):
+                self._anchor = None  # only a loop with distinct data needs it. See `finishing`.
 
     def train(self, round: int, budget_s: float | None, stopped: Callable[[], bool]) -> Training:
         self.round = round
@@ -151,13 +173,12 @@ class LoopLearner:
             return self._replies.get(timeout=_POLL_S)
         return None
 
-    def _ask_loop(self, work: Callable[[], None]) -> None:
+    def _ask_loop(self, work: Callable[[], _T]) -> _T:
         """Run a function in the loop's thread. An exception is raised there, and the loop then calls `close`."""
-        done: Future[None] = Future()
+        done: Future[_T] = Future()
 
         def request() -> None:
-            work()
-            done.set_result(None)
+            done.set_result(work())
 
         self._requests.put(request)
         while not self._is_closed.is_set():
@@ -198,7 +219,6 @@ class LoopLearner:
         if not self._has_started:
             self._has_started = True
             self.drift = DriftMeter(self.weights.layout)
-        self.drift.record_average(self._loaded)
         self._resumed_at = time.perf_counter()
 
     def end_round(self, steps: int, deadline: float = inf, *, gain: float = 1.0, missing_part: float = 0.0) -> None:
@@ -217,11 +237,14 @@ class LoopLearner:
         loss, test_loss, accuracy = (values.pop(name, None) for name in ("loss", "test_loss", "test_accuracy"))
         self._evaluation = Evaluation(test_loss, accuracy, values)
         self._replies.put(Training(steps, steps, loss, seconds))
-        self.wait_for_round(deadline)
+        try:
+            self.wait_for_round(deadline)
+        finally:
+            self.weights.end_loans()
 
     def has_changed_weights(self) -> bool:
         """Return whether the model differs from the one with which the round has started, or was never averaged."""
-        return self._anchor is None or self._loaded is None or self.weights.differs_from(self._loaded)
+        return not self._has_shared or self._loaded is None or self.weights.differs_from(self._loaded)
 
     def can_stand_in(self) -> bool:
         """Return whether the last weights may be sent again. In a secure sum, they would not hide the other models."""
@@ -239,6 +262,7 @@ class LoopLearner:
 
     def write(self, vector: Vector, kind: Replacement) -> None:
         """Copy weights into the model for good, and adapt the optimizers to them."""
+        self.weights.end_loans()  # an optimizer may change the model first
         with self._optimizers.replacing_weights(kind):
             self.weights.write(vector)
 

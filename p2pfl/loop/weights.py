@@ -6,6 +6,7 @@ from copy import deepcopy
 from dataclasses import replace
 from itertools import chain
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
@@ -16,6 +17,7 @@ from p2pfl.learning.devices import is_thread_safe
 from p2pfl.learning.modules import lazy_tensor_names
 from p2pfl.learning.step.flat_module import UnsharedTensorSnapshot
 from p2pfl.types import Buffers
+from p2pfl.vectors.borrowed import BorrowedVector, Loan, can_borrow
 from p2pfl.vectors.layout import (
     ModelLayout,
     Vector,
@@ -86,12 +88,27 @@ class LoopWeights:
         self.layout = self.trained
         self.quantized_digest = frozen_parameters_digest(quantized_state(model))
         self._snapshot: UnsharedTensorSnapshot | None = None
+        self._loans: WeakSet[Loan] = WeakSet()
 
     def read(self, out: Vector) -> None:
         """Copy the model's weights into a vector."""
         views = self.layout.views(out)
         for name, tensor in module_tensors(self._model, self.layout).items():
             views[name].copy_(tensor.detach())
+
+    def lend(self) -> BorrowedVector | None:
+        """Return the weights without copying them, if possible. Call `end_loans` before the model changes."""
+        tensors = module_tensors(self._model, self.layout).values()
+        if not all(map(can_borrow, tensors)):
+            return None
+        loan = Loan(tensors, self.layout.torch_dtype)
+        self._loans.add(loan)
+        return BorrowedVector.from_loan(loan)
+
+    def end_loans(self) -> None:
+        """Give the borrowed vectors that are still in use their own memory."""
+        for loan in self._loans:
+            loan.end()
 
     def write(self, vector: Vector) -> None:
         """Copy a vector into the model's own tensors, which the optimizer and compiled code refer to."""
@@ -118,6 +135,7 @@ class LoopWeights:
 
     def _writing(self) -> AbstractContextManager[object]:
         """Return the mode that allows writing. A conversion in inference mode leaves tensors that need that mode."""
+        self.end_loans()
         self._check_structure()
         tensors = chain(self._model.parameters(), self._model.buffers())
         return torch.inference_mode() if any(tensor.is_inference() for tensor in tensors) else nullcontext()

@@ -10,14 +10,14 @@ import torch
 
 from p2pfl.vectors.layout import ModelLayout, Vector
 
-_BLOCK_SIZE = 1 << 18  # elements
+_BLOCK_SIZE = 1 << 16  # elements; each upload may hold a copy of one block
 
 
 def _blocks(layout: ModelLayout, vector: Vector) -> Iterator[tuple[Vector, torch.dtype]]:
-    """Yield consecutive views of a vector, each with the dtype in which it is sent."""
+    """Yield consecutive blocks of a vector, each with the dtype in which it is sent."""
     for span, dtype in layout.dtype_spans:
-        for block in torch.split(vector[span], _BLOCK_SIZE):
-            yield block, dtype
+        for start in range(span.start, span.stop, _BLOCK_SIZE):
+            yield vector[start : min(start + _BLOCK_SIZE, span.stop)], dtype
 
 
 def _bytes_of(values: Vector) -> memoryview:
@@ -25,7 +25,7 @@ def _bytes_of(values: Vector) -> memoryview:
 
 
 def encode_vector(layout: ModelLayout, vector: Vector) -> Iterator[memoryview]:
-    """Yield the `layout.vector_bytes` bytes that follow the header. Only narrow tensors are copied."""
+    """Yield the `layout.vector_bytes` bytes that follow the header. The vector is never copied whole."""
     for block, dtype in _blocks(layout, vector):
         yield _bytes_of(block.to(dtype))
 

@@ -61,7 +61,8 @@ def mix(
     if snapshot is not None:
         return _mix_with_snapshot(local, received, out, snapshot)
     if not received:
-        torch.mul(local, local_weight, out=out)
+        for block in block_slices(local, _MIX_BLOCK_SIZE):
+            torch.mul(local[block], local_weight, out=out[block])
         return None
     squared = 0.0
     for block, target, product in blocks_with_scratch(local):
@@ -167,7 +168,8 @@ def finite_and_norm(vector: Vector) -> tuple[bool, float]:
     A dot product is several times cheaper than checking every element, but it overflows for finite float32 elements
     above 1e19. The elementwise check and a float64 norm are used only if the dot product is not finite.
     """
-    squared = float(torch.dot(vector, vector))
+    blocks = (vector[block] for block in block_slices(vector, _MIX_BLOCK_SIZE))  # see `BorrowedVector`
+    squared = sum(float(torch.dot(values, values)) for values in blocks)
     if math.isfinite(squared):
         return True, math.sqrt(squared)
     if not torch.isfinite(vector).all():

@@ -6,7 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, runtime_checkable
+from weakref import WeakSet
 
 import torch
 
@@ -49,6 +50,7 @@ from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.scale_sum import empty_contribution
 from p2pfl.runtime.malloc_trim import MemoryTrimmer
 from p2pfl.runtime.worker_thread import DaemonExecutor
+from p2pfl.vectors.borrowed import BorrowedVector, Loan
 from p2pfl.vectors.layout import ModelLayout, Vector
 from p2pfl.vectors.state import State, Stateful
 from p2pfl.vectors.wire import round_to_dtypes
@@ -56,6 +58,7 @@ from p2pfl.vectors.wire import round_to_dtypes
 SHUTDOWN_TIMEOUT_S = 30.0  # time to wait at shutdown for a training step or model build, before abandoning it
 # A new buffer costs 0.1 to 1 s per GB. A user's loop that trains for less than this between averages keeps its buffers.
 _BRIEF_TRAINING_S_PER_BYTE = 5e-9
+_MIN_BORROWED_BYTES = 8 << 20  # for a smaller model, the time per round matters more than one copy
 _T = TypeVar("_T")
 
 
@@ -75,6 +78,13 @@ class ShareForger(Protocol):
     def record_received(self, local_share: Vector, received: Sequence[Vector]) -> None: ...
 
     def forge_share(self, round: int, before: Vector, share: Vector) -> Vector: ...
+
+
+@runtime_checkable
+class LendsParameters(Protocol):
+    """A learner that can provide its trained weights without a copy. It ends the loan before it changes them."""
+
+    def lend_parameters(self) -> BorrowedVector | None: ...
 
 
 @dataclass(frozen=True)
@@ -124,6 +134,7 @@ class ComputeWorker:
         self._is_user_loop = False
         self._keeps_buffers = False  # whether large free buffers stay allocated during training
         self._freed = MemoryTrimmer()
+        self._loans: WeakSet[Loan] = WeakSet()
         self.learner: Learner | None = None
         self._averaging: PeerAverager | None = None
         self._loaded_vector: Vector | None = None  # the learner's current parameters, None once training changes them
@@ -251,7 +262,7 @@ class ComputeWorker:
             raise BudgetError(refusal)
 
     def _train(self, effect: TrainRound) -> tuple[Training, Vector]:
-        """Train from the round's initial model, and return the training statistics and a copy of the parameters.
+        """Train from the round's initial model, and return the training statistics and the parameters.
 
         Runs in the worker thread.
         """
@@ -274,9 +285,30 @@ class ComputeWorker:
         self._keeps_buffers = self._is_user_loop and is_brief
         if result.lowered_lr is not None:
             self._warn(rollback_warning(effect.round, result.lowered_lr))
+        return result, self._trained_parameters(learner, effect.vector.nbytes)
+
+    def _trained_parameters(self, learner: Learner, model_bytes: int) -> Vector:
+        """Borrow the learner's parameters if that saves memory, or else copy them. Runs in the worker thread."""
+        saves_memory = model_bytes >= _MIN_BORROWED_BYTES and self.averaging.reads_in_blocks
+        if saves_memory and self.forger is None and isinstance(learner, LendsParameters):
+            borrowed = learner.lend_parameters()
+            if borrowed is not None:
+                self._loans.add(borrowed.loan)
+                return borrowed
         trained = self._allocate_vector(learner.layout)
         learner.parameters(trained)
-        return result, trained
+        return trained
+
+    async def end_loans(self) -> None:
+        """If the previous round's borrowed weights are still in use, move them to a buffer that the round has freed."""
+
+        def work() -> None:
+            for loan in self._loans:
+                loan.end(self._allocate_vector(self._learner().layout))
+            self._loans.clear()
+
+        if self._loans:
+            await self._run_in_worker(work)
 
     def _release_share(self, effect: TrainRound, share: ModelShare, result: Training, needs_hash: bool) -> Trained:
         """Record the release of a model share, and return the `Trained` event for it. Runs in the worker thread.

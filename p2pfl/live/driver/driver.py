@@ -152,6 +152,8 @@ class PeerDriver:
             emit,
             lambda: self._links.is_authenticated,
         )
+        self._loans_ended = asyncio.Event()
+        self._loans_ended.set()
         self._rekey = rekey
         self._releases = hooks.releases
         self._timer: asyncio.TimerHandle | None = None
@@ -340,7 +342,7 @@ class PeerDriver:
                 self._transfer.block_download(effect.token, effect.peer)
                 self._tasks.start(self._admit(effect))
             case Fetch(peer, _, offer):
-                self._tasks.start(self._transfer.fetch(effect), (peer, offer.token))
+                self._tasks.start(self._fetch(effect), (peer, offer.token))
             case CancelFetch(peer, token):
                 self.reporter.timed_out_peers.add(peer)
                 self._tasks.cancel((peer, token))
@@ -415,8 +417,20 @@ class PeerDriver:
     async def _compute_masked_scales(self, effect: MaskScales) -> None:
         self.handle(await self._worker.compute_masked_scales(effect))
 
+    async def _end_loans(self) -> None:
+        self._loans_ended.clear()
+        try:
+            await self._worker.end_loans()
+        finally:
+            self._loans_ended.set()
+
+    async def _fetch(self, effect: Fetch) -> None:
+        await self._loans_ended.wait()  # the copy may be obsolete by now, and the download then gets its buffer
+        await self._transfer.fetch(effect)
+
     async def _train(self, effect: TrainRound) -> None:
         worker = self._worker
+        await self._end_loans()
         await self._checkpoint_writer.wait_for_first()
         make_share = worker.share_before_training if effect.plan.overlaps else worker.train
         try:
