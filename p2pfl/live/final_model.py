@@ -196,7 +196,9 @@ def _fine_tune(run: RunState, outcome: RunOutcome, model: Vector | None) -> tupl
     The result is None if fine-tuning was not requested, or if the model will be released to another party.
     """
     recipe, learner = run.recipe, run.driver.learner
-    if recipe is None or learner is None or model is None or not recipe.tune or not may_fine_tune(run, outcome):
+    if recipe is None or learner is None or model is None:
+        return None
+    if not recipe.tune or not may_fine_tune(run, outcome):
         return None
     learner.load(model)
     fine_tune(learner, outcome.round, recipe.tune)

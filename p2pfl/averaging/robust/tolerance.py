@@ -48,10 +48,12 @@ def make_majority_check(
             suggestion = f"at least {min_neighbors + 1} peers " + worded(
                 "with --topology complete", in_loop='with topology="complete"'
             )
+        attackers = "attackers" if attacker_count > 1 else "attacker"
+        if attacker_count > 1:
+            suggestion += ", assume fewer attackers"
         return (
             f"{name} needs at least {min_neighbors} neighbors to tolerate {attacker_count} "
-            f"attacker{'s' * (attacker_count > 1)}, but a peer has only {neighbors}. Use {suggestion}, "
-            f"{'assume fewer attackers, ' * (attacker_count > 1)}"
+            f"{attackers}, but a peer has only {neighbors}. Use {suggestion}, "
             + worded("or disable the rule with --robust mean.", in_loop='or disable the rule with robust="mean".')
         )
 

@@ -189,6 +189,12 @@ def _agreed_schema_contents(encoded: bytes) -> tuple[_Content, ...]:
         common, has_counts = decode_agreed_schema(encoded), bool(decode_network_facts(encoded).class_counts)
     except ProtocolError:  # a malformed schema came from another peer, so it reveals no local data
         return ()
-    has_scales = isinstance(common, TablePreprocessing) and column_scales(common)
-    statistics = " and ".join(["column scales"] * bool(has_scales) + ["class sizes"] * has_counts)
-    return (_Content("schema", f"the agreed schema{statistics and ' with its '}{statistics}"),)
+    statistics = []
+    if isinstance(common, TablePreprocessing) and column_scales(common):
+        statistics.append("column scales")
+    if has_counts:
+        statistics.append("class sizes")
+    description = "the agreed schema"
+    if statistics:
+        description += " with its " + " and ".join(statistics)
+    return (_Content("schema", description),)

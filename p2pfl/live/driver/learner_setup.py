@@ -120,7 +120,8 @@ def _with_random_seed(recipe: NetworkRecipe) -> NetworkRecipe:
 def _check_noise(learner: Learner, recipe: NetworkRecipe, has_real_data: bool) -> None:
     """Raise `RecipeError` if a custom learner would not add the differential privacy noise that the recipe requires."""
     plan, class_name = getattr(learner, "plan", None), type(learner).__name__
-    if has_real_data and isinstance(learner, TorchLearner) and learner.noise_seed is not None and plan and plan.noise:
+    has_noise_seed = isinstance(learner, TorchLearner) and learner.noise_seed is not None
+    if has_real_data and has_noise_seed and plan and plan.noise:
         raise RecipeError(
             "anyone who knows noise_seed can remove the differential privacy noise. Set noise_seed only in simulations."
         )

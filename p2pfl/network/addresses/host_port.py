@@ -31,7 +31,8 @@ def split_address(address: str) -> tuple[str, int]:
         host = host[1:-1]
     elif ":" in host:
         host = ""  # an IPv6 address without brackets is ambiguous
-    if not (host and colon and port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65536):
+    is_valid_port = port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65536
+    if not (host and colon and is_valid_port):
         raise ValueError(f"{address!r} is not a valid host:port address")
     return host, int(port)
 

@@ -302,7 +302,7 @@ def _parse_adapter(adapter: ifaddr.Adapter) -> _Adapter:
         address = ipaddress.ip_address(unscoped)
         networks.append(ipaddress.ip_network(f"{unscoped}/{ip.network_prefix}", strict=False))
         addresses.append(f"{unscoped}%{scope}" if _is_link_local_ipv6(address) else unscoped)
-    addresses.sort(key=lambda text: (":" in text) + ("%" in text))
+    addresses.sort(key=lambda text: (":" in text, "%" in text))  # IPv4, then IPv6, then link-local IPv6
     return _Adapter(
         frozenset({str(adapter.name), name}), Interface(name, tuple(addresses), tuple(networks), adapter.index or 0)
     )

@@ -44,4 +44,7 @@ def _recent_lag_s() -> float:
 
 def extra_time_s(setup_s: float | None = None) -> float:
     """Return the seconds to add to a time limit on a path whose connections take `setup_s` to open."""
-    return min(MAX_EXTRA_S, _FACTOR * ((setup_s or 0.0) + _recent_lag_s()))
+    delay_s = _recent_lag_s()
+    if setup_s is not None:
+        delay_s += setup_s
+    return min(MAX_EXTRA_S, _FACTOR * delay_s)

@@ -27,7 +27,9 @@ from p2pfl.network.discovery.library import AsyncZeroconf, DNSOutgoing, DNSPoint
 from p2pfl.network.discovery.service_records import PEER_SERVICE_TYPE, ServiceListener, load_candidate
 
 _log = logging.getLogger(__name__)
-_QUERY_FLAGS, _TYPE_PTR, _CLASS_IN = 0, 12, 1  # query flags, type PTR, class IN (RFC 1035, sections 3.2 and 4.1)
+_QUERY_FLAGS = 0  # RFC 1035, section 4.1
+_TYPE_PTR = 12  # section 3.2
+_CLASS_IN = 1
 _IP_MULTICAST_ALL = 49  # Linux option; when off, a socket only receives from the groups that it has joined
 _CLOSE_TIMEOUT_S = 1.0
 _SYSFS_NET = Path("/sys/class/net")  # Linux only

@@ -40,7 +40,8 @@ async def connect_to_peer(transport: Transport, peer: PeerId, addresses: Sequenc
         await asyncio.wait(attempts, timeout=None if may_be_near else _HEAD_START_S)
         error = direct.exception() if direct.done() else None
         has_exited = isinstance(error, Unreachable) and error.refused and last_kind == "direct"
-        if (error or not direct.done()) and not has_exited and paths.has_forwarders and not paths.has_direct_link(peer):
+        needs_other_path = (error is not None or not direct.done()) and not has_exited
+        if needs_other_path and paths.has_forwarders and not paths.has_direct_link(peer):
             attempts.append(asyncio.create_task(_connect_and_verify(transport, indirect_address(peer), peer)))
         while attempts:
             await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)

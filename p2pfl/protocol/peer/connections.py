@@ -71,7 +71,8 @@ def _catch_up_messages(components: PeerComponents, handshake: HelloAccepted) -> 
     if table.is_large and not hello.digest:
         messages += map(MembershipUpdate, table.chunks())
     # A peer without gossip adopts the run from the hello. It would take a late `Start` for the beginning of the run.
-    if run is not None and hello.running is None and (sent_hello.running is None or (table.is_large and hello.digest)):
+    needs_start = sent_hello.running is None or (table.is_large and hello.digest)
+    if run is not None and hello.running is None and needs_start:
         messages.append(components.lifecycle.announcer.start_message(hello.me.peer))
     elif not table.is_large and sent_hello.members != table.records_to_send():
         messages.append(MembershipUpdate(table.records_to_send()))
@@ -208,7 +209,8 @@ def handle_join_request(components: PeerComponents, peer: PeerId, request: Join)
     if request.layout != prepared.layout:
         return messenger.send(peer, RejectionNotice("schema mismatch"))
     run, members = components.lobby.running, table.view(MAX_ROUND)
-    if not request.common and run is not None and (run.joined or run.places or run.unlinked or members.unlinked):
+    needs_later_release = run is not None and any((run.joined, run.places, run.unlinked, members.unlinked))
+    if needs_later_release and not request.common:
         # The newcomer runs release 0.1.0, so it cannot know this run's schema or neighbor assignment. That release
         # prints only the reason code.
         return messenger.send(peer, RejectionNotice("no common version"))

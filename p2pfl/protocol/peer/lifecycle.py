@@ -365,7 +365,9 @@ class Lifecycle:
         This applies if the recipe heals network partitions by averaging, or if all others wait for this peer's model.
         """
         since, model, prepared = self._table.me.since, self.model, self._lobby.prepared
-        if self.state != "joining" or not self._is_rejoining or since is None or model is None or prepared is None:
+        if self.state != "joining" or not self._is_rejoining:
+            return []
+        if since is None or model is None or prepared is None:
             return []
         others_are_close = any(round + 1 >= since for round in self._members.reported_rounds())
         if prepared.rules.healing == "average" and others_are_close:

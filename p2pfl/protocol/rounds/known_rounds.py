@@ -53,7 +53,10 @@ class KnownRounds:
             return [self.claimed_round(member) for member in self._reported if member in view.positions]
         known = (member for member in {*self._reported, *self._offered_ahead} - {self._me} if member in view.positions)
         claims = sorted(map(self.claimed_round, known))  # in a simulation, only the neighbors report their rounds
-        return [0] * (len(view) - (self._me in view.positions) - len(claims)) + claims
+        return [0] * (self._count_others(view) - len(claims)) + claims
+
+    def _count_others(self, view: RoundView) -> int:
+        return len(view) - 1 if self._me in view.positions else len(view)
 
     def rounds_to_follow(self, view: RoundView, next_round: int, neighbors: Iterable[PeerId]) -> list[int]:
         """Return the rounds of the members whose majority this peer follows if it has been left behind."""
@@ -86,4 +89,4 @@ class KnownRounds:
         """
         claims = self.claimed_rounds(view)
         median_round = median_low(claims) if len(claims) > 1 else 0  # low median: never trust a single peer
-        return max_plausible_round(max(local_round, median_round), len(view) - (self._me in view.positions))
+        return max_plausible_round(max(local_round, median_round), self._count_others(view))

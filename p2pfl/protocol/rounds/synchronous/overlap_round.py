@@ -125,9 +125,7 @@ def with_displayed_round(event: RunEvent, rules: ProtocolRules | None) -> RunEve
     round = getattr(event, "round", None)
     if round is None or round < rules.rounds:
         return event
-    is_after_last_round = (
-        isinstance(event, Finished)
-        or (isinstance(event, Started) and round > rules.rounds)
-        or (isinstance(event, StateChanged) and event.state in _BETWEEN_ROUNDS)
-    )
+    starts_after_end = isinstance(event, Started) and round > rules.rounds
+    is_between_rounds = isinstance(event, StateChanged) and event.state in _BETWEEN_ROUNDS
+    is_after_last_round = isinstance(event, Finished) or starts_after_end or is_between_rounds
     return replace(event, round=rules.rounds if is_after_last_round else rules.rounds - 1)

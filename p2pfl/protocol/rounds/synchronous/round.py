@@ -417,7 +417,9 @@ class SynchronousRound:
         if current is None:
             return effects
         if current.phase == "waiting":
-            return effects + (self._start_training(current, now) or self._wait_policy.announce_delay(current, now))
+            if training := self._start_training(current, now):
+                return effects + training
+            return effects + self._wait_policy.announce_delay(current, now)
         if current.phase != "gathering":
             return effects
         if not self._wait_policy.should_stop_waiting(current, now):
