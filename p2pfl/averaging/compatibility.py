@@ -90,7 +90,9 @@ def _check_stable(method: Method, schedule: Schedule) -> str:
     The test averages one random number per peer without training, as in a direction in which the loss is flat. With
     `random-k`, a value is averaged only in random rounds, which acts like a changing topology.
     """
-    algorithm, fraction, rng = method.algorithm, _random_fraction(method.compressor), np.random.default_rng(0)
+    algorithm = method.algorithm
+    fraction = _random_fraction(method.compressor)
+    rng = np.random.default_rng(0)
     width = 1 if fraction == 1 else _STABILITY_VALUES
     graphs = min(schedule.period or _STABILITY_GRAPHS, _STABILITY_ROUNDS)
     matrices = [mixing_csr(schedule.at(round)) for round in range(graphs)]

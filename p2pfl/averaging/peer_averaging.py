@@ -314,7 +314,9 @@ class PeerAverager:
             The next model, and the mean squared distance between the local model and the neighbors' models before
             averaging. The distance is None if there are no neighbors.
         """
-        diverged_before, self.excluded_peers, self.local_diverged = self.local_diverged, (), False
+        diverged_before = self.local_diverged
+        self.excluded_peers = ()
+        self.local_diverged = False
         overlapped_training = self._overlap.pop_training()
         if self._tree_sums is not None:
             distance = self._mix_tree_sums(self._tree_sums, round_shares, out)
@@ -346,7 +348,9 @@ class PeerAverager:
         """Record and return the full model that the next round starts from."""
         if self.sends_trained_model:  # otherwise, the algorithm must see the rounding as part of the next training
             round_to_dtypes(self.layout, model)
-        self._algorithm.model, self._fallback_model, self._algorithm.local_result = model, model, None
+        self._algorithm.model = model
+        self._fallback_model = model
+        self._algorithm.local_result = None
         self.store_private_tensors(model)
         return model
 
@@ -386,7 +390,9 @@ class PeerAverager:
         self, round_shares: CollectedShares, out: Vector, loss: Callable[[Vector], float] | None, norms: Sequence[float]
     ) -> MixResult:
         """Write the average of the local and received model shares to `out`, applying any robust rule."""
-        received, guard, robust = round_shares.received, None, None
+        received = round_shares.received
+        guard = None
+        robust = None
         if self._replicas is not None:
             self._replicas.retain_neighbors(round_shares.neighbors)
             senders = zip(round_shares.parties, received, strict=True)

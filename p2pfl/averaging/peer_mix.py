@@ -119,7 +119,9 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
     Returns:
         The remaining shares, the indices of the received shares that diverged, and whether the local model diverged.
     """
-    start_parameters, trained, received = guard.start_parameters, guard.trained, inputs.received
+    start_parameters = guard.start_parameters
+    trained = guard.trained
+    received = inputs.received
 
     def norm(share: Vector) -> float:
         values = share[: start_parameters.shape[0]]
@@ -167,7 +169,9 @@ def _mix_masked_sum(
 ) -> MixResult:
     """Average the local share with the neighbors' secure aggregation sum, dropping the whole sum if it diverged."""
     total_weight, neighbor_sum = total
-    local_share, steps, divergence = inputs.own, inputs.steps, NO_DIVERGENCE
+    local_share = inputs.own
+    steps = inputs.steps
+    divergence = NO_DIVERGENCE
     if guard is not None and total_weight:
         size = guard.start_parameters.shape[0]
         step_counts = (steps[0], math.fsum(steps[1:]) / (len(steps) - 1)) if len(steps) > 1 else ()

@@ -160,7 +160,9 @@ class LocalNetwork:
             raise UsageError("the network has no peers. Call add() before running it.")
         for peer in self.peers.values():
             peer.request_settings(min_peers=len(self.peers))
-        self._idle_polls, self._has_started, self._warnings = 0, False, {}
+        self._idle_polls = 0
+        self._has_started = False
+        self._warnings = {}
         progress = shown_progress(self._progress)
         self._display = LocalProgress(progress, tuple(self.peers)) if progress is not None else None
         try:

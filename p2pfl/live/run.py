@@ -201,11 +201,9 @@ class LivePeerRun:
 
     def _load_known_addresses(self) -> tuple[str, ...]:
         """Return the peer addresses from earlier runs, and record the source of each address in `origins`."""
-        addresses, checkpoint, origins = (
-            self._access.load_known_addresses(),
-            self._config.checkpoint,
-            self._access.origins,
-        )
+        addresses = self._access.load_known_addresses()
+        checkpoint = self._config.checkpoint
+        origins = self._access.origins
         if checkpoint is not None:
             addresses = tuple(dict.fromkeys((*checkpoint.given, *checkpoint.members)))
             origins.unconfirmed.update(checkpoint.members)
@@ -216,7 +214,9 @@ class LivePeerRun:
 
     async def _join_network(self, driver: PeerDriver, warnings: list[tuple[str, str]]) -> None:
         """Start the protocol, discovery and monitors once the transport is listening, and run them until canceled."""
-        peer, access, connection = self._config, self._access, self._config.connection
+        peer = self._config
+        access = self._access
+        connection = self._config.connection
         config = self._core_config()
         core = self.state.core = PeerCore(config)
         me = config.member.me
@@ -258,7 +258,9 @@ class LivePeerRun:
             group.create_task(discovery.run(connection.make_discovery(access)))
 
     def _core_config(self) -> CoreConfig:
-        peer, access, wait_s = self._config, self._access, self._config.connection.wait_s
+        peer = self._config
+        access = self._access
+        wait_s = self._config.connection.wait_s
         me = MemberRecord(
             peer=access.peer,
             seat=peer.training.seat,
@@ -350,7 +352,9 @@ class LivePeerRun:
 
     def _status_json(self) -> bytes:
         """Return this peer's status as JSON, in reply to a status request from a network member."""
-        peer, core, recipe = self._config, self.state.core, self.state.recipe
+        peer = self._config
+        core = self.state.core
+        recipe = self.state.recipe
         status = {
             "name": peer.name,
             "version": installed_version(),

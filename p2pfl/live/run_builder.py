@@ -32,7 +32,9 @@ class RunBuilder:
     """The builder of a run's learner and gate. The methods that take an effect run in the worker thread."""
 
     def __init__(self, run: RunState, exchange: KeyExchange, required_settings: Settings) -> None:
-        self._run, self._config, self._exchange = run, run.config, exchange
+        self._run = run
+        self._config = run.config
+        self._exchange = exchange
         self._is_auto = is_auto(required_settings.get("model"))  # whether any peer has asked for `--model auto`
         self._recorder: RunRecorder | None = None
         # The network for which column scales and answered queries are stored on this machine, for later runs.
@@ -55,7 +57,10 @@ class RunBuilder:
 
     def build(self, effect: Prepare) -> tuple[Prepared, Learner]:
         """Build the learner for a recipe, and set up the release gate."""
-        run, peer, model, settings = self._run, self._config, self._config.training.model, effect.settings
+        run = self._run
+        peer = self._config
+        model = self._config.training.model
+        settings = effect.settings
         if isinstance(model, HasSchema) and self._stored_network:
             model.kept = column_scales.load_scales(self._stored_network)
         if isinstance(model, LearnerBuilder) and effect.part:

@@ -33,7 +33,10 @@ class LoggedValues:
 
     def pop_means(self) -> dict[str, float]:
         """Return the mean of each value since the last call."""
-        sums, counts, self._sums, self._counts = self._sums, self._counts, {}, Counter()
+        sums = self._sums
+        counts = self._counts
+        self._sums = {}
+        self._counts = Counter()
         return {name: float(total) / counts[name] for name, total in sums.items()}
 
 

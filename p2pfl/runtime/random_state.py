@@ -16,7 +16,9 @@ _kept_states: list[tuple[object, ...] | None] = []  # one for each open `keep_py
 def fork_global_rngs(seed: int | None = None) -> Iterator[None]:
     """Save the global generators of Python, NumPy and PyTorch (CPU), seed them if asked, and restore them on exit."""
     with DEFAULT_RNG_LOCK:
-        python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
+        python_state = random.getstate()
+        numpy_state = np.random.get_state()
+        torch_state = torch.get_rng_state()
         try:
             if seed is not None:
                 random.seed(seed)

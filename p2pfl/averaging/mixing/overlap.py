@@ -47,13 +47,18 @@ class OverlapState:
 
     def pop_training(self) -> tuple[Vector, int] | None:
         """Remove and return the model and step count stored by `record_training`, after the model exchange."""
-        trained, self._trained, self.average, self.needs_divergence_check = self._trained, None, None, False
+        trained = self._trained
+        self._trained = None
+        self.average = None
+        self.needs_divergence_check = False
         self.unshared_steps = 0 if trained is None else trained[1]
         return trained
 
     def reset(self) -> None:
         """Discard the latest averaged model and its step count, because the peer continues from a different model."""
-        self.average, self.unshared_steps, self.needs_divergence_check = None, 0, False
+        self.average = None
+        self.unshared_steps = 0
+        self.needs_divergence_check = False
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the state of the overlapped training as named tensors, for checkpoints."""

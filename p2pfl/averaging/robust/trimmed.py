@@ -121,10 +121,14 @@ def _sorting_network(count: int) -> Iterator[tuple[int, int]]:
     top = 1 << max(0, (count - 1).bit_length() - 1)
     block = top
     while block:
-        step, rest, distance = top, 0, block
+        step = top
+        rest = 0
+        distance = block
         while True:
             yield from ((index, index + distance) for index in range(count - distance) if index & block == rest)
             if step == block:
                 break
-            distance, step, rest = step - block, step >> 1, block
+            distance = step - block
+            step = step >> 1
+            rest = block
         block >>= 1

@@ -107,7 +107,9 @@ def frozen_buffers(model: nn.Module, shared: ModelLayout, model_layout: ModelLay
     These are the constant buffers of frozen layers, and fixed BatchNorm statistics. A layer without parameters counts
     as part of its parent. Other buffers, such as a site's input scales or a step counter, may differ between peers.
     """
-    sent, in_vector, saved = dict(shared.tensors), dict(model_layout.tensors), model.state_dict(keep_vars=True)
+    sent = dict(shared.tensors)
+    in_vector = dict(model_layout.tensors)
+    saved = model.state_dict(keep_vars=True)
     local = {id(saved[name]) for name in in_vector if name not in sent and name in saved}
     found = {}
     for name, buffer in model.named_buffers():

@@ -321,7 +321,10 @@ class ComputeWorker:
         def digest(vector: Vector) -> bytes:
             return payload_digest(averaging.shares, vector) if needs_hash else b""
 
-        averaging, releases, forger, body = self.averaging, self._hooks.releases(), self.forger, share.body
+        averaging = self.averaging
+        releases = self._hooks.releases()
+        forger = self.forger
+        body = share.body
         if forger is not None:
             body = forger.forge_share(effect.round, averaging.shared.extract(effect.vector), share.local_values)
         recorded = (

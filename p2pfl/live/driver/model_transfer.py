@@ -160,11 +160,9 @@ class ModelTransfer:
         It contains only the shared layers and, if `served.complete` is set, the frozen parameters.
         """
         averaging = self.averaging
-        shared, local_layout, vector = (
-            averaging.shared.layout,
-            averaging.layout,
-            averaging.shared.extract(served.vector),
-        )
+        shared = averaging.shared.layout
+        local_layout = averaging.layout
+        vector = averaging.shared.extract(served.vector)
         if not served.include_frozen:
             return wire_body(shared, vector)
         return body_from_blocks(
@@ -309,7 +307,9 @@ class ModelTransfer:
 
     async def _fetch_with_frozen(self, effect: Fetch, averaging: PeerAverager) -> None:
         """Download a model together with its frozen parameters, which replace those of the local module."""
-        offer, shared, local_layout = effect.offer, averaging.shared.layout, averaging.layout
+        offer = effect.offer
+        shared = averaging.shared.layout
+        local_layout = averaging.layout
         layout = complete_layout(shared, local_layout)
         try:
             buffer = np.empty(layout.framed_bytes, dtype=np.uint8)

@@ -186,7 +186,9 @@ class IsolationDetector:
             self._unfetched.add("", event.round)
         self._offers_before = self.offers
         expected_models = bool(self._round_outcomes or event.neighbors or self._member_count == 1)
-        self._round_outcomes, self._declined, self._late = {}, {}, set()
+        self._round_outcomes = {}
+        self._declined = {}
+        self._late = set()
         self._update_isolation(bool(senders), expected_models, event.round, now)
 
     def _update_isolation(self, mixed: bool, expected_models: bool, round: int, now: float) -> None:
@@ -194,7 +196,9 @@ class IsolationDetector:
         if mixed:
             self.mixed_rounds += 1
             self._period_start = round if self._unmixed_rounds else self._period_start
-            self._unmixed_rounds, self._isolation_streak, self.isolated = 0, None, False
+            self._unmixed_rounds = 0
+            self._isolation_streak = None
+            self.isolated = False
             return
         self._period_start = self._period_start if self._unmixed_rounds else round
         self._unmixed_rounds += 1

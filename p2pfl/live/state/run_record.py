@@ -14,7 +14,9 @@ class RunRecorder:
     """Collects the rows of the earlier model, of this peer, and of the run's other members on this machine."""
 
     def __init__(self, config: PeerConfig, peer: str, warn: Callable[[str], None]) -> None:
-        self._config, self._peer, self._members = config, peer, {peer}
+        self._config = config
+        self._peer = peer
+        self._members = {peer}
         self._earlier, earlier = TrainingRecord(warn), config.earlier
         if earlier is not None and not self._earlier.include_model(earlier.file, earlier.metadata):
             model, is_builtin = earlier.metadata, earlier.metadata.data.partition(":")[0] in NAMES

@@ -220,7 +220,10 @@ class SingleSum(DigitLearner):
             options: The keyword arguments of `make_sum_peer`.
         """
         super().__init__(question.num_bits)
-        self._question, self._contribution, self._tracker, self._record = question, contribution, tracker, record
+        self._question = question
+        self._contribution = contribution
+        self._tracker = tracker
+        self._record = record
         self.peer = make_sum_peer(self, tracker, rounds=1, **options)
 
     def train(self, round: int, budget_s: float | None, stopped: Callable[[], bool]) -> Training:

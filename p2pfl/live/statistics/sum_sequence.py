@@ -55,7 +55,9 @@ class SequenceRun(DigitLearner, Generic[_T]):
     ) -> None:
         """Create the peer. See `SingleSum` for the arguments."""
         super().__init__(sequence.num_bits + _TAG_BITS + _CARRY_BITS)
-        self._sequence, self._tracker, self._record = sequence, tracker, record
+        self._sequence = sequence
+        self._tracker = tracker
+        self._record = record
         self._steps: Generator[int, int, _T] | None = None
         self._results: list[_T] = []
         self._error: Exception | None = None

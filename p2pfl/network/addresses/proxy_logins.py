@@ -42,7 +42,9 @@ async def open_tunnel(proxy: Proxy, sock: socket.socket, address: str) -> None:
     except LoginRejected as error:
         if time.monotonic() >= login.paused_until:  # concurrent rejections count once
             login.paused_until = time.monotonic() + _FIRST_PAUSE_S * 2**login.rejection_count
-            login.is_accepted, login.rejection, login.rejection_count = False, str(error), login.rejection_count + 1
+            login.is_accepted = False
+            login.rejection = str(error)
+            login.rejection_count += 1
         raise
     finally:
         login.trial_until = 0.0

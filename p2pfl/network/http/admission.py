@@ -247,7 +247,9 @@ class ConnectionAcceptor:
         if self._credentials is None:
             await loop.connect_accepted_socket(lambda: handover, sock)
             return
-        slot, first_byte, task = None, b"", asyncio.current_task()
+        slot = None
+        first_byte = b""
+        task = asyncio.current_task()
         alerting_context = _AlertingContext(self._credentials.server_context, sock)
         try:
             async with asyncio.timeout(self._limits.idle_s + extra_time_s()):
@@ -295,7 +297,9 @@ class ConnectionAcceptor:
 
     def _register_connection(self, transport: asyncio.Transport, host: str) -> asyncio.Protocol | None:
         """Register a connection and return its protocol, or return None if its certificate identifies no peer."""
-        peer, context, banned = "", None, False
+        peer = ""
+        context = None
+        banned = False
         if self._credentials is not None:
             tls = transport.get_extra_info("ssl_object")
             peer, context = authenticated_peer_id(tls), tls.context
@@ -427,8 +431,12 @@ class _AlertingSslObject:
     def __init__(self, tls: ssl.SSLObject, send_alert: Callable[[], None]) -> None:
         self._tls = tls
         self._send_alert = send_alert
-        self.read, self.write, self.unwrap = tls.read, tls.write, tls.unwrap
-        self.getpeercert, self.cipher, self.compression = tls.getpeercert, tls.cipher, tls.compression
+        self.read = tls.read
+        self.write = tls.write
+        self.unwrap = tls.unwrap
+        self.getpeercert = tls.getpeercert
+        self.cipher = tls.cipher
+        self.compression = tls.compression
 
     @property
     def context(self) -> ssl.SSLContext:

@@ -106,7 +106,9 @@ class TlsCredentials:
         for key in ring.keys:
             servers[key.tag] = self._server_contexts.get(key.tag) or self._create_context(key, ssl.PROTOCOL_TLS_SERVER)
             clients[key.tag] = self._client_contexts.get(key.tag) or self._create_context(key, ssl.PROTOCOL_TLS_CLIENT)
-        self._ring, self._server_contexts, self._client_contexts = ring, servers, clients
+        self._ring = ring
+        self._server_contexts = servers
+        self._client_contexts = clients
         root_ring = root_ring or ring
         self._forwarding_ring = replace(root_ring.beside(FORWARD_PURPOSE), banned=root_ring.banned)
         if self._forwarding is not None:

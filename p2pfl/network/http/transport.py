@@ -87,7 +87,9 @@ class HttpTransport:
         self.interface = interface
         self.credentials = credentials
         self.paths: PathFinder | None = None
-        self._announced, self._forwards, self._user_addresses = announced, forwards, user_addresses
+        self._announced = announced
+        self._forwards = forwards
+        self._user_addresses = user_addresses
         self._port = 0
         self._service: TransportHandlers | None = None  # None when not serving or when shutting down
         self._client: PeerHttpClient | None = None
@@ -207,7 +209,9 @@ class HttpTransport:
     async def _check_request(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        acceptor, service, task = self._acceptor, self._service, asyncio.current_task()
+        acceptor = self._acceptor
+        service = self._service
+        task = asyncio.current_task()
         connection = acceptor.connections.get(request.protocol) if acceptor is not None else None
         if acceptor is None or connection is None or task is None or service is None:
             return error_response(503, "this peer is shutting down")

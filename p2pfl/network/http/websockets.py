@@ -77,7 +77,9 @@ class WebSocketLink:
         if not self._close_reason:
             self._close_reason = reason
             self.closed.set()
-            on_close, self.on_close, self.on_signal = self.on_close, None, None
+            on_close = self.on_close
+            self.on_close = None
+            self.on_signal = None
             if on_close is not None:
                 on_close()
 

@@ -51,7 +51,9 @@ class PeerComponents(MembershipLayer):
             sign_offer=self.offer_signer.sign,
             before_offer=lambda link: (*self.ledgers.pending_updates(link), *self.provenance.pending_updates(link)),
         )
-        table, links, messenger = self.table, self.links, self.messenger
+        table = self.table
+        links = self.links
+        messenger = self.messenger
         self.prober = Prober(self, detector, config.swim)
         self.progress = PeerProgress()
         self.frontier = RoundFrontier(table, messenger, self.notices)

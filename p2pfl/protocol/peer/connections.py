@@ -26,7 +26,9 @@ from p2pfl.types import PeerId
 
 def handle_handshake(components: PeerComponents, handshake: HelloAccepted, now: float) -> list[Effect]:
     """Process the hello of a newly connected peer, and send that peer the state that the local hello lacked."""
-    hello, sent_hello, peer = handshake.hello, handshake.sent_hello, handshake.hello.me.peer
+    hello = handshake.hello
+    sent_hello = handshake.sent_hello
+    peer = handshake.hello.me.peer
     lifecycle = components.lifecycle
     components.table.mark_greeted(peer)
     components.prober.handle_connect(peer, now)
@@ -66,7 +68,10 @@ def _catch_up_messages(components: PeerComponents, handshake: HelloAccepted) -> 
 
     They cover changes since this peer sent its hello, and information that a hello never contains.
     """
-    run, table, hello, sent_hello = components.lobby.running, components.table, handshake.hello, handshake.sent_hello
+    run = components.lobby.running
+    table = components.table
+    hello = handshake.hello
+    sent_hello = handshake.sent_hello
     messages: list[Message] = []
     if table.is_large and not hello.digest:
         messages += map(MembershipUpdate, table.chunks())
@@ -116,7 +121,9 @@ def _resend_state(components: PeerComponents, peer: PeerId | None, now: float) -
     link = None if peer is None else components.links.active_link(peer)
     if peer is None or link is None:
         return []
-    lifecycle, run, hello = components.lifecycle, components.lobby.running, components.links.latest_hello(peer)
+    lifecycle = components.lifecycle
+    run = components.lobby.running
+    hello = components.links.latest_hello(peer)
     effects: list[Effect] = []
     if run is not None:
         effects.append(Send(link, lifecycle.announcer.start_message(peer)))
@@ -202,7 +209,9 @@ def handle_join_request(components: PeerComponents, peer: PeerId, request: Join)
 
     The granted round is no earlier than the round that the newcomer has reached, unless the run ends before it.
     """
-    lifecycle, table, messenger = components.lifecycle, components.table, components.messenger
+    lifecycle = components.lifecycle
+    table = components.table
+    messenger = components.messenger
     prepared, member = components.lobby.prepared, table.get(peer)
     if lifecycle.rounds is None or prepared is None or member is None or lifecycle.state == "joining":
         return []

@@ -77,7 +77,9 @@ class Lifecycle:
     ) -> None:
         self._resumed_round, self._extensions = config.resumed_round, extensions
         self.attached = AttachedExtensions(extensions)
-        table, messenger, disseminator = layer.table, layer.messenger, layer.disseminator
+        table = layer.table
+        messenger = layer.messenger
+        disseminator = layer.disseminator
         self._layer = layer
         self._frontier = frontier
         self._id = table.me.peer
@@ -234,7 +236,10 @@ class Lifecycle:
         """Create the round state machine, and either start training or ask the members for a round and a model."""
         me = self._table.me
         self._barrier.clear()
-        model, round, rounds_done = self.model, self.round, self.rounds_done  # kept until a snapshot arrives
+        # These three values are kept until a snapshot arrives.
+        model = self.model
+        round = self.round
+        rounds_done = self.rounds_done
         dropped = self.rounds.stop_serving() if self.rounds is not None else []
         self.attached.review = None
         if self.rounds is None:
@@ -364,7 +369,9 @@ class Lifecycle:
 
         This applies if the recipe heals network partitions by averaging, or if all others wait for this peer's model.
         """
-        since, model, prepared = self._table.me.since, self.model, self._lobby.prepared
+        since = self._table.me.since
+        model = self.model
+        prepared = self._lobby.prepared
         if self.state != "joining" or not self._is_rejoining:
             return []
         if since is None or model is None or prepared is None:

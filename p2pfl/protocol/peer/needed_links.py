@@ -14,7 +14,9 @@ class NeededLinks:
     """The answers to the overlay's questions about the higher layers."""
 
     def __init__(self, table: MemberTable, lobby: Lobby, lifecycle: Lifecycle) -> None:
-        self._table, self._lobby, self._lifecycle = table, lobby, lifecycle
+        self._table = table
+        self._lobby = lobby
+        self._lifecycle = lifecycle
         self._upcoming: UpcomingNeighbors | None = None
 
     def neighbors(self) -> Iterable[PeerId]:

@@ -148,7 +148,9 @@ class RunJoiner:
 
     def handle_snapshot_offer(self, peer: PeerId, offer: ModelOffer) -> list[Effect]:
         """Download an offered model snapshot if it was requested and matches this peer's model and first round."""
-        prepared, running, member = self._lobby.prepared, self._lobby.running, self._table.get(peer)
+        prepared = self._lobby.prepared
+        running = self._lobby.running
+        member = self._table.get(peer)
         if self.retry_at is None or prepared is None or running is None or member is None:
             return []
         if not is_snapshot_compatible(offer, prepared, running):

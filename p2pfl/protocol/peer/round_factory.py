@@ -95,7 +95,9 @@ class RoundFactory:
         from p2pfl.privacy.aggregation.differencing import HISTORY_ROUNDS
         from p2pfl.protocol.rounds.secure import LiveMasks, SecureSums
 
-        me, network, rules = self._table.me.peer, self._config.member.network, prepared.rules
+        me = self._table.me.peer
+        network = self._config.member.network
+        rules = prepared.rules
         if self._config.exchange is None:
             raise ValueError("secure aggregation requires a key-agreement key, but CoreConfig.exchange is None")
         masks = LiveMasks(me, self._config.exchange, rules.recover)

@@ -43,7 +43,9 @@ class RunStarter:
         connectivity_check: ConnectivityCheck,
         needed_links: NeededLinks,
     ) -> None:
-        self._layer, self._table, self._messenger = layer, layer.table, layer.messenger
+        self._layer = layer
+        self._table = layer.table
+        self._messenger = layer.messenger
         self._id = layer.table.me.peer
         self._lifecycle, self._announcer = lifecycle, lifecycle.announcer
         self._lobby = lobby

@@ -155,5 +155,7 @@ class RoundFrontier:
             self.record_own_round(self._own_round, now)
         if not self._uninformed or now < self._sent_at + GOSSIP_INTERVAL_S:
             return []
-        peers, self._uninformed, self._sent_at = sorted(self._uninformed), set(), now
+        peers = sorted(self._uninformed)
+        self._uninformed = set()
+        self._sent_at = now
         return [effect for peer in peers for effect in self.send_to(peer)]

@@ -58,7 +58,9 @@ class ModelHistory:
         """
         if not includes_own:
             self._rounds_without_own = (self._rounds_without_own & self._senders.keys()) | {model.round}
-        self.round, self._senders[model.round], self.downloaded = model.round, senders, None
+        self.round = model.round
+        self._senders[model.round] = senders
+        self.downloaded = None
         self.rounds_alone = 0 if senders else self.rounds_alone + 1
         if len(self._senders) > _REMEMBERED_ROUNDS:
             del self._senders[next(iter(self._senders))]

@@ -111,7 +111,9 @@ class PairwiseRounds:
             self._phase, self.finished = "idle", True
             return effects
         effects += self._partners.start_block(round)
-        self._phase, self._mixed, self._block_partners = "training", None, []
+        self._phase = "training"
+        self._mixed = None
+        self._block_partners = []
         plan = RoundPlan(trains=self._context.rules.timetable.at(round).trains)  # pairwise runs have no overlap
         return [*effects, self._state_event("training"), TrainRound(round, vector, None, plan=plan)]
 
@@ -134,7 +136,10 @@ class PairwiseRounds:
             self._total_steps = self.round * full_steps  # a late joiner starts from a model trained for this long
             self._exchanges.update_timeout(now - self._block_start_time)
         self._total_steps += steps
-        self._trained, self._local_model, self._trained_at, self._phase = event, event.vector, now, "averaging"
+        self._trained = event
+        self._local_model = event.vector
+        self._trained_at = now
+        self._phase = "averaging"
         self._partners.shuffle(self.round, len(self._block_partners))
         return [self._state_event("gathering"), *self.advance(now)]
 

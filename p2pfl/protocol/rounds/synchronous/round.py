@@ -113,7 +113,9 @@ class SynchronousRound:
             average: The average of the previous round's shares, if `vector` is that average plus local training.
             ends_run: Whether the previous round has ended the run, before its maximum number of rounds.
         """
-        self.round, self.model, self.average = round, vector, average
+        self.round = round
+        self.model = vector
+        self.average = average
         self._update_snapshot(is_local_only)
         if self._current is not None:
             self._end_round(self._current)
@@ -158,7 +160,9 @@ class SynchronousRound:
         if not self._wait_policy.may_train(current, now):
             return []
         budget = None if self._context.rules.is_open_ended else self._times.training_budget_s()
-        current.phase, current.start_time, current.has_reduced_steps = "training", now, budget is not None
+        current.phase = "training"
+        current.start_time = now
+        current.has_reduced_steps = budget is not None
         assert self.model is not None  # set when the round started
         training = TrainRound(
             current.number,
