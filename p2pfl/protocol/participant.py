@@ -176,6 +176,14 @@ class FetchFailed:
 
 
 @dataclass(frozen=True)
+class SnapshotSent:
+    """An event reporting that the last byte of a model snapshot has been sent to a peer."""
+
+    peer: PeerId
+    token: str
+
+
+@dataclass(frozen=True)
 class ShareRequested:
     """An event reporting that a peer has started to download a model share that was offered to it."""
 
@@ -300,6 +308,7 @@ Event: TypeAlias = (
     | SliceAveraged
     | Mixed
     | SnapshotAllowed
+    | SnapshotSent
     | Computed
     | ScalesMasked
     | LocalKeyChange

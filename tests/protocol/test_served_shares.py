@@ -92,9 +92,11 @@ def test_snapshot_is_released_once_its_recipients_have_passed_its_round() -> Non
     assert served.release_unneeded() == [Drop("snapshot-5")]
 
 
-def test_snapshot_is_released_once_its_recipient_trains_from_it() -> None:
+def test_snapshot_is_released_once_each_recipient_has_it() -> None:
     served = ServedShares()
-    served.serve_snapshot(5, "snapshot-5", VECTOR, recipient="a")
+    for recipient in "ab":
+        served.serve_snapshot(5, "snapshot-5", VECTOR, recipient=recipient)
+    served.mark_snapshot_sent("b", "snapshot-5")
     served.mark_started("a", 4)
     assert served.release_unneeded() == []
     served.mark_started("a", 5)

@@ -32,7 +32,7 @@ from p2pfl.privacy.aggregation.additive import AdditiveShare
 from p2pfl.privacy.aggregation.fixed_point import WORD_BYTES
 from p2pfl.privacy.aggregation.masks import MaskedModel, MaskingParams
 from p2pfl.protocol.messages import ModelOffer, SliceHeader
-from p2pfl.protocol.participant import Event, Fetch, Fetched, FetchFailed, Serve, ShareRequested
+from p2pfl.protocol.participant import Event, Fetch, Fetched, FetchFailed, Serve, ShareRequested, SnapshotSent
 from p2pfl.storage.models.tensor_files import tensor_bytes
 from p2pfl.types import PeerId
 from p2pfl.vectors.layout import ModelLayout, Vector
@@ -108,6 +108,7 @@ class ModelTransfer:
         self._admitted: dict[str, set[PeerId]] = {}  # peers that may download each snapshot, by token
         self._blocked: set[tuple[str, PeerId]] = set()  # (token, peer) pairs waiting for the release gate
         self._snapshot_digests: dict[str, bytes] = {}  # snapshot hashes, by token
+        self._hashing = asyncio.Lock()  # peers that ask for a snapshot at the same time share one hash
         self._warned_about_clipping = False
         self._masked_shares: dict[
             tuple[str, PeerId], MaskedModel | AdditiveShare
@@ -186,6 +187,8 @@ class ModelTransfer:
     def record_sent(self, token: str, peer: PeerId, size: int) -> None:
         """Record that a model was sent completely, and warn once if values were clipped. See `Service`."""
         self._traffic.sent += size
+        if peer in self._admitted.get(token, ()) and peer not in self._served[token].targets:
+            self._handle(SnapshotSent(peer, token))
         served = self._served.get(token)
         if served is not None and peer in served.targets and not served.is_serialized:
             masked = self._masked_shares.pop((token, peer), None)
@@ -221,12 +224,13 @@ class ModelTransfer:
         served = self._served.get(token)
         if served is None:
             return None
-        digest = self._snapshot_digests.get(token)
-        if digest is None:
-            digest = await asyncio.to_thread(_hash_blocks, self._snapshot_body(served).pieces())
-        if token not in self._served:
-            return None
-        self._snapshot_digests[token] = digest
+        async with self._hashing:
+            digest = self._snapshot_digests.get(token)
+            if digest is None and token in self._served:
+                digest = await asyncio.to_thread(_hash_blocks, self._snapshot_body(served).pieces())
+            if digest is None or token not in self._served:
+                return None
+            self._snapshot_digests[token] = digest
         self._admitted.setdefault(token, set()).add(peer)
         self._blocked.discard((token, peer))
         return digest

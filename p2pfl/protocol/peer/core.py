@@ -38,6 +38,7 @@ from p2pfl.protocol.participant import (
     ShareRequested,
     SliceAveraged,
     SnapshotAllowed,
+    SnapshotSent,
     Stop,
     Summed,
     Terminated,
@@ -367,4 +368,6 @@ class PeerCore:
                 return rounds.on_slice_averaged(event, now)
             case ShareRequested() if isinstance(rounds, SynchronousRound):
                 rounds.on_requested(event)
+            case SnapshotSent(peer, token) if isinstance(rounds, SynchronousRound):
+                rounds.on_snapshot_sent(peer, token)
         return []

@@ -147,6 +147,11 @@ class ServedShares:
             if self._snapshots[token] <= round:
                 recipients.discard(peer)
 
+    def mark_snapshot_sent(self, peer: PeerId, token: str) -> None:
+        """Record that a snapshot has been sent to a peer completely."""
+        if token in self._snapshot_recipients:
+            self._snapshot_recipients[token].discard(peer)
+
     def mark_declined(self, peer: PeerId, token: str) -> None:
         """Record that a peer will not download the model share with this token."""
         for share in self._shares.values():
@@ -190,7 +195,7 @@ class ServedShares:
 
         Args:
             complete: Whether to include the frozen parameters. See `Serve`.
-            recipient: The peer that needs the snapshot until it has started the round.
+            recipient: The peer that needs the snapshot until it has received it or has started the round.
         """
         self._snapshot_recipients.setdefault(token, set()).add(recipient)
         if token in self._snapshots:

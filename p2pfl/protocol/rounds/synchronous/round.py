@@ -409,6 +409,10 @@ class SynchronousRound:
         """Send the pending snapshot offer to a joining peer, once the snapshot's hash has been computed."""
         return self._snapshots.on_admitted(event)
 
+    def on_snapshot_sent(self, peer: PeerId, token: str) -> None:
+        """Stop keeping a snapshot for a peer. If its download still fails, the peer requests another."""
+        self._served.mark_snapshot_sent(peer, token)
+
     # Advancing the round
 
     def advance(self, now: float) -> list[Effect]:
