@@ -10,10 +10,12 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.live.driver import computation
 from p2pfl.loop.drift import DriftMeter
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.vectors import borrowed
 from p2pfl.vectors.layout import ModelLayout
 from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start, train_together
 from tests.support.messages import line_mentions
@@ -51,6 +53,16 @@ def test_result_has_equal_parts_of_all_sites(steps):
     assert_balanced(sites)
     assert all(peer.result.common_model["missing"] == [] for peer in peers)
     assert {peer.result.round for peer in peers} == {-(-max(steps) // 5)}
+
+
+def test_borrowed_weights_give_the_same_bits_as_copies(monkeypatch):
+    copying = distinct_sites(2)
+    train_together(copying, (21, 40), every=5)
+    monkeypatch.setattr(computation, "_MIN_BORROWED_BYTES", 0)
+    monkeypatch.setattr(borrowed, "_MAX_COPIED_ELEMENTS", 1)
+    borrowing = distinct_sites(2)
+    train_together(borrowing, (21, 40), every=5, run_name="borrowing")
+    assert have_same_weights(copying + borrowing)
 
 
 @pytest.mark.parametrize(
