@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -30,6 +31,8 @@ class Loan:
 
     def __init__(self, tensors: Iterable[Tensor], dtype: torch.dtype) -> None:
         self._tensors = [tensor.detach().reshape(-1) for tensor in tensors]
+        # NumPy copies a block with less overhead, and without waking PyTorch's threads. It lacks bfloat16.
+        self._arrays = [tensor.numpy() if tensor.dtype == dtype else None for tensor in self._tensors]
         self._offsets = list(accumulate(map(len, self._tensors), initial=0))
         self._has_ended = False
         self._copy: Vector | None = None
@@ -70,21 +73,24 @@ class Loan:
         return self._copy
 
     def _empty(self, length: int) -> Vector:
-        return torch.empty(length, dtype=self.dtype, device="cpu")
+        return torch.from_numpy(np.empty(length, "float64" if self.dtype == torch.float64 else "float32"))
 
     def _copy_into(self, out: Vector, start: int) -> Vector:
+        out_array = out.numpy()
         position = start
-        stop = start + len(out)
+        stop = start + len(out_array)
         while position < stop:
             number = bisect_right(self._offsets, position) - 1
             offset = self._offsets[number]
-            source = self._tensors[number][position - offset : stop - offset]
-            target = out.narrow(0, position - start, len(source))
-            if source.dtype == self.dtype:
-                target.numpy()[:] = source.numpy()  # PyTorch would wake its thread pool for every block
+            end = min(stop, self._offsets[number + 1])
+            source = slice(position - offset, end - offset)
+            target = slice(position - start, end - start)
+            array = self._arrays[number]
+            if array is None:
+                out[target] = self._tensors[number][source]
             else:
-                target.copy_(source)
-            position += len(source)
+                out_array[target] = array[source]
+            position = end
         return out
 
 
