@@ -6,12 +6,13 @@ is still in use. A borrowed vector therefore never changes, like every other vec
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pfl.errors import ModelError
@@ -41,16 +42,20 @@ class Loan:
 
     def read(self, span: range) -> Vector:
         """Return consecutive values, in memory that the tensors do not share."""
+        return torch.from_numpy(self.read_array(span))
+
+    def read_array(self, span: range) -> NDArray[Any]:
+        """Return the values of `read` as a NumPy array."""
         if not self._has_ended:
             values = self._copy_into(self._empty(len(span)), span.start)
             if not self._has_ended:  # otherwise, the tensors may have changed meanwhile
                 return values
-        return self._kept_values()[span.start : span.stop]
+        return self._kept_values().numpy()[span.start : span.stop]
 
     def select(self, indices: Tensor) -> Vector:
         """Return the values at ascending indices."""
         bounds = indices.numpy().searchsorted(self._offsets).tolist()
-        values = self._empty(len(indices))
+        values = torch.from_numpy(self._empty(len(indices)))
         for number, tensor in enumerate(self._tensors):
             part = slice(bounds[number], bounds[number + 1])
             values[part] = tensor[indices[part] - self._offsets[number]]
@@ -61,7 +66,8 @@ class Loan:
         if self._has_ended:
             return
         try:
-            values = self._copy_into(self._empty(self.size) if out is None else out, 0)
+            values = torch.from_numpy(self._empty(self.size)) if out is None else out
+            self._copy_into(values.numpy(), 0)
             if not self._has_ended:  # otherwise, another thread has ended the loan and may have changed the tensors
                 self._copy = values
         finally:
@@ -72,13 +78,12 @@ class Loan:
             raise ModelError("this round's weights are no longer available, because copying them was interrupted.")
         return self._copy
 
-    def _empty(self, length: int) -> Vector:
-        return torch.from_numpy(np.empty(length, "float64" if self.dtype == torch.float64 else "float32"))
+    def _empty(self, length: int) -> NDArray[Any]:
+        return np.empty(length, "float64" if self.dtype == torch.float64 else "float32")
 
-    def _copy_into(self, out: Vector, start: int) -> Vector:
-        out_array = out.numpy()
+    def _copy_into(self, out: NDArray[Any], start: int) -> NDArray[Any]:
         position = start
-        stop = start + len(out_array)
+        stop = start + len(out)
         while position < stop:
             number = bisect_right(self._offsets, position) - 1
             offset = self._offsets[number]
@@ -87,9 +92,9 @@ class Loan:
             target = slice(position - start, end - start)
             array = self._arrays[number]
             if array is None:
-                out[target] = self._tensors[number][source]
+                torch.from_numpy(out)[target] = self._tensors[number][source]
             else:
-                out_array[target] = array[source]
+                out[target] = array[source]
             position = end
         return out
 
@@ -108,6 +113,11 @@ class BorrowedVector(Tensor):
         vector.loan = loan
         vector._span = span
         return vector
+
+    def arrays(self, length: int) -> Iterator[NDArray[Any]]:
+        """Yield the values in consecutive NumPy arrays of at most `length` elements."""
+        for start in range(0, len(self._span), length):
+            yield self.loan.read_array(self._span[start : start + length])
 
     def __getitem__(self, index: Any) -> Tensor:
         if not isinstance(index, slice) or index.step is not None:

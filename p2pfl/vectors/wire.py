@@ -5,9 +5,12 @@ converted in blocks, so that sending a model needs no second copy of it.
 """
 
 from collections.abc import Iterator
+from typing import Any
 
 import torch
+from numpy.typing import NDArray
 
+from p2pfl.vectors.borrowed import BorrowedVector
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 _BLOCK_SIZE = 1 << 16  # elements; each upload may hold a copy of one block
@@ -20,14 +23,26 @@ def _blocks(layout: ModelLayout, vector: Vector) -> Iterator[tuple[Vector, torch
             yield vector[start : min(start + _BLOCK_SIZE, span.stop)], dtype
 
 
+def _arrays(vector: Vector) -> Iterator[NDArray[Any]]:
+    """Return consecutive blocks of a vector as NumPy arrays, which have much less overhead per block than tensors."""
+    if isinstance(vector, BorrowedVector):
+        return vector.arrays(_BLOCK_SIZE)
+    values = vector.detach().numpy()
+    return (values[start : start + _BLOCK_SIZE] for start in range(0, len(values), _BLOCK_SIZE))
+
+
 def _bytes_of(values: Vector) -> memoryview:
     return values.view(torch.uint8).numpy().data
 
 
 def encode_vector(layout: ModelLayout, vector: Vector) -> Iterator[memoryview]:
     """Yield the `layout.vector_bytes` bytes that follow the header. The vector is never copied whole."""
-    for block, dtype in _blocks(layout, vector):
-        yield _bytes_of(block.to(dtype))
+    if layout.narrow or vector.dtype != layout.torch_dtype:
+        for block, dtype in _blocks(layout, vector):
+            yield _bytes_of(block.to(dtype))
+    else:
+        for array in _arrays(vector[: layout.size]):
+            yield array.data.cast("B")
 
 
 def decode_vector(layout: ModelLayout, framed: memoryview) -> Vector:
