@@ -210,5 +210,5 @@ def _load_key_rings(network: str | None) -> tuple[list[KeyRing], list[Finding]]:
         fix = advice[0].lower() + advice[1:].removesuffix(".")
         return [], [problem("damaged file", str(error.path), error.problem, fix)]
     except UsageError as error:  # a folder's name is not a valid network name
-        return [], [problem("damaged file", str(home() / "networks"), str(error), "restore the file from a backup")]
+        return [], [problem("damaged file", str(home() / "networks"), str(error), "rename or remove that folder")]
     return ([] if ring is None else [ring]), []

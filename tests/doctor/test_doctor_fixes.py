@@ -141,3 +141,11 @@ def test_damaged_key_file_is_named_with_fix(content, tmp_path, monkeypatch):
     _, [finding] = _load_key_rings("home")
     assert (finding.code, finding.place) == ("damaged file", str(path))
     assert finding.mend.startswith("restore")
+
+
+def test_network_folder_with_invalid_name_is_named_with_fix(tmp_path, monkeypatch):
+    monkeypatch.setenv("P2PFL_HOME", str(tmp_path))
+    (tmp_path / "networks" / "home copy").mkdir(parents=True)
+    _, [finding] = _load_key_rings(None)
+    assert finding.place == str(tmp_path / "networks")
+    assert finding.mend.startswith("rename")
