@@ -11,18 +11,9 @@ from p2pfl.averaging.method import CustomComponent
 from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.data.examples import JSON, Task
-from p2pfl.events import (
-    Sink,
-)
-from p2pfl.learning.learner import (
-    DatasetLike,
-    Loss,
-    OptimizerFactory,
-    ScheduleFactory,
-)
-from p2pfl.learning.training.custom_metrics import (
-    MetricFunctions,
-)
+from p2pfl.events import Sink
+from p2pfl.learning.learner import DatasetLike, Loss, OptimizerFactory, ScheduleFactory
+from p2pfl.learning.training.custom_metrics import MetricFunctions
 from p2pfl.live.access.discovery import DiscoveryFactory
 from p2pfl.live.driver.learner_setup import Build
 from p2pfl.network.http.in_process_shortcut import InProcessRegistry

@@ -15,19 +15,10 @@ from p2pfl.budget.account import Account
 from p2pfl.budget.gate import ReleaseAccount, ReleasePolicy
 from p2pfl.data.examples import JSON, Data, Task
 from p2pfl.errors import IdentityTaken, UsageError
-from p2pfl.events import (
-    Sink,
-)
+from p2pfl.events import Sink
 from p2pfl.learning.devices import explain_device_errors
-from p2pfl.learning.learner import (
-    DatasetLike,
-    Loss,
-    OptimizerFactory,
-    ScheduleFactory,
-)
-from p2pfl.learning.training.custom_metrics import (
-    MetricFunctions,
-)
+from p2pfl.learning.learner import DatasetLike, Loss, OptimizerFactory, ScheduleFactory
+from p2pfl.learning.training.custom_metrics import MetricFunctions
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live import peer_arguments as arguments
 from p2pfl.live.access.discovery import DiscoveryFactory, no_discovery

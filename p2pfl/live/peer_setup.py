@@ -11,11 +11,7 @@ from typing import Any, Protocol
 
 from p2pfl.averaging.method import CustomComponent
 from p2pfl.data.examples import Data
-from p2pfl.events import (
-    CHECK_DATA,
-    GPU_UNUSABLE,
-    Sink,
-)
+from p2pfl.events import CHECK_DATA, GPU_UNUSABLE, Sink
 from p2pfl.learning.devices import DeviceChoice
 from p2pfl.learning.training.custom_metrics import (
     SINGLE_PEER_HINT,
@@ -28,11 +24,7 @@ from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live import peer_arguments as arguments
 from p2pfl.live.access.config import ConnectionConfig
 from p2pfl.live.access.credentials import as_key_ring
-from p2pfl.live.argument_groups import (
-    ConnectionArguments,
-    PeerArguments,
-    PrivacyArguments,
-)
+from p2pfl.live.argument_groups import ConnectionArguments, PeerArguments, PrivacyArguments
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.live.local_progress import PeerProgressSink, log_data_warning
 from p2pfl.live.state.config import OutputConfig, PeerConfig, ReleaseConfig

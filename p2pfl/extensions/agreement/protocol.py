@@ -323,9 +323,10 @@ class Agreement(ProtocolExtension):
 
     def _has_majority(self, now: float) -> bool:
         """Return whether a majority of the voters is present. True for a run without voters."""
-        return (
-            self._agreed_state is None or self.quorum is None or not self.quorum.absent_voters(self._agreed_state, now)
-        )
+        state = self._agreed_state
+        if state is None or self.quorum is None:
+            return True
+        return not self.quorum.absent_voters(state, now)
 
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
         """Advance the agreement and the handover after an event. Once the result is agreed, no round is trained."""

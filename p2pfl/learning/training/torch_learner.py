@@ -156,8 +156,8 @@ class TorchLearner:
             ModelError: The module cannot be averaged, or two optimizers are specified.
             DataError: A dataset is empty, or a setting is out of range.
         """
-        counts = [batch_size, epochs] if steps is None else [batch_size, epochs, steps]
-        if any(count < 1 for count in counts) or not lr > 0:
+        has_invalid_steps = steps is not None and steps < 1
+        if batch_size < 1 or epochs < 1 or has_invalid_steps or not lr > 0:
             raise DataError(
                 "the batch size, epochs and steps must be at least 1, and the learning rate must be greater than 0"
             )

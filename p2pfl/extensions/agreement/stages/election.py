@@ -105,7 +105,10 @@ class Election:
         }
 
     def _is_acceptable(self, model: Record, statuses: Mapping[Tag, Status]) -> bool:
-        """Return whether a model may become the result: it keeps secure sums secret, or too few voters refuse it."""
+        """Return whether a model may become the result.
+
+        In a secure run, it must not reveal a member's model. In any other run, a majority must be able to accept it.
+        """
         if self._rules.secure:
             return not reveals_one_model(model, {**self._board.statuses, **statuses})
         return not is_refused(model.hash, self._voter.state, statuses)
