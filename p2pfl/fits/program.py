@@ -37,7 +37,7 @@ from p2pfl.fits.pooling.sums import (
     together,
 )
 from p2pfl.fits.requests.plan import ParsedFit, StudyPlan, needed_columns, parse_plan, source_columns
-from p2pfl.fits.requests.request import FitError, FitReport, StudyReport
+from p2pfl.fits.requests.request import Deviation, FitError, FitReport, StudyReport
 from p2pfl.printable import printable, without_period
 from p2pfl.specs.matching import match_key
 
@@ -201,12 +201,14 @@ def _compute_report(checked: _CheckedFit) -> Program[FitReport]:
     fit = checked.fit
     guard = checked.guard
     report, flow = yield from together(checked.remainder, count_exclusions(fit, guard))
+    notes = dict.fromkeys((*checked.warnings, *flow.notes, *guard.notes, *report.notes))
     completed: FitReport = msgspec.structs.replace(
         report,
         rows=guard.count,
         dropped=sum(exclusion.rows for exclusion in flow.exclusions),
         flow=flow.exclusions,
         clusters=guard.patients if guard.is_clustered else 0,
-        notes=tuple(dict.fromkeys((*checked.warnings, *flow.notes, *guard.notes, *report.notes))),
+        notes=tuple(map(str, notes)),  # msgspec cannot encode a subclass of str
+        deviations=tuple(str(note) for note in notes if isinstance(note, Deviation)),
     )
     return completed

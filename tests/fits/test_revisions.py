@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
 from p2pfl.errors import Denied, UsageError
@@ -12,10 +13,12 @@ from p2pfl.fits.program import FitSums
 from p2pfl.fits.requests.formula import make_request
 from p2pfl.fits.requests.plan import StudyPlan
 from p2pfl.fits.requests.request import StudyReport
+from p2pfl.fits.result import estimate_columns
 from p2pfl.fits.study.plan_file import load_plan
+from p2pfl.fits.study.result import to_study_result
 from p2pfl.grid.messages.questions import ParticipationOffer, StudyQuestion
 from p2pfl.grid.questions import scientist
-from tests.support.fits import MemoryHistory, by_hospital, run_programs, survival_table
+from tests.support.fits import MemoryHistory, by_hospital, run_programs, run_study, survival_table
 from tests.support.messages import mentions, naming
 
 PLAN = StudyPlan((make_request("linear", "died ~ age"),))
@@ -62,3 +65,22 @@ def test_earlier_owners_never_receive_fields_that_they_would_ignore(monkeypatch,
     node = SimpleNamespace(ask=ask, try_connect=AsyncMock(return_value=True))
     with pytest.raises(UsageError, match=naming("must upgrade")):
         asyncio.run(scientist.request_study(node, cards, plan))
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [({}, ["Some rows are withheld."]), ({"deviations": []}, []), ({"deviations": ["Reworded."]}, ["Reworded."])],
+)
+def test_wording_of_notes_counts_only_if_owners_send_no_deviations(fields, expected):
+    notes = ["Some rows are withheld.", "Reworded."]
+    table = {"term": ["age"]} | {column: [0.5] for column in (*estimate_columns("linear"), "p_value")}
+    report = msgspec.convert({"fits": [{"table": table, "notes": notes, **fields}]}, StudyReport)
+    methods = to_study_result(PLAN, "", report, "abc", {}).methods
+    assert [note for note in notes if note in methods] == expected
+
+
+def test_column_name_does_not_turn_a_note_into_a_deviation():
+    table = survival_table(400).rename(columns={"died": "withheld"})
+    study = run_study(table, ("logistic", "withheld ~ age"))
+    [note] = [note for note in study["0"].notes if "withheld" in note]
+    assert note not in study.methods

@@ -12,6 +12,7 @@ from p2pfl.fits.guards.disclosure import MAX_CELLS, DisclosureGuard, is_small
 from p2pfl.fits.pooling.sums import Program, add_arrays
 from p2pfl.fits.requests.formula import COMPARISONS, Formula, Term, Variable
 from p2pfl.fits.requests.plan import DerivedColumn
+from p2pfl.fits.requests.request import Deviation
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
@@ -67,12 +68,16 @@ def merge_small_categories(
         guard.rows = guard.rows.with_merged(merged)
         if rare_patients >= MIN_ROWS:
             guard.notes += [
-                f"The values of {variable} that no owner has in {MIN_ROWS} patients are merged as '{_RARE}'.",
+                Deviation(
+                    f"The values of {variable} that no owner has in {MIN_ROWS} patients are merged as '{_RARE}'."
+                ),
                 "To keep rare values apart, let the owners declare them, or list them in a derived column.",
             ]
         if has_joined_levels:
             guard.notes.append(
-                f"Categories of {variable} with {too_few} are merged, as {merged.name}: {'; '.join(merged.labels)}."
+                Deviation(
+                    f"Categories of {variable} with {too_few} are merged, as {merged.name}: {'; '.join(merged.labels)}."
+                )
             )
         reference_label = next((merged.labels[index] for index, group in enumerate(groups) if reference in group), "")
         formula = _substitute(formula, variable, Variable(merged.name, "C", reference_label))
@@ -196,6 +201,9 @@ def _drop_covariate(formula: Formula, variable: Variable, guard: DisclosureGuard
     if not terms or variable in (*chain(*terms), *formula.strata, formula.outcome):
         return formula
     guard.notes.append(
-        f"{variable} is withheld and not adjusted for, because all but one of its categories together have {too_few}."
+        Deviation(
+            f"{variable} is withheld and not adjusted for, because all but one of its categories together have "
+            f"{too_few}."
+        )
     )
     return replace(formula, terms=terms)

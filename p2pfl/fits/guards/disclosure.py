@@ -16,7 +16,7 @@ from p2pfl.fits.pooling.columns import LocalRows, Mask
 from p2pfl.fits.pooling.sums import CHECKED, Program, add_and_share, add_counts
 from p2pfl.fits.requests.formula import Term, Variable, quote
 from p2pfl.fits.requests.plan import FALLBACK_SEPARATOR, source_columns
-from p2pfl.fits.requests.request import FitError
+from p2pfl.fits.requests.request import Deviation, FitError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import match_key
@@ -171,7 +171,9 @@ class DisclosureGuard:
                 message += f" These columns have empty cells: {incomplete}."
             raise FitError(message)
         if usable < total:
-            self.notes.append(f"Only {usable} of the {total} owners have {MIN_ROWS} or more usable {self.unit}.")
+            self.notes.append(
+                Deviation(f"Only {usable} of the {total} owners have {MIN_ROWS} or more usable {self.unit}.")
+            )
 
     def _check_known_values(self, unknown_by_variable: Mapping[Variable, int]) -> None:
         """Raise `FitError` if some rows have a value that is not among the known levels of its variable."""
@@ -309,7 +311,7 @@ def is_small(count: float) -> bool:
 
 def warn_of_selection(counts: Iterable[int]) -> list[str]:
     """Return a note if one of the counts of outcomes may have passed the minimum only by chance."""
-    note = (
+    note = Deviation(
         f"A group has fewer than {_RARELY_SELECTED} events or non-events, and a fit with fewer than {MIN_ROWS} is "
         "refused. The count may have passed that limit only by chance, so the intervals and p-values are unreliable."
     )

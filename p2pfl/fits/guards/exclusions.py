@@ -7,7 +7,7 @@ from p2pfl.fits.guards.disclosure import Selection
 from p2pfl.fits.pooling.columns import LocalRows, Mask
 from p2pfl.fits.pooling.sums import Program, add
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
-from p2pfl.fits.requests.request import FitError
+from p2pfl.fits.requests.request import Deviation, FitError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
@@ -90,7 +90,7 @@ def _compare_losses(pair: list[_Loss], columns: list[str], *, is_time: bool) -> 
         fix = _TIME_FIX if is_time else "Use columns that were recorded regardless of the outcome."
         raise FitError(f"{finding}, so omitting them would bias the result. {fix}")
     if excess > _NOTED_DIFFERENCE:
-        return f"The {finding}, so omitting them can bias the result."
+        return Deviation(f"The {finding}, so omitting them can bias the result.")
     return None
 
 

@@ -11,7 +11,7 @@ from p2pfl.fits.pooling.columns import DRAW, UNDECLARED, LocalRows
 from p2pfl.fits.pooling.sums import Program, add
 from p2pfl.fits.requests.formula import Term, Variable
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
-from p2pfl.fits.requests.request import Exclusion
+from p2pfl.fits.requests.request import Deviation, Exclusion
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key
 
@@ -20,11 +20,11 @@ _MAX_COMMON_LOSS = 0.1  # up to this loss, the rows of another answer are prefer
 _MAX_ALTERNATIVES = 32
 # Each share of withheld patients includes the smaller ones, so repeating a fit never shows it on other patients.
 _WITHHELD = tuple(Variable(DRAW, ">=", f"{2 ** (-step / 2):.3g}") for step in range(44, 2, -1))
-_COMMON_ROWS_NOTE = (
+_COMMON_ROWS_NOTE = Deviation(
     "Some usable rows are left out, so that the results use a common set of rows. Results on nearly the same "
     "rows would reveal the few rows in which they differ."
 )
-_WITHHELD_NOTE = (
+_WITHHELD_NOTE = Deviation(
     "Some rows are withheld, so that a comparison with another result reveals no patient. They were chosen at "
     "random, regardless of their values."
 )

@@ -14,7 +14,7 @@ from p2pfl.fits.methods.quartiles import QUARTILES, QuartileSearch, find_quartil
 from p2pfl.fits.methods.survival import find_groups
 from p2pfl.fits.pooling.sums import CHECKED, Floats, Program, add, exact_moments, mean_and_scatter, together
 from p2pfl.fits.requests.formula import Formula, Variable
-from p2pfl.fits.requests.request import Cell, FitError, FitReport, to_columns
+from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, to_columns
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
@@ -99,8 +99,9 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
             reduced.append(f"{names[each.variable]} ({omitted} in total; {', or '.join(reasons)})")
         elif omitted:
             incomplete.append(f"{each.variable.column} ({omitted})")
+    if incomplete:
+        yield f"Each variable is summarized without its empty cells: {', '.join(dict.fromkeys(incomplete))}."
     variables_by_note: dict[str, Sequence[object]] = {
-        "Each variable is summarized without its empty cells": list(dict.fromkeys(incomplete)),
         "To protect patients, further rows are omitted from some variables, besides any empty cells": reduced,
         "The smallest and the undeclared categories are merged into 'others'": [
             _describe_others(each) for each in shown if None in each.levels
@@ -115,8 +116,11 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
             names[variable] for variable in variables if variable not in (*checks.shown, *checks.conflicts)
         ],
     }
-    yield from (f"{text}: {', '.join(map(str, items))}." for text, items in variables_by_note.items() if items)
-    yield from (f"{names[variable]} is withheld, because {reason}" for variable, reason in checks.conflicts.items())
+    for text, items in variables_by_note.items():
+        if items:
+            yield Deviation(f"{text}: {', '.join(map(str, items))}.")
+    for variable, reason in checks.conflicts.items():
+        yield Deviation(f"{names[variable]} is withheld, because {reason}")
 
 
 def _distinct_names(variables: Sequence[Variable]) -> dict[Variable, str]:

@@ -13,7 +13,7 @@ from scipy import special
 from p2pfl.fits.methods.survival_curve import SurvivalCurve
 from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Floats, Program, add
-from p2pfl.fits.requests.request import LogRankTest
+from p2pfl.fits.requests.request import Deviation, LogRankTest
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _LEVEL = 0.05
@@ -21,7 +21,7 @@ _MAX_SHIFT = 0.25  # in standard deviations of a score; such a bias raises the f
 _MAX_TIED = 0.5  # the mean share of the rows at risk that have an event in the same interval; more ties cost power
 _MIN_INFORMATION = 0.9  # the share of each score's variance that stratification must keep; costs 5 points of power
 _ROOT_STEP = 0.05  # for the square root of a rounded statistic; more digits would reveal the numbers at risk
-_UNEVEN_GROUPS = (
+_UNEVEN_GROUPS = Deviation(
     "There is no log-rank test, because the grid is too coarse and the groups are unevenly spread over the owners. "
     "Use more intervals."
 )
@@ -64,7 +64,9 @@ def compare_groups(
     statistic = float(score @ np.linalg.pinv(covariance, rcond=1e-10, hermitian=True) @ score)
     p_value = float(special.chdtrc(rank, statistic))
     if _may_be_selection_effect(p_value, expected_events=events.sum(axis=1) - score):
-        return None, [f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events."]
+        return None, [
+            Deviation(f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events.")
+        ]
     if is_rounded:
         if not is_stratified:  # a stratified statistic also depends on the exact times, which hide the counts
             statistic = _coarsen(statistic, rank)

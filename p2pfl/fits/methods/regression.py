@@ -30,7 +30,7 @@ from p2pfl.fits.pooling.sums import (
     symmetric_matrix,
 )
 from p2pfl.fits.requests.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
-from p2pfl.fits.requests.request import Cell, FitError, FitReport, FitRequest, Method, Ties, to_columns
+from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, FitRequest, Method, Ties, to_columns
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
@@ -244,13 +244,15 @@ def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered
     if method == "cox":
         yield "The model assumes proportional hazards, which were not checked."
     if method == "cox" and tie_bias > _MAX_TIE_BIAS:
-        yield (
+        yield Deviation(
             "Many events have tied times, so the hazard ratios and their intervals are biased toward 1. Use more "
             "precise times, such as days."
         )
     if method == "poisson" and not is_clustered and dispersion > _MILD_OVERDISPERSION:
         effect = "are too narrow and the p-values too small" if dispersion > _OVERDISPERSION else "may be too narrow"
-        yield f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals {effect}."
+        yield Deviation(
+            f"The counts vary {dispersion:.1f} times as much as the Poisson model assumes, so the intervals {effect}."
+        )
 
 
 def _nonzero(variable: Variable) -> Variable:

@@ -14,7 +14,16 @@ from p2pfl.fits.methods.survival_curve import MAX_ERROR, Counts, SurvivalCurve, 
 from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import CHECKED, Floats, Program, add
 from p2pfl.fits.requests.formula import Formula, Term, Variable
-from p2pfl.fits.requests.request import MAX_INTERVALS, Cell, FitError, FitReport, FitRequest, MedianSurvival, to_columns
+from p2pfl.fits.requests.request import (
+    MAX_INTERVALS,
+    Cell,
+    Deviation,
+    FitError,
+    FitReport,
+    FitRequest,
+    MedianSurvival,
+    to_columns,
+)
 from p2pfl.fits.requests.times import Grid, interval_ending_at, round_times
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
 
@@ -120,7 +129,7 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
     }
     selected = select_times(curves, allowed, list(timeline.requested), list(timeline.preferred))
     if selected != select_times(curves, candidates, list(timeline.requested), list(timeline.preferred)):
-        notes.append(f"Some times are withheld, because {_EARLIER_FIT}")
+        notes.append(Deviation(f"Some times are withheld, because {_EARLIER_FIT}"))
     table: list[dict[str, Cell]] = []
     medians = []
     for name, curve in curves.items():
@@ -143,7 +152,7 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
         test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
         notes += test_notes
     else:
-        notes.append(f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid.")
+        notes.append(Deviation(f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."))
     return FitReport(table=to_columns(table), notes=tuple(notes), log_rank=test, medians=tuple(medians))
 
 
@@ -213,7 +222,7 @@ def _explain_omissions(
             cause = f"fewer than {MIN_ROWS} events separate it from time 0 or from another reporting time."
         else:
             cause = _EARLIER_FIT
-        yield f"Survival at {time:g} is withheld for '{name}', because {cause}"
+        yield Deviation(f"Survival at {time:g} is withheld for '{name}', because {cause}")
 
 
 def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list[Counts]:
@@ -243,10 +252,12 @@ def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bi
     notes = [f"The event is {event}. Follow-up ends at {grid.high:g}. Survival refers to the end of each interval."]
     if is_rounded:
         notes.append(
-            f"To protect individual rows, a value is shown only after {MIN_ROWS} or more events, and is rounded. "
-            f"Counts are multiples of {MIN_ROWS} and can be off by up to {1.5 * MIN_ROWS:g}. The exact group sizes are "
-            f"{'; '.join(f'{curve.size} ({name})' for name, curve in curves.items())}."
+            Deviation(
+                f"To protect individual rows, a value is shown only after {MIN_ROWS} or more events, and is rounded. "
+                f"Counts are multiples of {MIN_ROWS} and can be off by up to {1.5 * MIN_ROWS:g}. The exact group "
+                f"sizes are {'; '.join(f'{curve.size} ({name})' for name, curve in curves.items())}."
+            )
         )
     if any(curve.release_times(curve.accurate) != curve.release_times(curve.describable) for curve in curves.values()):
-        notes.append(f"Some times are omitted, because {_COARSE_GRID}")
+        notes.append(Deviation(f"Some times are omitted, because {_COARSE_GRID}"))
     return notes + warn_of_selection(curve.events[: curve.accurate[-1] + 1].sum() for curve in curves.values())

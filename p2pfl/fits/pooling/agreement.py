@@ -37,7 +37,7 @@ from p2pfl.fits.pooling.sums import (
 )
 from p2pfl.fits.requests.formula import Variable, to_number
 from p2pfl.fits.requests.plan import ParsedPlan, needed_columns
-from p2pfl.fits.requests.request import REVISION, FitError
+from p2pfl.fits.requests.request import REVISION, Deviation, FitError
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 from p2pfl.specs.matching import find_name, match_key
@@ -165,7 +165,9 @@ def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, Col
                 f"include {format_names(column.values, conjunction='and')}). They must use the same codes, for "
                 f"example with --recode {shell_quote(f'{name}:1=0,2=1')}."
             )
-        notes = [f"An owner {_NOTICES[kind].format(name)}, which can bias the result." for kind in kinds]
+        notes: list[str] = [
+            Deviation(f"An owner {_NOTICES[kind].format(name)}, which can bias the result.") for kind in kinds
+        ]
         if _HAS_GROUP in all_notices:
             notes.append(_GROUP_NOTE)
         findings[name] = ColumnFindings(notes, problem)

@@ -105,6 +105,10 @@ class LogRankTest(msgspec.Struct, frozen=True, omit_defaults=True):
     is_stratified: bool = False
 
 
+class Deviation(str):
+    """A note on where a fit differs from its plan, or may be biased. A study repeats it in its methods paragraph."""
+
+
 class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The final result of a fit, which is all that the scientist receives.
 
@@ -119,6 +123,8 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         flow: The reasons for the excluded rows.
         medians: The median survival of each group of a Kaplan-Meier estimate.
         clusters: The number of patients, if some have several used rows. Otherwise 0.
+        deviations: Those of the notes that state where the fit differs from its plan, or may be biased. Earlier
+            releases do not send this field.
     """
 
     rows: int = 0
@@ -131,6 +137,7 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     flow: tuple[Exclusion, ...] = ()
     medians: tuple[MedianSurvival, ...] = ()
     clusters: int = 0
+    deviations: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         if len(set(map(len, self.table.values()))) > 1:

@@ -12,17 +12,11 @@ import pandas as pd
 
 from p2pfl.errors import DataError, NetworkError
 from p2pfl.fits.requests.plan import StudyPlan, parse_plan
-from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitRequest, StudyReport
+from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitReport, FitRequest, StudyReport
 from p2pfl.fits.result import FitResult, check_save_path, to_result
 from p2pfl.printable import format_names, printable, without_period
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.version import installed_version
-
-# The notes that say where an analysis differs from its plan, or may be biased. A `FitReport` has only their text.
-_DEVIATION = re.compile(
-    r"(?i)withheld|omitted|are merged|and is rounded|common set|^An owner|^Only \d|^There is no|bias|too narrow"
-    r"|unreliable"
-)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -140,15 +134,35 @@ def to_study_result(
     if not results:
         raise NetworkError("the owners sent an invalid result: it has no table")
     refused = {fit.name: each.refusal for fit, each in zip(plan.fits, report.fits, strict=True) if each.refusal}
+    deviations = {fit.name: _deviations(each) for fit, each in zip(plan.fits, report.fits, strict=True)}
     sentences = [
-        *_describe_methods(plan, results, owners, amended),
+        *_describe_methods(plan, results, deviations, owners, amended),
         *(describe_refusal(*each) for each in refused.items()),
     ]
     return StudyResult(plan.title, text, results, printable(" ".join(sentences)), refused)
 
 
+def _deviations(report: FitReport) -> Sequence[str]:
+    if report.deviations is None:
+        return _find_deviations_in_legacy_notes(report.notes)
+    return report.deviations
+
+
+def _find_deviations_in_legacy_notes(notes: Sequence[str]) -> list[str]:
+    """Recognize deviations by the fixed wording of the releases that do not send `FitReport.deviations`."""
+    wording = re.compile(
+        r"(?i)withheld|omitted|are merged|and is rounded|common set|^An owner|^Only \d|^There is no|bias|too narrow"
+        r"|unreliable"
+    )
+    return [note for note in notes if wording.search(note)]
+
+
 def _describe_methods(
-    plan: StudyPlan, results: Mapping[str, FitResult], owners: Sequence[str], amended: Sequence[str]
+    plan: StudyPlan,
+    results: Mapping[str, FitResult],
+    deviations: Mapping[str, Sequence[str]],
+    owners: Sequence[str],
+    amended: Sequence[str],
 ) -> Iterator[str]:
     """Yield the sentences of a study's methods paragraph: sites, criteria, analyses and deviations from the plan."""
     yield (
@@ -167,9 +181,8 @@ def _describe_methods(
         result = results[fit.name]
         details = [f"{result.rows} of {result.rows + result.dropped} records", *_describe_fit(fit, result)]
         yield f'The analysis "{fit.name}" was a {METHOD_TITLES[fit.method]} ({fit.formula}; {"; ".join(details)}).'
-    deviations = [note for result in results.values() for note in result.notes if _DEVIATION.search(note)]
-    for note in dict.fromkeys(deviations):
-        names = [f'"{name}"' for name, result in results.items() if note in result.notes]
+    for note in dict.fromkeys(note for name in results for note in deviations[name]):
+        names = [f'"{name}"' for name in results if note in deviations[name]]
         listed = "all analyses" if len(names) == len(results) else format_names(names, 99, conjunction="and")
         yield f"In {listed}: {note}"
     for owner, reason in next(iter(results.values())).without.items():
