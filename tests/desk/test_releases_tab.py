@@ -15,6 +15,8 @@ from p2pfl.desk.releases.tab import ReleasesTab
 from p2pfl.desk.shared.console_tab import ConsoleContext
 from p2pfl.desk.shared.release_summary import DisplayNames, summarize_releases
 from p2pfl.errors import UsageError
+from p2pfl.fits.requests.plan import StudyPlan
+from p2pfl.fits.requests.request import METHOD_TITLES, FitRequest
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.grid.policy.queue import RequestQueue
 from p2pfl.grid.training.training_records import TrainingRecord
@@ -144,6 +146,14 @@ def test_queries_from_one_scientist_are_grouped(overview):
     assert mentions(release["hidden"], "without noise", "3 owners")
     log_release("fit", "totals", (SCIENTIST, BEN), columns="the logistic regression ill ~ age", summed=3)
     assert mentions(overview.read()["left"][0]["what"], "logistic regression ill ~ age", "4 fits and statistics")
+
+
+def test_every_method_is_counted_as_a_fit(overview):
+    for method in METHOD_TITLES:
+        fit = FitRequest(method=method, formula="ill ~ age")
+        log_release(method, "totals", (SCIENTIST, BEN), columns=StudyPlan((fit,)).describe(fit), summed=3)
+    [release] = overview.read()["left"]
+    assert release["what"].endswith(f"{len(METHOD_TITLES)} fits")
 
 
 def test_local_run_is_listed_with_its_recipients(overview):

@@ -37,6 +37,7 @@ from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request
 from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.presets import PRESETS
+from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.grid.training.run_records import OwnerReply, RunRecord
 from p2pfl.runtime.poller import Poller
 from p2pfl.storage.keys.identities import lock_identity
@@ -209,21 +210,24 @@ def test_preview_shows_what_owners_will_read():
 def test_every_policy_denial_is_explained_with_fix():
     terms = {"proposer": "s", "samples": 1000, "batch": 100, "rounds": 20, "steps": 200, "noise": 1.0, "clip": 1.0}
     train = DatasetPolicy(recipes=("train",), who=("members",))
-    cases = [
-        (DatasetPolicy(), {}),
-        (DatasetPolicy(recipes=("statistics",)), {}),
-        (DatasetPolicy(recipes=("train",), expires=date(2026, 1, 1)), {}),
-        (DatasetPolicy(recipes=("train",), secure=3), {}),
-        (DatasetPolicy(recipes=("train",), releases=10), {}),
-        (train, {"samples": 50}),
-        (train, {"rounds": 200}),
-        (train, {"noise": 0.0}),
-        (train, {"batch": 8}),
-        (train, {"noise": 0.3}),
-    ]
-    for policy, overrides in cases:
+    cases = {  # by the phrase that the consoles of earlier releases search for
+        "permits no requests": (DatasetPolicy(), {}),
+        "the owner allows only statistics": (DatasetPolicy(recipes=("statistics",)), {}),
+        "the owner's policy ended on": (DatasetPolicy(recipes=("train",), expires=date(2026, 1, 1)), {}),
+        "models may leave in sums over": (DatasetPolicy(recipes=("train",), secure=3), {}),
+        "runs of one proposer may release": (DatasetPolicy(recipes=("train",), releases=10), {}),
+        "only the owner can allow more": (DatasetPolicy(recipes=("train",), epsilon=0.05), {}),
+        "samples, which the owner asks for": (train, {"samples": 50}),
+        "set rounds lower": (train, {"rounds": 200}),
+        "set epsilon, or noise": (train, {"noise": 0.0}),
+        "set batch_size higher": (train, {"batch": 8}),
+        "set epsilon lower": (train, {"noise": 0.3}),
+    }
+    assert {*cases, "the policy does not name the proposer"} == set(ReasonCode)
+    for phrase, (policy, overrides) in cases.items():
         decision = decide_request(policy, RequestTerms(**{**terms, **overrides}), ReleaseHistory(), date(2026, 6, 1))
         assert decision.verdict == "denied"
+        assert phrase in "; ".join(decision.reasons)
         for reason in decision.reasons:
             assert mentions(explain_denial(reason), "To fix this"), reason
     message = "no owner accepted the proposal:\nnorth: nothing leaves this data set\nsouth: it is away"
@@ -254,6 +258,15 @@ def make_run(*states, **status_fields):
 )
 def test_run_status_counts_participating_owners(states, facts):
     assert mentions(describe_run_status(make_run(*states)), *facts)
+
+
+def test_unlisted_proposer_learns_of_manual_approval():
+    terms = RequestTerms(proposer="s", kind="statistics", samples=1000)
+    [reason] = decide_request(DatasetPolicy(recipes=("statistics",)), terms, ReleaseHistory(), date(2026, 6, 1)).reasons
+    description = describe_run(make_run("waiting", "waiting", why=reason))
+    assert mentions(description["owners"][0]["says"], "manual approval")
+    assert mentions(description["says"], "ann")
+    assert not mentions(description["brief"], "ann")
 
 
 def test_denying_owner_is_listed_with_reason():

@@ -3,6 +3,7 @@
 from typing import Any
 
 from p2pfl.desk.shared.refusals import explain_denial
+from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.grid.training.participation import (
     INCOMPLETE_ADVICE,
     describe_accuracy_source,
@@ -12,8 +13,6 @@ from p2pfl.grid.training.participation import (
 from p2pfl.grid.training.run_records import FINAL_STATES, OwnerReply, RunRecord
 from p2pfl.grid.training.training_records import display_reason
 from p2pfl.printable import shell_quote, without_period
-
-_UNLISTED_PROPOSER_REASON = "the policy does not name the proposer"  # must match `grid.policy.decision`
 
 
 def all_owners_finished(run: RunRecord) -> bool:
@@ -46,8 +45,8 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
         "network": run.network,
         "purpose": run.proposal.purpose,
         "state": run.state,
-        "says": (status_text := describe_run_status(run)),
-        "brief": f"{status_text.partition('; ')[0].removesuffix('.')}.",
+        "says": describe_run_status(run),
+        "brief": describe_run_status(run, is_brief=True),
         "round": max((status.round for status in running_statuses), default=0),
         "rounds": int(run.proposal.settings.get("rounds") or 0),
         "epsilon": run.proposal.settings.get("epsilon") or 0,
@@ -77,14 +76,14 @@ def describe_run(run: RunRecord) -> dict[str, Any]:
     return description
 
 
-def describe_run_status(run: RunRecord) -> str:
+def describe_run_status(run: RunRecord, *, is_brief: bool = False) -> str:
     """Summarize the status of a training run in one sentence, using the same wording as `p2pfl runs`."""
     if run.state == "denied" and run.possible:
         return f"The training cannot start: it needs {run.needed} owners, but only {run.possible} can take part."
     if run.state == "incomplete":
-        return f"Incomplete: {describe_participation(run)}."
+        return f"Incomplete: {describe_participation(run, is_brief=is_brief)}."
     state_texts = {"done": "training has finished", "running": "training is in progress"}
-    if text := describe_participation(run) or state_texts.get(run.state, ""):
+    if text := describe_participation(run, is_brief=is_brief) or state_texts.get(run.state, ""):
         return f"{text[:1].upper()}{text[1:]}."
     return f"{run.answers[0].name} {describe_owner_status(run.answers[0]).rstrip('.')}."
 
@@ -94,7 +93,7 @@ def describe_owner_status(answer: OwnerReply, has_ended: bool = False) -> str:
     status = answer.standing
     reason_suffix = f": {explain_denial(display_reason(status.why))}" if status.why else ""
     pending_reason = status.why.replace(
-        _UNLISTED_PROPOSER_REASON, "its policy requires manual approval for this proposer"
+        ReasonCode.UNLISTED_PROPOSER, "its policy requires manual approval for this proposer"
     )
     text = {
         "waiting": f"has not decided yet{f' ({without_period(pending_reason)})' if pending_reason else ''}",

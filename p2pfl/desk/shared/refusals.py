@@ -2,9 +2,11 @@
 
 from typing import NamedTuple
 
+from p2pfl.grid.policy.reason_codes import ReasonCode, decode_reason
+
 
 class _DenialExplanation(NamedTuple):
-    part: str  # substring of a denial reason from `grid.policy.decision`
+    code: ReasonCode
     why: str
     mend: str
 
@@ -12,48 +14,40 @@ class _DenialExplanation(NamedTuple):
 _DESELECT_OWNER_FIX = "deselect this owner"
 _DENIAL_EXPLANATIONS = (
     _DenialExplanation(
-        "set epsilon lower", "the request exceeds the remaining privacy budget", "choose a smaller privacy budget"
+        ReasonCode.EPSILON_TOO_HIGH,
+        "the request exceeds the remaining privacy budget",
+        "choose a smaller privacy budget",
     ),
-    _DenialExplanation("only the owner can allow more", "the privacy budget is exhausted", _DESELECT_OWNER_FIX),
+    _DenialExplanation(ReasonCode.BUDGET_EXHAUSTED, "the privacy budget is exhausted", _DESELECT_OWNER_FIX),
     _DenialExplanation(
-        "set epsilon, or noise", "the policy requires noise to protect each row", "choose a privacy budget"
+        ReasonCode.NOISE_REQUIRED, "the policy requires noise to protect each row", "choose a privacy budget"
     ),
     _DenialExplanation(
-        "set rounds lower", "the request has more rounds than the policy allows", "request fewer rounds"
+        ReasonCode.TOO_MANY_ROUNDS, "the request has more rounds than the policy allows", "request fewer rounds"
     ),
     _DenialExplanation(
-        "runs of one proposer may release",
+        ReasonCode.TOO_MANY_RELEASES,
         "the request would exceed the policy's limit on released models",
         _DESELECT_OWNER_FIX,
     ),
+    _DenialExplanation(ReasonCode.TOO_FEW_SAMPLES, "the dataset has too few rows for training", _DESELECT_OWNER_FIX),
+    _DenialExplanation(ReasonCode.BATCH_TOO_SMALL, "the dataset has too few rows for training", _DESELECT_OWNER_FIX),
     _DenialExplanation(
-        "smaller than the policy's minimum", "the dataset has too few rows for training", _DESELECT_OWNER_FIX
-    ),
-    _DenialExplanation("set batch_size higher", "the dataset has too few rows for training", _DESELECT_OWNER_FIX),
-    _DenialExplanation(
-        "models may leave in sums over", "the policy requires more owners to train together", "select more owners"
+        ReasonCode.SUM_TOO_SMALL, "the policy requires more owners to train together", "select more owners"
     ),
     _DenialExplanation(
-        "the owner allows only statistics", "the policy does not allow training on this dataset", _DESELECT_OWNER_FIX
+        ReasonCode.ONLY_STATISTICS, "the policy does not allow training on this dataset", _DESELECT_OWNER_FIX
     ),
     _DenialExplanation(
-        "permits no requests", "the policy currently allows no requests for this dataset", _DESELECT_OWNER_FIX
+        ReasonCode.LOCKED, "the policy currently allows no requests for this dataset", _DESELECT_OWNER_FIX
     ),
-    _DenialExplanation("the owner's policy ended on", "the policy for this dataset has expired", _DESELECT_OWNER_FIX),
+    _DenialExplanation(ReasonCode.EXPIRED, "the policy for this dataset has expired", _DESELECT_OWNER_FIX),
 )
-# Phrases that owners with an earlier release send, and their current equivalents.
-_LEGACY_PHRASES = {
-    "samples, which the owner asks for": "smaller than the policy's minimum",
-    "the owner allows statistics alone": "the owner allows only statistics",
-    "nothing leaves this data set": "permits no requests",
-}
 
 
 def _matching_explanations(reason: str) -> list[_DenialExplanation]:
-    """Return the explanations that apply to a denial reason, in its current or earlier wording."""
-    for legacy_phrase, phrase in _LEGACY_PHRASES.items():
-        reason = reason.replace(legacy_phrase, phrase)
-    return [explanation for explanation in _DENIAL_EXPLANATIONS if explanation.part in reason]
+    codes = decode_reason(reason)
+    return [explanation for explanation in _DENIAL_EXPLANATIONS if explanation.code in codes]
 
 
 def explain_denial(reason: str) -> str:

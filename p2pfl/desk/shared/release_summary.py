@@ -10,7 +10,6 @@ import msgspec
 
 from p2pfl.budget.log import ReleaseLogEntry
 from p2pfl.budget.runs import RunReleaseSummary
-from p2pfl.fits.requests.request import METHOD_TITLES
 from p2pfl.grid.catalog.published_datasets import read_published_datasets
 from p2pfl.grid.policy.queue import TrainingRequest
 from p2pfl.grid.policy.release_counts import count_releases
@@ -18,7 +17,6 @@ from p2pfl.printable import pluralize, printable
 from p2pfl.storage.keys.known_peers import known_peer_names
 from p2pfl.types import PeerId
 
-_FIT_PREFIXES = tuple(f"the {title} " for title in METHOD_TITLES.values())  # how the release log describes a fit
 _MAX_LISTED = 4  # names or column selections listed per sentence
 _YES_NO = {True: "yes", False: "no"}
 _PRETRAINED_NOTE = "The run started from a model file, whose contents are not covered by this epsilon"
@@ -310,12 +308,28 @@ def _summarize_saved_model(
     )
 
 
+def _is_logged_fit(entry: ReleaseLogEntry) -> bool:
+    """Recognize a fit by its stored description, whose first words are a fixed part of the log's format.
+
+    An entry has no field for this, because earlier releases reject a log with unknown fields.
+    """
+    prefixes = (
+        "the linear regression ",
+        "the logistic regression ",
+        "the Poisson regression ",
+        "the Cox regression ",
+        "the Kaplan-Meier estimate ",
+        "the baseline table ",
+    )
+    return entry.columns.startswith(prefixes)
+
+
 def _summarize_statistics(entries: Sequence[ReleaseLogEntry], names: DisplayNames) -> ReleaseSummary:
     """Summarize the statistics and fits released from one dataset, for one scientist's or the owner's own queries."""
     first, last = entries[0], entries[-1]
     column_selections = list(dict.fromkeys(printable(entry.columns) for entry in entries))
     suffix = f"; and {len(column_selections) - _MAX_LISTED} more" if len(column_selections) > _MAX_LISTED else ""
-    kinds = {"fits" if entry.columns.startswith(_FIT_PREFIXES) else "statistics queries" for entry in entries}
+    kinds = {"fits" if _is_logged_fit(entry) else "statistics queries" for entry in entries}
     query_count = f" for {len(entries)} {' and '.join(sorted(kinds))}" if len(entries) > 1 else ""
     min_owners = min(entry.summed for entry in entries)
     owners = (

@@ -1,6 +1,6 @@
 """Decides on a request based on the owner's policy, the request's terms and the dataset's earlier releases.
 
-The reasons are sent to the proposer, whose console recognizes them by the phrases listed in `desk.shared.refusals`.
+The reasons are sent to the proposer, whose console recognizes them by the `ReasonCode` that they contain.
 """
 
 import math
@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.budget.ledger import EPSILON
 from p2pfl.grid.policy.policy import DatasetPolicy, RequestKind
+from p2pfl.grid.policy.reason_codes import ReasonCode
 from p2pfl.printable import pluralize
 from p2pfl.privacy.accounting import Spend, compute_epsilon
 from p2pfl.types import PeerId
@@ -93,13 +94,13 @@ class Decision(msgspec.Struct, frozen=True):
 def decide_request(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseHistory, today: date) -> Decision:
     """Deny a request that exceeds a policy limit, approve it if the policy covers it, or queue it for the owner."""
     if policy.expires is not None and today >= policy.expires:
-        return Decision("denied", (f"the owner's policy ended on {policy.expires}",))
+        return Decision("denied", (f"{ReasonCode.EXPIRED} {policy.expires}",))
     if terms.kind not in policy.kinds and not (terms.kind == "train" and policy.graphs):
         allowed = " and ".join("training" if kind == "train" else kind for kind in policy.kinds)
         reason = (
             (f"this kind of request is not permitted, because the owner allows only {allowed}")
             if allowed
-            else ("the owner's policy permits no requests for this dataset")
+            else (f"the owner's policy {ReasonCode.LOCKED} for this dataset")
         )
         return Decision("denied", (reason,))
     violations = [
@@ -121,13 +122,12 @@ def decide_request(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseH
 def _size_violations(policy: DatasetPolicy, terms: RequestTerms) -> Iterator[str]:
     """Yield a reason for each minimum, on the number of samples or the secure sum size, that a request misses."""
     if terms.samples < policy.min_samples:
-        # The consoles of earlier releases recognize this reason by "samples, which the owner asks for".
-        yield f"the dataset does not have the minimum of {policy.min_samples} samples, which the owner asks for"
+        yield f"the dataset does not have the minimum of {policy.min_samples} {ReasonCode.TOO_FEW_SAMPLES}"
     if terms.summed < policy.secure:
         problem = f"the sums would cover only {terms.summed} peers" if terms.summed else "models would be sent unmasked"
         fix = f"enable secure, and choose a topology and min_peers that give each receiver {policy.secure} senders"
         yield (
-            f"the policy requires secure aggregation (models may leave in sums over at least {policy.secure} peers), "
+            f"the policy requires secure aggregation ({ReasonCode.SUM_TOO_SMALL} at least {policy.secure} peers), "
             f"but {problem}: {fix}"
         )
 
@@ -135,27 +135,30 @@ def _size_violations(policy: DatasetPolicy, terms: RequestTerms) -> Iterator[str
 def _training_violations(policy: DatasetPolicy, terms: RequestTerms, history: ReleaseHistory) -> Iterator[str]:
     """Yield a reason for each training limit of the policy that a request violates."""
     if terms.batch <= 1:
-        yield "a batch size of 1 exposes individual samples and is never allowed: set batch_size higher"
+        yield f"a batch size of 1 exposes individual samples and is never allowed: {ReasonCode.BATCH_TOO_SMALL}"
     elif terms.batch < policy.min_batch:
         yield (
-            f"the batch size is {terms.batch}, but the owner requires at least {policy.min_batch}: set batch_size "
-            "higher"
+            f"the batch size is {terms.batch}, but the owner requires at least {policy.min_batch}: "
+            f"{ReasonCode.BATCH_TOO_SMALL}"
         )
     if not terms.rounds:
         yield "the request does not limit the number of rounds: set rounds"
     elif terms.rounds > policy.rounds:
-        yield f"the request has {terms.rounds} rounds, but the owner allows at most {policy.rounds}: set rounds lower"
+        yield (
+            f"the request has {terms.rounds} rounds, but the owner allows at most {policy.rounds}: "
+            f"{ReasonCode.TOO_MANY_ROUNDS}"
+        )
     if terms.steps * terms.batch > policy.epochs * terms.rounds * (terms.samples + terms.batch):
         yield f"a round exceeds the owner's limit of {pluralize(policy.epochs, 'epoch')}: reduce epochs or steps"
     if history.releases + terms.rounds > policy.releases:
         remaining_releases = max(0, policy.releases - history.releases)
         yield (
             f"the request needs {terms.rounds} model releases, but only {remaining_releases} remain of the "
-            f"{policy.releases} that the runs of one proposer may release"
+            f"{policy.releases} that the {ReasonCode.TOO_MANY_RELEASES}"
         )
     if not terms.noise:
         if policy.noise:
-            yield "the owner requires differential privacy, but the request adds no noise: set epsilon, or noise"
+            yield f"the owner requires differential privacy, but the request adds no noise: {ReasonCode.NOISE_REQUIRED}"
         elif terms.clip > policy.clip:
             yield f"the clipping norm is {terms.clip:g}, but the owner allows at most {policy.clip:g}: set clip lower"
         return
@@ -184,14 +187,14 @@ def _epsilon_hint(remaining: float) -> str:
     """
     tenths = math.floor(10 * remaining)
     if tenths < 1:
-        return "the budget is exhausted, and only the owner can allow more"
-    return f"set epsilon lower (at most {tenths / 10:g})"
+        return f"the budget is exhausted, and {ReasonCode.BUDGET_EXHAUSTED}"
+    return f"{ReasonCode.EPSILON_TOO_HIGH} (at most {tenths / 10:g})"
 
 
 def _manual_review_reasons(policy: DatasetPolicy, terms: RequestTerms) -> Iterator[str]:
     """Yield the reasons why a request needs the owner's manual approval."""
     if not policy.auto_approves(terms.proposer):
-        yield "the policy does not name the proposer"
+        yield ReasonCode.UNLISTED_PROPOSER.value
     # A proposer that controls fake owners could obtain a model that a secure sum should hide, or that only owners may
     # receive. In those cases, the policy must also list the other owners.
     trusted = (

@@ -42,7 +42,8 @@ class DatasetPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         rounds: The maximum number of rounds per run.
         epochs: The maximum number of epochs per round, or the equivalent number of steps.
         releases: The maximum number of model updates over all runs of one proposer, and of statistics queries and
-            fits answered for one scientist. Without noise, this is the only limit on what is revealed.
+            fits answered for one scientist. Without noise, the updates of all proposers count together, and this is
+            the only limit on what is revealed.
         noise: Whether differential privacy is required. Without it, gradients are only clipped, which gives no privacy
             guarantee.
         epsilon: The total privacy budget per recipient, if `noise` is enabled.

@@ -13,8 +13,11 @@ INCOMPLETE_ADVICE = (
 )
 
 
-def describe_participation(run: RunRecord) -> str:
-    """Describe how many owners take part in a run and why the others do not, or return "" for a single owner."""
+def describe_participation(run: RunRecord, *, is_brief: bool = False) -> str:
+    """Describe how many owners take part in a run, or return "" for a single owner.
+
+    Unless `is_brief` is set, the text also states why the other owners do not take part.
+    """
     count = len(run.answers)
     if count == 1 and run.needed == 1:
         return ""
@@ -42,6 +45,8 @@ def describe_participation(run: RunRecord) -> str:
             )
         case _:
             summary = "the training ended before all rounds were finished"
+    if is_brief:
+        return summary
     others = [reply for reply in run.answers if reply not in participants]
     if state in ("denied", "failed"):
         others = [reply for reply in others if reply.has_dropped_out]
