@@ -33,7 +33,15 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Self
+from typing import Any, Literal, Self, TypeAlias
+
+ConnectionSymptom: TypeAlias = Literal[
+    "",  # none of the following
+    "no answer",
+    "other network",  # the TLS handshake failed as it does with a member of another network
+    "other program",  # an HTTP server answered, but not with the status of a peer
+    "bad response",  # the response is not valid HTTP, or has a status that no peer sends
+]
 
 
 class UnusedInput(UserWarning):
@@ -48,6 +56,7 @@ class UsageError(P2pflError):
     """Raised when the caller's input is invalid. The message describes the problem and how to fix it."""
 
     setting = ""  # the recipe setting that can fix the error, if there is one
+    has_device_advice = False  # whether `explain_device_errors` has added its advice to the message
 
     def fixed_by(self, setting: str) -> Self:
         """Record that another value of a recipe setting can fix this error, and return the error."""
@@ -137,15 +146,23 @@ class Unreachable(NetworkError):
         refused: Whether the remote machine refused the connection because nothing is listening on the port.
         answered: Whether a program other than the expected peer answered at the address.
         reason: The reason code under which the failure is counted (see `p2pfl.reasons`).
+        symptom: What was observed, for diagnoses that need more detail than `reason`.
     """
 
     def __init__(
-        self, detail: str, *, refused: bool = False, answered: bool = False, reason: str = "unreachable"
+        self,
+        detail: str,
+        *,
+        refused: bool = False,
+        answered: bool = False,
+        reason: str = "unreachable",
+        symptom: ConnectionSymptom = "",
     ) -> None:
         super().__init__(detail)
         self.refused = refused
         self.answered = answered
         self.reason = reason
+        self.symptom = symptom
 
 
 class IdentityTaken(NetworkError):

@@ -27,7 +27,7 @@ from torch.utils.data import (
 )
 
 from p2pfl.data.examples import Array, Data, Examples, Pair, assemble, convert_batch
-from p2pfl.data.lazy_examples import NAN_TARGETS, Collate, LazyExamples, LoaderSettings, TensorSamples
+from p2pfl.data.lazy_examples import Collate, LazyExamples, LoaderSettings, TensorSamples
 from p2pfl.data.loader_workers import PersistentWorkers
 from p2pfl.data.nested import map_tensors, tensors_in
 from p2pfl.data.scanning import Scan, read_arrays, scan_samples
@@ -227,7 +227,8 @@ def _lazy_data(name: str, train: Scan, test: Scan) -> Data:
     reason = _nonstandard_reason(train) or _nonstandard_reason(test)
     if train.given is None or test.given is None:
         raise DataError(f"{name}: the training and test samples have different forms, because {reason}")
-    parts = [replace(given, reason=reason) for given in (train.given, test.given)]
+    has_nan_targets = _has_nan_targets(train) or _has_nan_targets(test)
+    parts = [replace(given, reason=reason, has_nan_targets=has_nan_targets) for given in (train.given, test.given)]
     shape = (1,) if train.inputs is None else tuple(train.inputs.shape[1:]) or (1,)
     data = Data(name, parts[0], parts[1], "regression", shape, 1, (), {"kind": "array", "shape": list(shape)})
     if train.targets is None or test.targets is None:
@@ -269,8 +270,12 @@ def _nonstandard_reason(scan: Scan) -> str:
     targets = _to_tensor(scan.targets)
     if not targets.is_floating_point() or targets.ndim > 2:
         return f"the targets have shape {list(targets.shape)}, and are neither one class nor one row of numbers each"
+    return "some targets are NaN" if _has_nan_targets(scan) else ""
+
+
+def _has_nan_targets(scan: Scan) -> bool:
     # NaN marks a missing label in a tensor, and the loss may mask it. In a table, it is more likely a mistake.
-    return NAN_TARGETS if isinstance(scan.targets, torch.Tensor) and targets.isnan().any() else ""
+    return isinstance(scan.targets, torch.Tensor) and bool(scan.targets.isnan().any())
 
 
 def _tensor_examples(arrays: Any) -> LazyExamples:

@@ -22,8 +22,6 @@ from p2pfl.errors import DataError
 
 Collate: TypeAlias = Callable[[list[Any]], Any]
 
-NAN_TARGETS = "some targets are NaN"  # a value of `LazyExamples.reason`, which a hint may follow
-
 
 @dataclass(frozen=True)
 class LoaderSettings:
@@ -77,6 +75,7 @@ class LazyExamples(Examples):
         is_standard: Whether batches have the form that built-in models need.
         period: For a stream, the length of the cycle of item numbers. 0 if the stream's length is still unknown.
         is_fixed: Whether the samples are known to fit in memory, and to be the same whenever they are read.
+        has_nan_targets: Whether NaN was found in the targets of the training or the test samples.
     """
 
     samples: Any
@@ -94,6 +93,7 @@ class LazyExamples(Examples):
     checksums: torch.Tensor | None = None
     rows: SourceRows | None = None
     is_fixed: bool = False
+    has_nan_targets: bool = False
 
     @classmethod
     def wrap(cls, samples: Any, loader: LoaderSettings = LoaderSettings()) -> "LazyExamples":  # immutable

@@ -23,7 +23,6 @@ from p2pfl.live.access.entry_points import is_public
 from p2pfl.live.monitors.link_monitor import OPEN_PORT_ADVICE
 from p2pfl.live.probes.findings import Finding, note, problem
 from p2pfl.live.probes.reachability import (
-    OTHER_PROGRAM,
     PeerProbeResult,
     check_reachability,
     probe_peers,
@@ -190,7 +189,7 @@ def remote_probe_results(results: Sequence[PeerProbeResult], nics: Sequence[Nic]
     """
     local_addresses = {address for nic in nics for address in nic.addresses}
     remote = (result for result in results if parse_host(result.address) not in local_addresses)
-    return [result for result in remote if result.tcp == "open" and result.why != OTHER_PROGRAM]
+    return [result for result in remote if result.tcp == "open" and result.symptom != "other program"]
 
 
 def _load_key_rings(network: str | None) -> tuple[list[KeyRing], list[Finding]]:

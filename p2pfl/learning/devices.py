@@ -189,12 +189,20 @@ def explain_device_errors() -> Iterator[None]:
                 "PyTorch's default device is a GPU, but p2pfl needs to create tensors on the CPU. Remove "
                 "torch.set_default_device and torch.set_default_tensor_type, and pass device= instead."
             ) from error
-        advice = _NO_GPU_ADVICE if _NO_GPU.search(str(error)) else _FIXED_DEVICE_ADVICE
-        has_remedy = advice in str(error) or _NUMPY_ON_GPU in str(error)
-        if is_device_mismatch(error) and not has_remedy:
+        if is_device_mismatch(error) and not _has_remedy(error):
+            advice = _NO_GPU_ADVICE if _NO_GPU.search(str(error)) else _FIXED_DEVICE_ADVICE
             error_type = DataError if isinstance(error, DataError) else ModelError
-            raise error_type(f"{str(error).rstrip('.!')}. {advice}") from error
+            explained = error_type(f"{str(error).rstrip('.!')}. {advice}")
+            explained.has_device_advice = True
+            raise explained from error
         raise
+
+
+def _has_remedy(error: BaseException) -> bool:
+    """Return whether PyTorch or an inner `explain_device_errors` has already added a remedy to an error."""
+    if _NUMPY_ON_GPU in str(error):
+        return True
+    return any(isinstance(cause, UsageError) and cause.has_device_advice for cause in _causes(error))
 
 
 def is_device_mismatch(error: BaseException) -> bool:

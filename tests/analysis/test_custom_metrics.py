@@ -4,6 +4,7 @@ import pytest
 
 import p2pfl
 from p2pfl.analysis import measures, overview
+from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.measures import own_curves
 from p2pfl.analysis.plots.custom_metrics import plot_custom_metrics
 
@@ -48,3 +49,4 @@ def test_run_summary_has_final_custom_metric_values() -> None:
     assert summary["metrics"] == {"progress": 2, "count": 3, "twice": 4}
     rows = overview.readable(summary).set_index("")["measured"]
     assert rows["progress, your metric"] == "2"
+    assert "progress (custom metric)" in set(for_display(overview.readable(summary))[""])

@@ -6,6 +6,7 @@ import pytest
 from p2pfl.analysis import tables
 from p2pfl.analysis.display_labels import for_display
 from p2pfl.analysis.formats.latex import escape, to_latex
+from p2pfl.analysis.formats.numbers import format_cell
 from tests.support.messages import mentions
 
 
@@ -90,7 +91,9 @@ def test_constant_columns_are_replaced_by_note():
 
 
 def test_caption_states_what_standard_deviation_covers():
-    plain = pd.DataFrame({"seeds": ["3"], "accuracy, %": ["90.1 ± 0.2"]})
+    plain = pd.DataFrame({"seeds": ["3"], "accuracy, %": [format_cell(90.1, 0.2, 1)]})
+    without_spread = pd.DataFrame({"accuracy, %": [format_cell(90.1, 0.0, 1)]})
+    assert tables.caption("Rings", "comparison", without_spread) == "Rings."
     folded = plain.assign(**{"held-back parts": ["5"]})
     assert mentions(tables.caption("Rings", "comparison", plain), "Rings", "standard deviation", "seeds")
     assert not mentions(tables.caption("Rings", "comparison", plain), "folds")

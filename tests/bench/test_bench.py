@@ -8,8 +8,11 @@ from typing import Any
 
 import pytest
 
+from p2pfl.bench import averaging
 from p2pfl.bench.harness.chromium import find_chromium
+from p2pfl.errors import UsageError
 from tests.support import programs
+from tests.support.messages import naming
 from tests.support.slack import SLACK
 
 
@@ -40,6 +43,12 @@ def test_round_bench_compares_with_training_without_network(tmp_path: Path) -> N
     assert metrics["wait_s"] >= 0
     assert metrics["ratio"] == pytest.approx(metrics["round_s"] / metrics["training_only_s"])
     assert metrics["cpu_ratio"] == pytest.approx(metrics["cpu_s"] / metrics["training_only_cpu_s"])
+
+
+def test_averaging_bench_suggests_only_its_own_flag_for_too_few_neighbors() -> None:
+    with pytest.raises(UsageError, match=naming("3 neighbors", "only 2", "--neighbors")) as raised:
+        averaging.measure(parameters=1000, neighbors=2)
+    assert "topology" not in str(raised.value)
 
 
 def test_averaging_bench_compares_with_memory_copy(tmp_path: Path) -> None:

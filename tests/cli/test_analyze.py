@@ -19,7 +19,7 @@ from p2pfl.cli.app import app
 from p2pfl.cli.experiments.analyze import ComparisonTables, print_comparison, print_run_summary
 from p2pfl.cli.output import printing
 from p2pfl.errors import P2pflError
-from tests.support.messages import line_mentions, naming
+from tests.support.messages import line_mentions, mentions, naming
 from tests.support.synthetic_runs import synthetic_run, write_run_files
 
 
@@ -53,6 +53,7 @@ def test_single_run_is_summarized_and_plotted_in_its_folder(single_run: Path) ->
     assert line_mentions(text, "target", "rounds")
     assert "consensus distance, last round " in text
     assert line_mentions(text, "busiest peer", "peer 0")
+    assert mentions(text, "sent per round", "computed from", "predicted:")  # reworded by `for_display`
     assert line_mentions(text, "spectral gap", "from the topology")
     plots = sorted(path.name for path in (single_run / "plots").glob("[!.]*"))
     assert plots == [

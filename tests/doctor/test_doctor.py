@@ -29,6 +29,7 @@ from p2pfl.live.probes.reachability import (
     parse_date_header,
     probe_peer,
 )
+from p2pfl.network.addresses.proxy import Proxy
 from p2pfl.network.discovery.candidates import PeerCandidate
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import HttpTransport
@@ -128,8 +129,8 @@ def test_check_multicast_classifies_received_packets(
         # another local peer, discovered by multicast
         ((PeerProbeResult("10.0.0.1:7470", "a", tcp="open", member=True),), []),
         # reported by check_network_tags instead
-        ((PeerProbeResult("10.0.0.2:7470", "a", tcp="open", why="of another network"),), []),
-        ((PeerProbeResult("10.0.0.2:7470", tcp="open", why="of another network"),), ["not a member"]),
+        ((PeerProbeResult("10.0.0.2:7470", "a", tcp="open", symptom="other network"),), []),
+        ((PeerProbeResult("10.0.0.2:7470", tcp="open", symptom="other network"),), ["not a member"]),
         (
             (
                 PeerProbeResult(
@@ -193,6 +194,15 @@ def test_unresolvable_host_name_is_not_reported_as_firewall(monkeypatch: pytest.
     assert (finding.code, finding.place) == ("unknown name", "alicee.lan:7470")
     assert mentions(finding.text, "--peer", "alicee.lan", "resolved")
     assert mentions(finding.mend, "spelling", "IP address")
+    assert not mentions(finding.text, "spelling")
+
+
+@pytest.mark.parametrize(("status", "fix"), [(403, "administrator"), (407, "HTTPS_PROXY"), (502, "running")])
+def test_proxy_error_is_split_into_problem_and_fix(status: int, fix: str) -> None:
+    error = Proxy("proxy.example:3128")._status_error(status, 7470)
+    [finding] = check_reachability([PeerProbeResult("10.0.0.2:7470", tcp="proxy", why=str(error))], LOCAL_TAGS)
+    assert mentions(finding.text, "proxy.example:3128")
+    assert mentions(finding.mend, fix)
 
 
 def test_clock_offset_is_reported_with_its_effect() -> None:
@@ -334,6 +344,7 @@ def test_probe_with_different_key_is_rejected() -> None:
     result = probe_member(KEY, OTHER_KEY)
     assert (result.tcp, result.member) == ("open", False)
     assert "another network" in result.why
+    assert result.symptom == "other network"
     assert codes(check_reachability([result], LOCAL_TAGS)) == ["not a member"]
 
 

@@ -286,3 +286,9 @@ def test_lack_of_gpu_memory_has_remedy(error: Exception, fails_in_trial: bool, t
 def test_lack_of_main_memory_is_not_attributed_to_gpu() -> None:
     with pytest.raises(RuntimeError), devices.explain_device_errors():
         torch.empty(1 << 60, dtype=torch.uint8)
+
+
+def test_nested_blocks_add_device_advice_once() -> None:
+    with pytest.raises(ModelError) as raised, devices.explain_device_errors(), devices.explain_device_errors():
+        raise RuntimeError("Expected all tensors to be on the same device")
+    assert str(raised.value).count("--device") == 1

@@ -117,6 +117,11 @@ def test_second_input_may_be_named_y(data) -> None:
     assert train(model, data).evaluate().loss == pytest.approx(cross_entropy(model(X, -X), Y).item())
 
 
+def test_nan_targets_need_a_custom_loss() -> None:
+    with pytest.raises(UsageError, match=naming("targets", "NaN", "loss function")):
+        p2pfl.simulate(model=nn.Linear(3, 3), train=(X, X.where(X > 0, torch.nan)), peers=2, rounds=1)
+
+
 def test_outputs_are_counted_without_unlabeled_pixels() -> None:
     assert to_data((X, torch.tensor([0, 1, 2, 255]).view(1, 2, 2).repeat(40, 1, 1))).outputs == 3
     assert to_data((X, (X > 0).long())).outputs == 3

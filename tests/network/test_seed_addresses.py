@@ -57,7 +57,7 @@ def test_persistent_failure_is_reported_once() -> None:
 def test_each_failure_cause_has_specific_message() -> None:
     warnings: list[str] = []
     reporter = SeedFailureReporter(warnings.append)
-    reporter.record_failure("192.0.2.7:7470", Unreachable("192.0.2.7:7470: no answer"), 0.0, 5.0)
+    reporter.record_failure("192.0.2.7:7470", Unreachable("192.0.2.7:7470: no answer", symptom="no answer"), 0.0, 5.0)
     reporter.record_failure("192.0.2.8:7470", Unreachable("192.0.2.8:7470: No route to host"), 0.0, 5.0)
     reporter.record_failure("192.0.2.7:22", Unreachable("192.0.2.7:22: speaks no TLS", answered=True), 0.0, 5.0)
     reporter.record_failure(
@@ -67,6 +67,7 @@ def test_each_failure_cause_has_specific_message() -> None:
     assert len(warnings) == 5
     assert mentions(warnings[0], "--peer 192.0.2.7:7470", "does not respond", "TCP port 7470", "firewall")
     assert not mentions(warnings[0], "No route to host")
+    assert not mentions(warnings[0], "no answer")
     assert mentions(warnings[1], "--peer 192.0.2.8:7470", "No route to host", "TCP port 7470", "firewall")
     assert mentions(warnings[2], "--peer 192.0.2.7:22", "no TLS", "port")
     assert mentions(warnings[3], "--peer 192.0.2.7:7471", "another network")

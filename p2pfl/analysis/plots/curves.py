@@ -124,7 +124,7 @@ def plot_curves(
             ticks.set_log_scale(panel.xaxis)  # otherwise the cheap runs are squeezed into a corner
             for drawn_line in panel.get_lines()[: len(measured_curves)]:
                 drawn_line.set_markevery(_log_spaced_marker_indices(drawn_line.get_xdata()))
-    _add_legend(fig, axes[0], always=len(means) > 1)
+    _add_legend(fig, axes[0], always=len(means) > 1 or bool(references))
     return fig
 
 
@@ -357,9 +357,9 @@ def _draw_baselines(panel: Axes, references: Mapping[str, float] | None) -> None
 
 
 def _add_legend(fig: Figure, panel: Axes, always: bool = False) -> None:
-    """Add a legend if `always` is set, there are several lines, or a line shows a baseline or an average."""
+    """Add a legend if `always` is set or there are several lines."""
     handles, labels = panel.get_legend_handles_labels()
-    if always or len(labels) > 1 or any(label in str(labels) for label in ("alone", "average")):
+    if always or len(labels) > 1:
         legend_below(fig, handles, labels)
 
 

@@ -54,7 +54,7 @@ def plot_numeric_settings(
         groups = study.tried if study.best is not None and setting == study.best.setting else study.groups
         numbers = parse_numeric_setting(setting, [_setting_values(group)[position] for group in groups])
         if numbers is not None and len(set(numbers.by_value.values())) >= _MIN_VALUES:
-            figures += _figures_for_setting(study, position, numbers, groups, "", lines)
+            figures += _figures_for_setting(study, position, numbers, groups, {}, lines)
     return figures
 
 
@@ -63,7 +63,7 @@ def _figures_for_setting(
     position: int,
     numbers: NumericSetting,
     groups: Sequence["RunGroup"],
-    caption_suffix: str,
+    fixed_settings: Mapping[str, object],
     lines: Mapping[str, Mapping[str, Any]] | None,
 ) -> list[CaptionedFigure]:
     names = study.labels
@@ -79,7 +79,7 @@ def _figures_for_setting(
         for value in dict.fromkeys(_setting_values(group)[last] for group in groups):
             subset = [group for group in groups if _setting_values(group)[last] == value]
             figures += _figures_for_setting(
-                study, position, numbers, subset, f"{caption_suffix}, {names[last]} = {value}", lines
+                study, position, numbers, subset, {**fixed_settings, names[last]: value}, lines
             )
         return figures
     column = next(
@@ -101,10 +101,11 @@ def _figures_for_setting(
     if any(len(group.runs) > 1 or group.failed for group in groups):
         sizes = describe_sample_sizes(groups)
         error_bar_note = f" Error bars show one standard deviation s over {sizes} ({ON_LOGARITHMIC_AXES})."
+    caption_suffix = "".join(f", {name} = {value}" for name, value in fixed_settings.items())
     caption = (
         f"Final {_FINAL_METRICS[column][0]} and consensus distance versus {setting}{caption_suffix}.{error_bar_note}"
     )
-    suffix = "".join(f"-{part}" for part in caption_suffix.replace(" = ", "-").split(", ") if part)
+    suffix = "".join(f"-{name}-{value}" for name, value in fixed_settings.items()).replace(", ", "-")
     return [
         CaptionedFigure(
             f"over-{setting}{suffix}",

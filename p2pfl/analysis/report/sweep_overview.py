@@ -1,7 +1,7 @@
 """Summarizes a sweep in one figure and one table, with paired tests that are corrected as a single family."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import combinations
@@ -104,7 +104,7 @@ class SweepOverview:
             row["p, Holm"] = format_p_value(None if math.isnan(cell["holm_p"]) else cell["holm_p"])
             if self._references[group.within] is group:
                 row["p, Holm"] = "best"
-            elif not math.isnan(cell["holm_p"]) and cell["pairs"] < cell["runs"]:
+            elif _has_unpaired_runs(cell):
                 row["p, Holm"] += f" ({cell['pairs']})"
             if (target := self.reachable_target) is not None:
                 rounds = format_cell(cell["median_rounds"], math.nan, 1)
@@ -148,9 +148,11 @@ class SweepOverview:
                 f"p: two-sided t-test, paired by {pairing}, against the best {compared}{scope}. Holm's correction "
                 f"covers every pair of rows{scope} ({pluralize(size, 'test')})"
             )
-        if any("(" in cell for cell in self.formatted["p, Holm"]):
+        rows = zip(self._cells, self.table.to_dict("records"), strict=True)
+        compared_rows = [row for group, row in rows if self._references[group.within] is not group]
+        if any(map(_has_unpaired_runs, compared_rows)):
             notes.append("The number of pairs follows p if the reference lacks some of a row's runs")
-        if "–" in set(self.formatted["p, Holm"]):
+        if any(math.isnan(row["holm_p"]) for row in compared_rows):
             notes.append("A dash for p: no test, because there are fewer than two pairs or all differences are equal")
         if (target := self.reachable_target) is not None:
             notes.append(
@@ -251,3 +253,8 @@ class SweepOverview:
         rounds = [measures.cost_to_target(curve, target)["rounds"] or math.inf for curve in group.curves.values()]
         median = float(np.median(rounds + [math.inf] * group.failed))
         return {"target_accuracy": target, "reached": sum(map(math.isfinite, rounds)), "median_rounds": median}
+
+
+def _has_unpaired_runs(row: Mapping[Any, Any]) -> bool:
+    """Return whether a row of `SweepOverview.table` has a test that covers only some of its runs."""
+    return not math.isnan(row["holm_p"]) and bool(row["pairs"] < row["runs"])

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from p2pfl.data.examples import NO_CLASS, Examples
-from p2pfl.data.lazy_examples import NAN_TARGETS, LazyExamples
+from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.data.nested import describe_tensors, tensors_in
 from p2pfl.errors import DataError, ModelError, P2pflError
 from p2pfl.learning.devices import is_device_mismatch
@@ -128,7 +128,7 @@ def _try_training(
     if problem := _describe_invalid_loss(loss, outputs):
         name = getattr(trial.loss, "spec", getattr(trial.loss, "__name__", type(trial.loss).__name__))
         raise DataError(f"the loss function {name} {problem}")
-    has_nan_targets = isinstance(examples, LazyExamples) and examples.reason.startswith(NAN_TARGETS)
+    has_nan_targets = isinstance(examples, LazyExamples) and examples.has_nan_targets
     if has_nan_targets and trial.loss is None and loss.isnan():
         raise DataError("some targets are NaN. Remove these samples, or pass a loss function that ignores them.")
     try:

@@ -255,7 +255,7 @@ async def _try_addresses(
                 status = None
                 if error.reason == UNKNOWN_NAME:
                     return ListedPeer("", "", addresses, "", "", None, UNKNOWN_NAME, False)
-                if not str(error).endswith(NOT_A_PEER):
+                if error.symptom != "other program":
                     continue
             if status is None:
                 fallback = ListedPeer("", "", addresses, "", "", None, NOT_A_PEER, False)

@@ -12,7 +12,7 @@ from typing import Literal
 
 import msgspec
 
-from p2pfl.errors import Unreachable
+from p2pfl.errors import ConnectionSymptom, Unreachable
 from p2pfl.live.access.reported_status import ReportedLink
 from p2pfl.live.probes.findings import Finding, note, problem
 from p2pfl.live.probes.transfer import PACKET_SIZE_FIX, Direction, check_transfers, find_failing_directions
@@ -23,7 +23,6 @@ from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.addresses.setup_times import extra_time_s
 from p2pfl.network.addresses.sockets import open_socket, proxy_for, setup_time_s
 from p2pfl.network.addresses.source_binding import is_lan_host, is_on_local_subnet
-from p2pfl.network.http.connect_errors import NOT_A_PEER
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
 from p2pfl.network.paths.reachability import Reachability
@@ -36,7 +35,6 @@ _MAX_CLOCK_OFFSET_S = 60.0
 _MAX_CONCURRENT_PROBES = 32
 _SEED_ORIGIN = worded("this address is from --peer", in_loop="this address is from `peers`") + " or an invitation"
 _OWN_ADDRESS_FIX = "pass the address of " + worded("another machine with --peer", in_loop="another machine in `peers`")
-OTHER_PROGRAM = "another program is listening on this port"
 
 
 @dataclass(frozen=True)
@@ -64,6 +62,7 @@ class PeerProbeResult:
         why: Explanation of the failure if `member` is False.
         clock_off_s: Seconds by which the peer's clock is ahead of the local clock, or None if unknown.
         failed_transfers: The directions in which a large transfer with a member has failed.
+        symptom: The code for `why`, if the port is open.
     """
 
     address: str
@@ -76,6 +75,7 @@ class PeerProbeResult:
     clock_off_s: float | None = None
     status: MemberStatus = MemberStatus()  # the class is frozen
     failed_transfers: tuple[Direction, ...] = ()
+    symptom: ConnectionSymptom = ""
 
 
 async def probe_peers(
@@ -108,6 +108,7 @@ async def probe_peer(
             address, peer, tag, tcp, why="nothing is listening on this port" if tcp == "closed" else "no answer"
         )
     explanation = "this machine has no network key"
+    symptom: ConnectionSymptom = ""
     matching = [
         candidate_credentials
         for candidate_credentials in credentials
@@ -117,11 +118,12 @@ async def probe_peer(
         try:
             document = await fetch_status(address, _STATUS_TIMEOUT_S, attempt, interface)
         except Unreachable as error:
-            cause = str(error).removeprefix(f"{address}: ")
-            if attempt is not None or (not credentials and cause == "no answer"):
-                explanation = cause
-            elif NOT_A_PEER in str(error):
-                explanation = OTHER_PROGRAM
+            if attempt is not None or (not credentials and error.symptom == "no answer"):
+                explanation = str(error).removeprefix(f"{address}: ")
+                symptom = error.symptom
+            elif error.symptom in ("other program", "bad response"):
+                explanation = "another program is listening on this port"
+                symptom = "other program"
             if error.reason == "proxy":
                 return PeerProbeResult(address, peer, tag, "proxy", why=explanation)
             continue
@@ -131,7 +133,7 @@ async def probe_peer(
         failed = await find_failing_directions(address, attempt, interface)
         offset_s = await _measure_clock_offset_s(address, attempt, interface)
         return PeerProbeResult(address, peer, tag, tcp, True, attempt is None, "", offset_s, status, failed)
-    return PeerProbeResult(address, peer, tag, tcp, why=explanation)
+    return PeerProbeResult(address, peer, tag, tcp, why=explanation, symptom=symptom)
 
 
 async def _check_host_name(host: str) -> str:
@@ -249,20 +251,20 @@ def check_reachability(
             first_step = "check the port and start the peer" if seed_prefix else "restart the peer"
             fix = f"{first_step}. If it is already running, allow TCP port {port} in that machine's firewall."
             findings.append(problem("nobody listens", best.address, text, fix))
-        elif best.why == "no answer":
+        elif best.symptom == "no answer":
             text = (
                 "the port is open, but the TLS handshake or the first request stalls. Either the peer is frozen, or "
                 "the path drops large packets."
             )
             findings.append(problem("stalled", best.address, text, f"if the peer is running, {PACKET_SIZE_FIX}"))
-        elif best.why == OTHER_PROGRAM:
+        elif best.symptom == "other program":
             text = (
                 f"{seed_prefix or 'a peer announced this address, '}but a program other than p2pfl is listening on "
                 "the port"
             )
             fix = "check that the port matches the one that the peer prints at startup"
             findings.append(problem("other program", best.address, text, fix))
-        elif seed_prefix or "of another network" not in best.why:
+        elif seed_prefix or best.symptom != "other network":
             text = f"the port is open, but the peer does not accept this machine as a member: {best.why}"
             fix = (
                 "compare the output of 'p2pfl network list' on both machines. To install a newer key, run 'p2pfl "

@@ -63,7 +63,7 @@ def explain_seed_failure(address: str, error: Unreachable) -> str:
         )
     if error.answered:
         return f"{explanation.removesuffix('.')}. Check that the port is correct."
-    cause = "" if explanation == "no answer" else f" ({explanation})"
+    cause = "" if error.symptom == "no answer" else f" ({explanation})"
     return (
         f"the machine does not respond{cause}. Check the address, and allow TCP port {port} in that machine's firewall."
     )

@@ -4,16 +4,25 @@ import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 import aiohttp
 
-from p2pfl.errors import Unreachable
+from p2pfl.errors import ConnectionSymptom, Unreachable
 from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
 from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.transport import BANNED_STATUS
 from p2pfl.wording import worded
 
 NOT_A_PEER = "not a p2pfl peer"
+
+
+class _Explanation(NamedTuple):
+    text: str
+    symptom: ConnectionSymptom = ""
+
+
+_NO_ANSWER = _Explanation("no answer", "no answer")
 
 
 class WrongPeerError(Exception):
@@ -34,22 +43,26 @@ async def translate_connection_errors(address: str, encrypted: bool) -> AsyncIte
         answered = isinstance(error.os_error, ssl.SSLError | ConnectionResetError)
         refused = is_connection_refused(error.os_error)
         reason = "other key" if is_unknown_key_error(error.os_error) else "unreachable"
-        text = f"{address}: {_explain_connect_error(error.os_error)}"
-        raise Unreachable(text, refused=refused, answered=answered, reason=reason) from error
+        text, symptom = _explain_connect_error(error.os_error)
+        raise Unreachable(
+            f"{address}: {text}", refused=refused, answered=answered, reason=reason, symptom=symptom
+        ) from error
     except TimeoutError as error:
-        raise Unreachable(f"{address}: no answer") from error
+        raise Unreachable(f"{address}: no answer", symptom="no answer") from error
     except WrongPeerError as error:
         raise Unreachable(f"{address}: {error}", answered=True) from error
     except (aiohttp.ServerDisconnectedError, ConnectionError) as error:
-        raise Unreachable(f"{address}: {_explain_missing_response(error, encrypted)}", answered=True) from error
+        text, symptom = _explain_missing_response(error, encrypted)
+        raise Unreachable(f"{address}: {text}", answered=True, symptom=symptom) from error
     except aiohttp.ClientResponseError as error:
         reason = "banned there" if encrypted and error.status == BANNED_STATUS else "unreachable"
-        raise Unreachable(f"{address}: {_explain_error_response(error)}", answered=True, reason=reason) from error
+        text, symptom = _explain_error_response(error)
+        raise Unreachable(f"{address}: {text}", answered=True, reason=reason, symptom=symptom) from error
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        text = f"{address}: {_explain_missing_response(error, encrypted)}"
+        text, symptom = _explain_missing_response(error, encrypted)
         if encrypted and _is_certificate_date_error(error):
-            raise Unreachable(text, answered=True, reason="wrong clock") from error
-        raise Unreachable(text) from error
+            raise Unreachable(f"{address}: {text}", answered=True, reason="wrong clock") from error
+        raise Unreachable(f"{address}: {text}", symptom=symptom) from error
 
 
 def is_connection_refused(error: OSError) -> bool:
@@ -60,33 +73,39 @@ def is_connection_refused(error: OSError) -> bool:
     return isinstance(error, ConnectionRefusedError) and error.errno is not None
 
 
-def _explain_connect_error(error: OSError) -> str:
+def _explain_connect_error(error: OSError) -> _Explanation:
     """Return a readable explanation of an operating system or TLS error that occurred while connecting."""
     reason = str(getattr(error, "reason", None) or "")
     if is_unknown_key_error(error):
-        return (
+        return _Explanation(
             "the peer is a member of another network, or the network key has changed. Join the network with its "
-            "current key."
+            "current key.",
+            "other network",
         )
     is_invalid_record = "record layer failure" in str(error)  # Python 3.12 has no name for this reason
     if is_invalid_record or reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_MESSAGE"):
-        return (
+        return _Explanation(
             "the remote end does not use TLS, so it is either a peer "
             + worded("started with --insecure", in_loop="started with insecure=True")
             + " (unlike this one) or another program"
         )
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "the peer is a member of another network (its certificate was signed with a different network key)"
-    if "PROTOCOL_VERSION" in reason or reason == "UNSUPPORTED_PROTOCOL":
-        return "the remote end only supports TLS versions older than 1.3"
-    if isinstance(error, ssl.SSLError):
-        return f"the TLS handshake failed: {reason or error}"
-    if isinstance(error, ConnectionResetError):
-        return (
-            "the peer closed the connection during the handshake, so it has too many connections or is a member of "
-            "another network"
+        return _Explanation(
+            "the peer is a member of another network (its certificate was signed with a different network key)",
+            "other network",
         )
-    return error.strerror or str(error) or "no answer"
+    if "PROTOCOL_VERSION" in reason or reason == "UNSUPPORTED_PROTOCOL":
+        return _Explanation("the remote end only supports TLS versions older than 1.3")
+    if isinstance(error, ssl.SSLError):
+        return _Explanation(f"the TLS handshake failed: {reason or error}")
+    if isinstance(error, ConnectionResetError):
+        return _Explanation(
+            "the peer closed the connection during the handshake, so it has too many connections or is a member of "
+            "another network",
+            "other network",
+        )
+    text = error.strerror or str(error)
+    return _Explanation(text) if text else _NO_ANSWER
 
 
 def _is_certificate_date_error(error: Exception) -> bool:
@@ -94,35 +113,40 @@ def _is_certificate_date_error(error: Exception) -> bool:
     return "ALERT_CERTIFICATE_EXPIRED" in str(error) or "ALERT_BAD_CERTIFICATE" in str(error)
 
 
-def _explain_missing_response(error: Exception, encrypted: bool) -> str:
+def _explain_missing_response(error: Exception, encrypted: bool) -> _Explanation:
     """Return a readable explanation of why a connection was closed without a response.
 
     In TLS 1.3, a client only learns at this stage that its certificate was rejected.
     """
     text = str(error)
     if not encrypted:
-        return text or "no answer"
+        return _Explanation(text) if text else _NO_ANSWER
     if _is_certificate_date_error(error):
-        return (
+        return _Explanation(
             "the peer's clock is wrong, and it runs p2pfl 0.1.0, which needs a correct clock. Set the clock or "
             "update p2pfl on that machine."
         )
     if "UNKNOWN_CA" in text or "CERTIFICATE" in text:
-        return "the remote peer rejected this peer's certificate, so it is a member of another network"
-    return "the peer closed the connection without responding, so it has too many connections or is shutting down"
+        return _Explanation(
+            "the remote peer rejected this peer's certificate, so it is a member of another network", "other network"
+        )
+    return _Explanation(
+        "the peer closed the connection without responding, so it has too many connections or is shutting down"
+    )
 
 
-def _explain_error_response(error: aiohttp.ClientResponseError) -> str:
+def _explain_error_response(error: aiohttp.ClientResponseError) -> _Explanation:
     """Return a readable explanation of an HTTP error response from a peer."""
     if "\\x15\\x03" in error.message or "\x15\x03" in error.message:
-        return "the remote peer uses TLS, but this peer was " + worded(
-            "started with --insecure", in_loop="started with insecure=True"
+        return _Explanation(
+            "the remote peer uses TLS, but this peer was "
+            + worded("started with --insecure", in_loop="started with insecure=True")
         )
     if error.status == BANNED_STATUS:
-        return "the remote peer has banned this peer"
+        return _Explanation("the remote peer has banned this peer")
     if error.status == 503:
-        return "the peer has too many connections or is shutting down"
-    return f"{NOT_A_PEER} (HTTP status {error.status})"
+        return _Explanation("the peer has too many connections or is shutting down")
+    return _Explanation(f"{NOT_A_PEER} (HTTP status {error.status})", "bad response")
 
 
 def is_unknown_key_error(error: OSError) -> bool:

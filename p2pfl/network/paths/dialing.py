@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from p2pfl.errors import Unreachable, UsageError
+from p2pfl.errors import ConnectionSymptom, Unreachable, UsageError
 from p2pfl.network.addresses.host_port import indirect_address, join_address, parse_host, split_address
 from p2pfl.network.addresses.interfaces import expand_scopes
 from p2pfl.network.addresses.source_binding import current_routes, is_on_local_subnet
@@ -124,7 +124,8 @@ async def connect_to_any(
         refused = all(failure.refused for failure in failures)
         answered = any(failure.answered for failure in failures)
         detail = "; ".join(map(str, failures)).replace(".; ", "; ")  # some of the messages end with a period
-        raise Unreachable(detail, refused=refused, answered=answered, reason=reason)
+        symptom: ConnectionSymptom = failures[0].symptom if len(failures) == 1 else ""
+        raise Unreachable(detail, refused=refused, answered=answered, reason=reason, symptom=symptom)
     return link
 
 

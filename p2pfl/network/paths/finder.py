@@ -206,7 +206,7 @@ class PathFinder(PathTable):
             await asyncio.wait_for(link.registered.wait(), link.timeout_s(self._limits))
         except TimeoutError:
             await websocket.close("said nothing")
-            raise Unreachable(f"{address}: no answer", answered=True) from None
+            raise Unreachable(f"{address}: no answer", answered=True, symptom="no answer") from None
         self.use_forwarders((address,))
         return link
 

@@ -283,11 +283,10 @@ class PeerMessenger:
 
     def reject(self, link: LinkId, error: ProtocolError) -> list[Effect]:
         """Reject a connection: emit a refusal event, send the reason to the remote peer, and close the connection."""
-        detail = str(error).removeprefix(error.reason).removeprefix(": ")
         subject = "hello" if self._links.remote_peer(link) is None else "message"
         event = self.refusal_event(link, subject, error)
         self._links.mark_rejected(link)
-        return [event, Send(link, RejectionNotice(error.reason, detail[:500])), Close(link, error.reason)]
+        return [event, Send(link, RejectionNotice(error.reason, error.detail[:500])), Close(link, error.reason)]
 
     def _warn_version_mismatch(self, hello: Hello) -> list[Effect]:
         """Warn the user, once per remote peer, that the protocol versions are incompatible."""
@@ -312,11 +311,10 @@ class PeerMessenger:
 
     def refusal_event(self, link: LinkId, subject: str, error: ProtocolError) -> Effect:
         """Return an effect that emits a `Refusal` event for a rejected hello or message."""
-        detail = str(error).removeprefix(error.reason).removeprefix(": ")
         other = self._links.remote_peer(link) or self._links.authenticated_peer(link)
         me = self._table.me.peer
         return Emit(
-            Refusal(peer=me, what=subject, reason=error.reason, other=other, connection=link, detail=detail[:500])
+            Refusal(peer=me, what=subject, reason=error.reason, other=other, connection=link, detail=error.detail[:500])
         )
 
     def _retire_link(self, link: LinkId) -> Effect:
