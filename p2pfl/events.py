@@ -25,6 +25,7 @@ CHECKPOINTS_RESUMED = "checkpoints again"
 LOCAL_MODEL_DIVERGED = "own model exploded"
 INCOMPATIBLE = "incompatible"  # waiting peers cannot train together
 GPU_UNUSABLE = "gpu unusable"  # the peer trains on the CPU instead
+EARLIER_RELEASE = "earlier release"  # a member's release miscalculates the recipe
 CHECK_DATA = "check data"  # a note about the data, or a suspicious difference from that of other peers
 
 
@@ -329,7 +330,8 @@ class Warned(_Event, frozen=True):
             "attacks" (the peer is configured to attack its network), "not saved" (the final model could not be saved),
             "checkpoint lost" (a checkpoint could not be written), "checkpoints again" (checkpointing has recovered),
             "own model exploded" (the local model has diverged), "incompatible" (waiting peers cannot train together),
-            "gpu unusable" (the GPU cannot run, so the peer trains on the CPU) or
+            "gpu unusable" (the GPU cannot run, so the peer trains on the CPU),
+            "earlier release" (a member's release miscalculates the recipe) or
             "check data" (a note about the data, or a suspicious difference between peers). Empty for other warnings.
     """
 

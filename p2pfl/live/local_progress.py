@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from p2pfl.events import (
     CHECK_DATA,
+    EARLIER_RELEASE,
     GPU_UNUSABLE,
     INCOMPATIBLE,
     Finished,
@@ -108,7 +109,7 @@ class PeerProgressSink:
 
 def log_data_warning(name: str, event: RunEvent) -> None:
     """Log a peer's warning about its data, its GPU or incompatible peers. By default, Python prints it to stderr."""
-    if isinstance(event, Warned) and event.reason in (CHECK_DATA, GPU_UNUSABLE, INCOMPATIBLE):
+    if isinstance(event, Warned) and event.reason in (CHECK_DATA, EARLIER_RELEASE, GPU_UNUSABLE, INCOMPATIBLE):
         logging.getLogger("p2pfl").warning("%s: %s", name, event.text)
 
 

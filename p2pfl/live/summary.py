@@ -47,6 +47,7 @@ def build_summary(
         "bytes_received": tally.received,
         "control_bytes_sent": tally.control_sent,
         "failures": tally.failures,
+        "release_warnings": list(tally.release_warnings),
         "metrics_address": None,
         "folder": None if folder is None else str(folder),
         "model": str(result.file) if result.file is not None else None,

@@ -66,6 +66,7 @@ class ProtocolRules:
         warns_about_links: Whether to warn if the topology needs many connections, which cost nothing in a simulation.
         waits_for_all: Whether rounds have no deadline, and no peer takes fewer steps for the others.
         announces_delays: Whether a waiting peer tells its neighbors. Off only in simulations of earlier releases.
+        earlier_faults: What releases up to format 4 miscalculate in the recipe, or an empty string.
     """
 
     topology: Callable[[int, int], Topology]
@@ -96,6 +97,7 @@ class ProtocolRules:
     warns_about_links: bool = False
     waits_for_all: bool = False
     announces_delays: bool = True
+    earlier_faults: str = ""
     _cached_call: Callable[..., Any] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

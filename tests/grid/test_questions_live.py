@@ -105,9 +105,9 @@ def test_three_owners_answer_and_locked_owner_is_excluded(tmp_path: Path, monkey
 @pytest.mark.exhaustive
 @pytest.mark.waits(10)
 def test_query_and_fit_count_the_same_categories(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A difference would show the three patients of the owner that has not declared their arm."""
+    """A difference would show the few patients of an owner that has not declared their arm, or spells it otherwise."""
     with ExitStack() as stack:
-        for name, declared, count in (("ann", "a,b", 3), ("ben", "a,b,c", 40), ("cleo", "a,b,c", 40)):
+        for name, declared, count in (("ann", "a,b", 3), ("ben", "a,b,c", 40), ("cleo", "a,b,C", 5)):
             owner = stack.enter_context(Live(live.folder / name, live))
             arms = ["a", "b"] * 60 + ["c"] * count + ["secret"] * 4
             path = owner.folder / "trial.csv"
@@ -121,7 +121,8 @@ def test_query_and_fit_count_the_same_categories(live: Live, monkeypatch: pytest
         network = stack.enter_context(p2pfl.connect(live.network, name="sofia", interface=LOOPBACK))
         assert network.do(lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 3, TIMEOUT_S))
         datasets = network.search("#trial")
-        expected = {"a": 180, "b": 180, "c": 83, "others": 12}
-        assert datasets.ask("arm").columns["arm"].values == expected
+        expected = {"a": 180, "b": 180, "c": 48, "others": 12}
+        counts = datasets.ask("arm").columns["arm"].values
+        assert {value.lower(): count for value, count in counts.items()} == expected
         table = datasets.fit("baseline", "~ arm").table.query("variable == 'arm'")
-        assert table.set_index("level")["count"].to_dict() == expected
+        assert table.set_index("level")["count"].rename(str.lower).to_dict() == expected

@@ -322,3 +322,73 @@ def test_large_model_is_sent_whole_if_one_member_cannot_use_slices(live: Live, e
         assert peer.wait_for_exit() == 0, peer.output_tail()
         assert json.loads((live.folder / name / "summary.json").read_text(encoding="utf-8"))["failures"] == {}
         assert pd.read_csv(live.folder / name / "metrics.csv")["bytes_received"].sum() > 4 * 4 * 784 * 2700
+
+
+@pytest.mark.exhaustive
+@pytest.mark.waits(60)
+@pytest.mark.parametrize("earlier", ["format 4"], indirect=True)
+def test_no_answer_during_an_upgrade_reveals_the_count_of_an_undeclared_category(
+    live: Live, earlier: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ann has not declared the value c of three patients, so the counts 80 and 83 must never both be released."""
+    network_flags = ("--network", live.network, "--interface", LOOPBACK)
+
+    def serve(name: str, package: Path | None) -> LiveProcess:
+        return owners[name].command(name, "serve", "--name", name, *network_flags, package=package)
+
+    def search(network):
+        assert network.do(lambda: network.node.wait_until(lambda: len(network.node.table.datasets) == 3, TIMEOUT_S))
+        return network.search("#trial")
+
+    def ask_with_earlier_release(column: str) -> LiveProcess:
+        return live.command(column, "ask", "#trial", column, *network_flags, package=earlier)
+
+    monkeypatch.setenv("P2PFL_HOME", str(live.home))
+    with ExitStack() as stack:
+        owners = {name: stack.enter_context(Live(live.folder / name, live)) for name in ("ann", "ben", "cleo")}
+        for name, declared, count in (("ann", "a,b", 3), ("ben", "a,b,c", 40), ("cleo", "a,b,c", 40)):
+            values = ["a", "b"] * 60 + ["c"] * count + ["secret"] * 4
+            path = owners[name].folder / "trial.csv"
+            pd.DataFrame({"arm": values, "ward": values[::-1]}).to_csv(path, index=False)
+            flags = ("--column", f"arm={declared}", "--column", f"ward={declared}", "--policy", "fits")
+            adding = owners[name].command(name, "dataset", "add", "trial", str(path), *flags, package=earlier)
+            assert adding.wait_for_exit() == 0, adding.output_tail()
+
+        servers = [serve(name, earlier) for name in owners]
+        with p2pfl.connect(live.network, name="sofia", interface=LOOPBACK) as network:
+            datasets = search(network)
+            with pytest.raises(UsageError, match="must upgrade: ann, ben, cleo"):
+                datasets.ask("ward")
+        asking = ask_with_earlier_release("arm")
+        assert asking.wait_for_exit() == 0, asking.output_tail()
+        assert asking.output_contains(" 80"), asking.output_tail()
+
+        for server in servers:
+            server.kill()
+        for name in owners:  # only now, so that no owner lists the dataset of one that is still restarting
+            serve(name, None)
+        with p2pfl.connect(live.network, name="sofia", interface=LOOPBACK) as network:
+            datasets = search(network)
+            columns = datasets.ask("arm", "ward").columns
+            table = datasets.fit("baseline", "~ arm").table.set_index("level")
+        assert (columns["arm"].values["c"], table.loc["c", "count"], columns["ward"].values["c"]) == (80, 80, 83)
+        asking = ask_with_earlier_release("ward")
+        assert asking.wait_for_exit() != 0, asking.output_tail()
+        assert asking.output_contains("upgrade"), asking.output_tail()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("earlier", ["format 4"], indirect=True)
+def test_peer_that_miscalculates_the_recipe_is_named_once_and_in_the_summary(live: Live, earlier: Path) -> None:
+    flags = ("--rounds", "3", "--prox", "0.1", "--optimizer", "sgd:momentum=0.9", "--min-peers", "3")
+    packages = {"a": None, "b": None, "old": earlier}
+    peers = [start(live, name, part, packages[name], *flags) for part, name in enumerate(packages, 1)]
+    for peer in peers:
+        assert peer.wait_for_exit() == 0, peer.output_tail()
+    for name in "ab":
+        summary = json.loads((live.folder / name / "summary.json").read_text(encoding="utf-8"))
+        [warning] = summary["release_warnings"]
+        assert all(words in warning for words in ("old ", "prox", "too weak", "Upgrade"))
+        assert summary["rounds_mixed"] == 3
+        events = pd.read_json(live.folder / name / "events.jsonl", lines=True)
+        assert events.query("reason == 'earlier release'")["text"].tolist() == [warning]

@@ -140,7 +140,7 @@ def load_data(
         fold: The cross-validation fold to hold out instead of the default test set. None uses the default.
         private: Whether the data is loaded for training with differential privacy. If so, a folder of images without
             `preparation` gets a fixed shape, and table rows are dropped if `preparation` does not list their class.
-        legacy: Whether to read and split a table as release 0.2.0 does, for the runs and models that it stored.
+        legacy: Whether to read and split a table as release 0.1.0 does, for the runs and models that it stored.
         whole: Whether to return all samples as the test set, unless the source has its own test set.
         auto_encoding: For tables and texts, whether to use the encoding of `model="auto"`. See the manual page "Data
             formats".

@@ -27,7 +27,7 @@ from p2pfl.storage.files.json_file import JsonFile
 
 LOG_RANK_PREFIX = "log-rank test of "  # with a time column, the name under which such a test is recorded
 TRAINED_ROWS = (Variable(TRAINED, "==", "1"),)
-_MIGRATED = "\0migrated"  # after the name of a dataset, marks that its history includes statistics queries
+_MIGRATED = "\0migrated"  # after the name of a dataset, the key of the subsets that earlier releases have described
 _DELETION_WARNING = "If you delete it, a later answer could be compared with an earlier one to reveal a row."
 
 
@@ -159,7 +159,19 @@ class SubsetHistory:
             if self._dataset + _MIGRATED not in datasets:
                 queries = [each for each in find_queries() if not each.is_covered_by(self.subsets)]
                 self.subsets = [*queries, *self.subsets]
-                self._file.write({**datasets, self._dataset: self.subsets, self._dataset + _MIGRATED: []})
+                self._file.write({**datasets, self._dataset: self.subsets, self._dataset + _MIGRATED: self.subsets})
+
+    def columns_of_earlier_releases(self) -> set[str]:
+        """Return the `match_key` of each column by which an earlier release has counted or selected rows.
+
+        That release counted only the categories that this owner has declared. Later answers must do the same, or their
+        difference would be this owner's count of another category.
+        """
+        columns: list[str] = []
+        for subset in (self._file.read() or {}).get(self._dataset + _MIGRATED, []):
+            variables = (*subset.conditions, *subset.criteria, *subset.factors)
+            columns += source_columns([subset.column, *(each.column for each in variables)], subset.derived)
+        return set(map(match_key, columns))
 
     def draw(self, patients: Sequence[str]) -> Floats:
         """Return a secret random number from 0 to 1 for each patient ID, which is the same in every call."""

@@ -5,6 +5,7 @@ A query describes each of its columns in all rows that have a value, so it is re
 
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import Any
 
 from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection
@@ -18,10 +19,10 @@ from p2pfl.fits.requests.request import FitError, StudyReport
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, decode_totals
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, ColumnStatisticsQuery, ExactColumnTotals, merge_small_bins
-from p2pfl.specs.matching import match_key
+from p2pfl.specs.matching import match_key, unify_spellings
 
 Totals = dict[str, ExactColumnTotals]
-Declarations = Mapping[str, Sequence[Sequence[str]]]  # by column, the lists of categories that the owners have declared
+Categories = Mapping[str, tuple[str, ...]]  # by column
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,7 @@ class LocalQuery:
         amended: The columns since whose earlier answers too few owners have changed their rows to hide each other.
         has_table: Whether this owner has the other columns too, which define the rows of earlier fits.
         categories: By column, the categories that this owner has declared.
-        recount: Returns the `contribution` in which the categories of all owners count, as they do in fits.
+        recount: Returns the `contribution` in which the given categories count instead.
     """
 
     sums: ColumnStatisticsQuery
@@ -47,8 +48,8 @@ class LocalQuery:
     criteria: Term = ()
     amended: Collection[str] = ()
     has_table: bool = True
-    categories: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    recount: Callable[[Declarations], int] | None = None
+    categories: Categories = field(default_factory=dict)
+    recount: Callable[[Categories], int] | None = None
 
 
 class QuerySums:
@@ -144,11 +145,15 @@ class QuerySums:
 
     def _share_categories(self) -> Program[None]:
         """Exchange the declared categories, and recount if they differ. A scientist's list could contain guesses."""
-        declarations = {}
+        unshared = self._history.columns_of_earlier_releases()
+        counted = {}
         for name, declared in self._query.categories.items():
-            declarations[name] = yield from share_list([declared], list[tuple[str, ...]])
-        if self._query.recount and any(len(lists) > 1 for lists in declarations.values()):
-            self._contribution = self._query.recount(declarations)
+            lists = yield from share_list([declared], list[tuple[str, ...]])
+            # With a spelling of its own, an owner's count would be released separately.
+            *shared, own = unify_spellings([*lists, declared])
+            counted[name] = own if match_key(name) in unshared else tuple(dict.fromkeys(chain(*shared)))
+        if self._query.recount and counted != self._query.categories:
+            self._contribution = self._query.recount(counted)
 
     def _check_total(self, subset: Subset, guard: DisclosureGuard) -> Program[None]:
         """Raise `FitError` if the total of a column could be compared with earlier answers to reveal a few rows."""

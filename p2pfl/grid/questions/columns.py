@@ -103,6 +103,22 @@ def schema_mismatch_reason(schema: Schema, queries: Sequence[ColumnQuery]) -> st
     return "the query contains the same column twice" if len(set(names)) < len(names) else ""
 
 
+def undeclared_categories_reason(schema: Schema, queries: Sequence[ColumnQuery]) -> str:
+    """Return why a table cannot answer the queries unless the owners exchange their categories, or "" if it can.
+
+    Earlier releases lack that exchange. The result depends on no row, so a refusal reveals none.
+    """
+    columns = queryable_columns(schema) if schema.columns else {}
+    for query in queries:
+        declared = columns.get(local_column_name(schema, query.column))
+        if declared and not set(query.values).issubset(declared):
+            return (
+                f"the owners declare different categories for {query.column!r}, so with an earlier release of p2pfl, "
+                "the counts could reveal a few rows of one owner"
+            )
+    return ""
+
+
 def merge_spelled_counts(statistics: ColumnStatistics, schemas: Sequence[Schema], column: str) -> ColumnStatistics:
     """Add up the counts of the categories that owners spell differently."""
     declared = [queryable_columns(schema).get(local_column_name(schema, column), ()) for schema in schemas]

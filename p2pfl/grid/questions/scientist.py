@@ -17,6 +17,7 @@ from p2pfl.fits.requests.request import METHOD_TITLES, FitError, StudyReport
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import describe_range_mismatch
 from p2pfl.grid.messages.questions import (
+    ColumnQuery,
     ColumnStatistics,
     ExtendedStudyQuestion,
     ParticipationOffer,
@@ -30,7 +31,7 @@ from p2pfl.grid.messages.questions import (
 )
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
-from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts
+from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts, undeclared_categories_reason
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
 from p2pfl.grid.questions.plan_check import check_plan, plan_mismatch_reason
 from p2pfl.printable import printable
@@ -84,9 +85,7 @@ async def request_statistics(
     state = _QueryState(
         node, entries, f"statistics on {format_column_names(queries)}", lambda name: Question(name, queries)
     )
-    (statistics, *_), names = await state.run(
-        lambda parts, nonce: TakePart(queries, parts, nonce, state.compares), operator.eq
-    )
+    (statistics, *_), names = await state.run(partial(state.statistics_request, queries), operator.eq)
     by_column = {
         name: merge_spelled_counts(result, schemas, name) for name, result in zip(columns, statistics, strict=False)
     }
@@ -149,7 +148,7 @@ class _QueryState:
         self._fits = fits  # the number of fits, or 0 for a statistics query
         self._approvals: dict[str, str] = {}  # the command of each owner that has yet to approve a plan
         self.exclusion_reasons: dict[str, str] = {}  # reason for each excluded owner, keyed by name
-        self.compares = False  # whether all willing owners can compare a statistics query with earlier answers
+        self._outdated: list[str] = []  # the willing owners that cannot compare a statistics query with earlier answers
         self.last_failure = ""  # reason why the last attempt failed
         self.names = _unique_owner_names(entries)
         self._candidates: dict[PeerId, DatasetCard] = {}  # the largest dataset of each owner
@@ -190,8 +189,8 @@ class _QueryState:
                 "command. Send the same plan again when they have decided."
             )
             raise UsageError("\n".join([message, *commands]))
-        self.compares = all(offer.revision for offer in ready.values())
-        if self._fits or self.compares:  # the guards hide amendments, so only the owners of earlier groups matter
+        self._outdated = sorted(part.name for part, offer in ready.items() if not offer.revision)
+        if self._fits or not self._outdated:  # the guards hide amendments, so only the owners of earlier groups matter
             keys = {part.owner: part.history_key for part in ready}
             for part, offer in ready.items():
                 before = (tuple(keys.get(unit.partition("/")[0], unit) for unit in group) for group in offer.before)
@@ -210,6 +209,16 @@ class _QueryState:
                 "contribution",
             )
         return parts
+
+    def statistics_request(
+        self, queries: tuple[ColumnQuery, ...], parts: tuple[QueryParticipant, ...], nonce: bytes
+    ) -> TakePart:
+        """Return the request for a selected group, or raise `UsageError` if its releases cannot answer safely."""
+        if self._outdated:
+            for part in parts:
+                if reason := undeclared_categories_reason(self._candidates[part.owner].schema, queries):
+                    raise UsageError(printable(f"{reason}. These owners must upgrade: {', '.join(self._outdated)}."))
+        return TakePart(queries, parts, nonce, compares=not self._outdated)
 
     async def collect_answers(self, parts: tuple[QueryParticipant, ...], request: Request[_T]) -> list[_T]:
         """Return the answers of a group of owners, or [] if an owner disconnects or refuses.

@@ -1,8 +1,7 @@
 """Adds an owner's local totals to the secure sums of a statistics query or a fit, in a child process of the node."""
 
 import hashlib
-from collections.abc import Callable, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -25,7 +24,7 @@ from p2pfl.fits.pooling.agreement import LocalTable
 from p2pfl.fits.pooling.columns import ORIGINAL, TRAINED, with_declared_categories
 from p2pfl.fits.program import FitSums
 from p2pfl.fits.queries.migration import open_history
-from p2pfl.fits.queries.sums import Declarations, LocalQuery, QuerySums, Totals
+from p2pfl.fits.queries.sums import Categories, LocalQuery, QuerySums, Totals
 from p2pfl.fits.requests.formula import Term, to_number
 from p2pfl.fits.requests.plan import parse_plan
 from p2pfl.fits.requests.request import FitError, StudyReport
@@ -43,6 +42,7 @@ from p2pfl.grid.questions.columns import (
     local_contributions,
     queryable_columns,
     totals_to_statistics,
+    undeclared_categories_reason,
 )
 from p2pfl.grid.questions.review import (
     answer_limit_refusal,
@@ -54,7 +54,7 @@ from p2pfl.grid.questions.review import (
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, run_sum_peer
 from p2pfl.live.statistics.sum_sequence import SequenceRun
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Values
-from p2pfl.specs.matching import respell, unify_spellings
+from p2pfl.specs.matching import match_key, respell
 from p2pfl.trust.identity import Identity
 
 if TYPE_CHECKING:
@@ -140,6 +140,8 @@ async def answer_query(
     """
     queries = order.question.columns
     published = get_published_dataset(order.dataset)
+    if not order.question.compares and (reason := undeclared_categories_reason(published.schema, queries)):
+        raise Denied("revealing", f"{reason}. The scientist and all owners must upgrade.")
     local_values = load_column_values(published, queries)
     question = build_sum_spec(queries)
     contribution = question.encode(local_values)
@@ -157,7 +159,7 @@ async def answer_query(
             criteria=_query_criteria(published),
             amended=history.amended_columns(),
             categories={query.column: _own_categories(published.schema, query) for query in queries if query.values},
-            recount=lambda declarations: question.encode(load_column_values(published, queries, declarations)),
+            recount=lambda categories: question.encode(load_column_values(published, queries, categories)),
         )
         table, subsets = _load_table_and_history(order, published, columns)
         sums = QuerySums(local, table, subsets, owners=len(order.question.parts), on_accepted=history.record)
@@ -202,8 +204,9 @@ def _load_table_and_history(
     version = queried_groups.group_version(part.history_key for part in order.question.parts)
     groups = queried_groups.load_queried_groups(folder, group_history_keys(published, columns))
     first_version = next((each for each in map(queried_groups.group_version, groups) if each != version), version)
-    table = load_local_table(published, version, first_version, order.secret)
-    return table, open_history(folder, published.ledger_name, version, _query_criteria(published))
+    history = open_history(folder, published.ledger_name, version, _query_criteria(published))
+    table = load_local_table(published, version, first_version, order.secret, history.columns_of_earlier_releases())
+    return table, history
 
 
 def _query_criteria(published: PublishedDataset) -> Term:
@@ -211,14 +214,22 @@ def _query_criteria(published: PublishedDataset) -> Term:
     return () if published.rows_id else TRAINED_ROWS
 
 
-def load_local_table(published: PublishedDataset, version: str, first_version: str, secret: bytes) -> LocalTable:
-    """Read all rows of a published table for fits. The owner's `secret` keys the stamps of `LocalTable`."""
+def load_local_table(
+    published: PublishedDataset, version: str, first_version: str, secret: bytes, unshared: Collection[str] = ()
+) -> LocalTable:
+    """Read all rows of a published table for fits.
+
+    Args:
+        secret: The owner's key for the stamps of `LocalTable`.
+        unshared: The `match_key` of each column in which the categories of other owners must not count.
+    """
     rows = read_table_rows(published)
     frame = rows.frame.assign(**{TRAINED: rows.is_trained})
     for name, declared in queryable_columns(published.schema).items():
         is_numeric_target = name == published.schema.target and None not in map(to_number, declared)
         if declared and not (is_numeric_target and frame[name].dtype.kind in "iuf"):
-            frame[ORIGINAL + name] = frame[name]
+            if match_key(name) not in unshared:
+                frame[ORIGINAL + name] = frame[name]
             frame[name] = with_declared_categories(frame[name], rows.sort_as_declared(name, declared))
     stamps = {
         name: hashlib.blake2b(content.encode(), digest_size=8, key=secret[:64], person=b"p2pfl column 1").hexdigest()
@@ -288,11 +299,11 @@ async def _run_sums(
 
 
 def load_column_values(
-    published: PublishedDataset, queries: Sequence[ColumnQuery], declarations: Declarations | None = None
+    published: PublishedDataset, queries: Sequence[ColumnQuery], categories: Categories | None = None
 ) -> dict[str, Values]:
     """Load this owner's values for each column of a statistics query (see `columns.local_contributions`).
 
-    A category of a table counts if this owner has declared it, or if it is among the other owners' `declarations`.
+    In a table, the given `categories` are counted, or by default those that this owner has declared.
 
     Raises:
         DataError: If the data is missing, has changed since it was published, or has too few rows.
@@ -302,9 +313,7 @@ def load_column_values(
         # Until its next update, a table that an earlier release published keeps the rows of its earlier answers.
         frame = table.frame if published.rows_id else table.frame[table.is_trained]
         rows = len(frame)
-        columns = {
-            query.column: _encode_column(frame, query, published.schema, declarations or {}) for query in queries
-        }
+        columns = {query.column: _encode_column(frame, query, published.schema, categories or {}) for query in queries}
     else:
         data = published.load_data()
         targets = data.train.targets if published.source.part else torch.cat([data.train.targets, data.test.targets])
@@ -319,12 +328,11 @@ def _own_categories(schema: Schema, query: ColumnQuery) -> tuple[str, ...]:
     return queryable_columns(schema)[local_column_name(schema, query.column)]
 
 
-def _encode_column(frame: "pd.DataFrame", query: ColumnQuery, schema: Schema, declarations: Declarations) -> Values:
+def _encode_column(frame: "pd.DataFrame", query: ColumnQuery, schema: Schema, categories: Categories) -> Values:
     name = local_column_name(schema, query.column)
     cells = frame[name].dropna() if name == schema.target else frame[name]
     if query.values:
-        lists = unify_spellings([_own_categories(schema, query), *declarations.get(query.column, ())])
-        declared = list(dict.fromkeys(chain(*lists)))
+        declared = categories.get(query.column) or _own_categories(schema, query)
         return _category_indices(category_indices(cells, declared), declared, query.values)
     return cells.dropna().to_numpy(dtype=np.float64)  # cells may be empty if missing values are imputed
 

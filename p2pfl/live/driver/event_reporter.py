@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import msgspec
 
-from p2pfl.events import Finished, RoundFinished, RunEvent, ShareReceived, ShareRejected, Sink, Warned
+from p2pfl.events import EARLIER_RELEASE, Finished, RoundFinished, RunEvent, ShareReceived, ShareRejected, Sink, Warned
 from p2pfl.live.driver.control_links import TrafficCounters
 from p2pfl.network.transport import Rejected
 from p2pfl.protocol.prepared import ProtocolRules
@@ -22,6 +22,7 @@ class EventReporter:
     Attributes:
         traffic: The bytes transferred since the start, updated by the users of the transport.
         failures: The counts of rejected or lost model shares, by reason.
+        release_warnings: The warnings about members whose release miscalculates the recipe.
         timed_out_peers: The peers whose last model was still being transferred at the round deadline.
         stopped_by: The source of the stop request, such as a signal, if known.
     """
@@ -39,6 +40,7 @@ class EventReporter:
         self._reported_traffic = TrafficCounters()  # counters at the end of the previous round
         self.traffic = TrafficCounters()
         self.failures: Counter[str] = Counter()
+        self.release_warnings: list[str] = []
         self.timed_out_peers: set[PeerId] = set()
         self.stopped_by = ""
         self.rules: ProtocolRules | None = None  # the run's rules, once known
@@ -68,6 +70,8 @@ class EventReporter:
             self.failures[event.reason] += 1
         elif isinstance(event, ShareReceived):
             self.timed_out_peers.discard(event.other)
+        elif isinstance(event, Warned) and event.reason == EARLIER_RELEASE:
+            self.release_warnings.append(event.text)
         self._sink(msgspec.structs.replace(event, **fields))
 
     def warn(self, text: str, reason: str = "") -> None:
@@ -106,4 +110,5 @@ class RunCounters:
             received=restored.received + traffic.received,
             control_sent=restored.control_sent + traffic.control_sent,
             failures=dict(Counter(restored.failures) + self._reporter.failures),
+            release_warnings=tuple(sorted({*restored.release_warnings, *self._reporter.release_warnings})),
         )

@@ -109,7 +109,7 @@ def resolve(
         topology: A custom topology that replaces the recipe's topology.
         clients: The clients as a Python object other than a function. See `simulate`.
         legacy: Whether an earlier release started the run. See `load_data`.
-        legacy_column: Whether the column of a split stays an input and never names the peers, as up to release 0.2.1.
+        legacy_column: Whether the column of a split stays an input and never names the peers, as up to release 0.2.0.
         legacy_codes: Whether `auto` ignores clinical code systems, as the release that started the run did.
 
     Raises:

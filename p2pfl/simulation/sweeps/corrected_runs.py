@@ -8,15 +8,15 @@ import msgspec
 import torch
 
 from p2pfl.errors import P2pflError
-from p2pfl.optimization.named import make_optimizer
 from p2pfl.printable import format_names, pluralize
+from p2pfl.recipe.earlier_faults import find_update_faults
 from p2pfl.recipe.from_settings import convert_types
 from p2pfl.recipe.recipe import Recipe
 from p2pfl.simulation.results.weight_decay import optimizer_decay
 from p2pfl.simulation.sweeps.changed_inputs import set_aside
 from p2pfl.simulation.sweeps.earlier_runs import recorded_folders
 from p2pfl.simulation.sweeps.jobs import SweepJob
-from p2pfl.specs import parse_name, plugins
+from p2pfl.specs import plugins
 from p2pfl.telemetry.run_folder.folder import RunFolder
 from p2pfl.telemetry.run_folder.sweep_record import SweepRecord, read_record, write_record
 
@@ -61,10 +61,8 @@ def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None
     """Return what a release without a `revision` in its summaries miscalculated in such a run, or ""."""
     try:
         recipe = convert_types(run.read_settings(), Recipe)
-        if recipe.prox and _may_have_momentum(recipe):
-            return "prox with momentum"
-        if parse_name(recipe.algorithm) == "chebyshev" and recipe.buffers == "mix":
-            return "chebyshev with buffers = mix"
+        if faults := find_update_faults(recipe):
+            return faults[0].settings
         if recipe.participation < 1 and recipe.privacy is not None:
             return "epsilon with participation below 1"
         if plugins.split_function_spec(recipe.optimizer) and _may_have_ignored_decay(summary, job):
@@ -72,14 +70,6 @@ def _find_fault(run: RunFolder, summary: Mapping[str, Any], job: SweepJob | None
     except (OSError, P2pflError):  # the run has not started, or reports the error itself
         return ""
     return ""
-
-
-def _may_have_momentum(recipe: Recipe) -> bool:
-    if plugins.split_function_spec(recipe.algorithm) or parse_name(recipe.algorithm) == "momentum-tracking":
-        return True
-    if plugins.split_function_spec(recipe.optimizer):  # its proximal step is unchanged
-        return False
-    return make_optimizer(recipe.optimizer).gradient_gain not in (None, 1)
 
 
 def _may_have_ignored_decay(summary: Mapping[str, Any], job: SweepJob | None) -> bool:

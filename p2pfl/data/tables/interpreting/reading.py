@@ -136,7 +136,7 @@ def read_with_schema(
     Args:
         encoding: The preprocessing of a saved model. It replaces any that `preparation` declares.
         detect_group: Whether an ID column with repeated values may become the group.
-        legacy: Whether to interpret the cells as release 0.2.0 does.
+        legacy: Whether to interpret the cells as release 0.1.0 does.
         legacy_codes: Whether to ignore clinical code systems.
 
     Raises:

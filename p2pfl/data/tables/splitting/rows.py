@@ -38,7 +38,7 @@ def split_rows(
     Args:
         fold: The cross-validation fold to hold out instead of the default test set.
         private: Whether the side of a row must not depend on other rows, as differential privacy requires.
-        legacy: Whether ignored columns affect the split, as in release 0.2.0.
+        legacy: Whether ignored columns affect the split, as in release 0.1.0.
     """
     cells, index = table.frame.loc[frame.index], frame.index.tolist()
     group, time = (next(iter(table.schema.names(role)), "") for role in ("group", "time"))
