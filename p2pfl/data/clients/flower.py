@@ -37,7 +37,8 @@ def read_partitions(source: Any, train: Any, load_data: Callable[[], Data]) -> F
     partitioner = copy.deepcopy(partitioner)  # it accepts a dataset only once
     are_indices = False
     if not partitioner.is_dataset_assigned():
-        are_indices = not hasattr(train, "column_names")
+        is_hugging_face_dataset = hasattr(train, "column_names")
+        are_indices = not is_hugging_face_dataset
         partitioner.dataset = _indexed_labels(load_data()) if are_indices else train
 
     parts = [partitioner.load_partition(index) for index in range(partitioner.num_partitions)]
@@ -45,7 +46,8 @@ def read_partitions(source: Any, train: Any, load_data: Callable[[], Data]) -> F
         parts = [list(part["index"]) for part in parts]
     names = getattr(partitioner, "partition_id_to_natural_id", {})
     partitions = {names.get(index, index): part for index, part in enumerate(parts)}
-    key = partitioner._partition_by if "NaturalId" in type(partitioner).__name__ else ""  # it has no public name
+    divides_by_column = "NaturalId" in type(partitioner).__name__
+    key = partitioner._partition_by if divides_by_column else ""  # Flower has no public attribute for the column
     return FlowerPartitions(partitions, are_indices, key, test)
 
 

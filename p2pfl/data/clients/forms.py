@@ -69,7 +69,8 @@ def to_clients(given: Any) -> list[Client]:
     Raises:
         DataError: `given` is not a collection of clients, or a name is unusable.
     """
-    is_dataset = isinstance(given, torch.utils.data.Dataset) or hasattr(given, "column_names")
+    is_hugging_face_dataset = hasattr(given, "column_names")
+    is_dataset = isinstance(given, torch.utils.data.Dataset) or is_hugging_face_dataset
     if is_dataset or not isinstance(given, Iterable):
         raise DataError(
             f"clients is a single {type(given).__name__}. Pass a list or dict with the data or the sample indices of "
@@ -137,7 +138,11 @@ def _named_entries(given: Iterable[Any]) -> list[tuple[Any, Any]]:
 
 
 def _to_client(name: object, entry: Any) -> Client:
-    """Convert an entry: a `Client`, a dict with "train" and "test", a (train, test) pair, or only training data."""
+    """Convert an entry: a `Client`, a dict with "train" and "test", a (train, test) pair, or only training data.
+
+    Raises:
+        DataError: A dict with "train" has a further key other than "test".
+    """
     if isinstance(entry, Client):
         return entry
     if isinstance(entry, Mapping):
@@ -177,12 +182,11 @@ def _is_sample(value: Any) -> bool:
 def _is_mask_or_distinct_indices(array: Any) -> bool:
     """Return whether an array or a tensor contains booleans, or whole numbers of which none is repeated."""
     values = np.asarray(on_cpu(array))
-    if values.dtype.kind == "b":
+    if values.dtype.type is np.bool_:
         return True
-    is_numeric = values.dtype.kind in "iuf"
-    if not is_numeric or (values % 1).any():
-        return False
-    return len(np.unique(values)) == len(values)
+    is_numeric = values.dtype.kind in "iuf"  # signed, unsigned or floating-point
+    are_whole_numbers = is_numeric and bool((values % 1 == 0).all())
+    return are_whole_numbers and len(np.unique(values)) == len(values)
 
 
 def _file_names(paths: Sequence[Any]) -> list[str]:

@@ -31,7 +31,7 @@ def divide_by_indices(
         train: The user's object that `data.train` comes from, of which the clients may have Subsets.
         test: The same for `data.test`.
         in_test_set: Whether the clients' test indices refer to the test set, rather than being held out of the training
-            set. Subsets override it. With None, only one of the two readings may be possible.
+            set. Subsets override it. With None, it is inferred from the indices.
 
     Raises:
         DataError: An index is invalid or ambiguous, or a sample is used for both training and testing.
@@ -102,6 +102,7 @@ def _hold_out(clients: ClientData, held_out_parts: Sequence[Indices]) -> ClientD
         test = test.followed_by(data.test)
         test.given = given
         common_test = len(held_out) + np.arange(len(data.test))
+    # `held_out` is sorted, so the search gives each sample's position in it, which is its index in the new test set.
     test_parts = tuple(np.searchsorted(held_out, part) for part in held_out_parts)
     return replace(clients, data=replace(data, test=test), test_parts=test_parts, common_test=common_test)
 
@@ -157,10 +158,11 @@ def _to_indices(selection: Any, size: int, description: str) -> Indices:
     if isinstance(selection, set | frozenset):
         selection = list(selection)
     numbers = np.asarray(selection)
-    is_mask = len(numbers) == size and size > 2 and np.isin(numbers, (0, 1)).all()  # [0, 1] could also be indices
+    has_flag_per_sample = len(numbers) == size and np.isin(numbers, (0, 1)).all()
+    is_mask = has_flag_per_sample and size > 2  # with up to two samples, 0 and 1 are read as indices
     if is_mask:
         return np.flatnonzero(numbers)
-    is_numeric = numbers.dtype.kind in "iuf"
+    is_numeric = numbers.dtype.kind in "iuf"  # signed, unsigned or floating-point
     is_valid = np.isin(numbers, np.arange(size)) if is_numeric else np.zeros(len(numbers), np.bool_)
     if not is_valid.all():
         invalid = numbers[~is_valid][0].item()

@@ -35,7 +35,8 @@ class ClientIds:
 def take_key(source: Any, key: str) -> tuple[Any, Sequence[Any] | None]:
     """Return Python data without the column `key`, and the key's value for every sample (None if there is no such key).
 
-    A Dataset is returned unchanged. If its samples are dicts, `select_fields` hides the key later.
+    Only a dict of columns or a DataFrame loses the column. A Dataset is returned unchanged, and its key may be a field
+    of its samples or an attribute with one value per sample.
     """
     if isinstance(source, Mapping) and key in source:  # a dict of columns
         other_columns = {name: values for name, values in source.items() if name != key}
@@ -64,7 +65,7 @@ def read_client_ids(data: Data, source: str, key: str) -> ClientIds:
     known_keys = [OWNER] if data.holders else []
     if data.train.rows is not None:
         known_keys.extend(data.train.rows.table.columns)
-    elif source.lower().endswith(".npz") and not data.fold:
+    elif source.lower().endswith(".npz") and not data.fold:  # a cross-validation fold has another split than the file
         with np.load(Path(source).expanduser(), allow_pickle=False) as arrays:
             ids = _ids_in_npz(arrays, key)
             if ids is not None:
@@ -72,14 +73,15 @@ def read_client_ids(data: Data, source: str, key: str) -> ClientIds:
             known_keys.extend(name.removesuffix("_train") for name in arrays.files if not name.endswith("_test"))
 
     matched_key = find_name(key, known_keys)
-    if matched_key is None or not (data.holders or data.train.rows):
+    has_owners_or_columns = bool(data.holders or data.train.rows)  # a usable array of an .npz file was returned above
+    if matched_key is None or not has_owners_or_columns:
         choices = f"Choose a key from: {format_names(known_keys, 20)}" if known_keys else "It has no keys"
         raise DataError(
             f"clients is {key!r}, but there is no such file or folder, and {data.name} has no such key. {choices}."
         )
     train_ids = _ids_in_examples(data.train, matched_key, data.holders)
     test_ids = _ids_in_examples(data.test, matched_key, data.holders)
-    if data.holders:
+    if data.holders:  # the dataset defines its owners' names, whereas cells may spell one name in several ways
         return ClientIds(train_ids, test_ids)
     return _merge_spellings(train_ids, test_ids)
 
@@ -147,7 +149,7 @@ def _merge_spellings(train_ids: Sequence[str], test_ids: Sequence[str]) -> Clien
 
 def _indices_per_client(ids: npt.NDArray[np.str_], names: Sequence[str]) -> tuple[Indices, ...]:
     """Return, for each of `names`, the ascending indices at which it occurs in `ids`."""
-    order = np.argsort(ids, kind="stable")
+    order = np.argsort(ids, kind="stable")  # puts each client's samples into one block, in their original order
     sorted_ids = ids[order]
     starts = np.searchsorted(sorted_ids, names, side="left")
     ends = np.searchsorted(sorted_ids, names, side="right")

@@ -84,6 +84,11 @@ def _loader_notes(clients: Sequence[Client]) -> Iterator[str]:
 def pool_files(names: Sequence[str], files: Sequence[Data], name: str, *, is_auto: bool) -> ClientData:
     """Join loaded files, which agree on columns and classes as live peers do. Scales come from all training rows.
 
+    Args:
+        names: The client of each file.
+        name: The name of the joined dataset.
+        is_auto: Whether the run chooses the encoding of the columns automatically.
+
     Raises:
         DataError: The files are incompatible. The message names the client and the difference.
     """
@@ -120,6 +125,7 @@ def _schema_reports(names: Sequence[str], files: Sequence[Data], is_auto: bool) 
     scales = _pooled_scales(files)
     reports = []
     for name, data in zip(names, files, strict=True):
+        # Present the scales as already agreed (`kept`), and the data as known to all members (`dealt`).
         schema = build_peer_schema(data, kept=scales, dealt=True)
         schema = msgspec.structs.replace(schema, is_auto=is_auto)
         reports.append((name, encode_schema(schema)))
@@ -139,10 +145,10 @@ def _pooled_scales(files: Sequence[Data]) -> dict[str, Scale]:
 
 
 def _all_classes(files: Sequence[Data]) -> tuple[str, ...]:
-    """Return the union of the files' classes, or () if a file has none.
+    """Return the union of the files' classes, or () if a file has no classes.
 
-    Live peers need a class in common, to detect misspellings. Simulated clients often have none on purpose, so their
-    classes are declared.
+    Unless all classes are declared, merging schemas takes clients without a class in common for a misspelling.
+    Simulated clients often have disjoint classes on purpose.
     """
     if not all(data.labels for data in files):
         return ()
@@ -187,7 +193,11 @@ def _join_array_pairs(pairs: Mapping[str, Any]) -> tuple[Any, Any]:
 
 
 def _join_datasets(datasets: Sequence[Examples]) -> LazyExamples:
-    """Concatenate datasets without reading them. The first one that is read on demand provides the loader settings."""
+    """Concatenate datasets without reading them. The first one that is read on demand provides the loader settings.
+
+    Raises:
+        DataError: A dataset is a stream.
+    """
     lazy = [dataset for dataset in datasets if isinstance(dataset, LazyExamples)]
     if any(dataset.is_stream for dataset in lazy):
         raise DataError("a client's data cannot be an IterableDataset. Pass a Dataset that has a length.")

@@ -24,7 +24,7 @@ class AgreementReport(CommandExtension):
         outcome = summary.get("common_model")
         if not outcome:
             return
-        if outcome["agreed"] and not result.history:
+        if outcome["agreed"] and not result.history:  # this process has the result without having trained
             print_line(self.console, f"model: {summary['model']}")
         names = format_names(outcome.get("unconfirmed", ()), _MAX_NAMES)
         if names:

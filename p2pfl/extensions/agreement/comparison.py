@@ -1,12 +1,12 @@
 """Finds out whether the members of a run without a common model have ended with the same weights."""
 
 from functools import partial
-from math import inf
 
 import msgspec
 
 from p2pfl.extensions.agreement.consensus.board import Board
 from p2pfl.extensions.agreement.consensus.notices import STATUS_TOPIC, Status, Tag, tag_of
+from p2pfl.extensions.agreement.consensus.timing import NEVER, WaitTimer
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
 from p2pfl.protocol.participant import Compute, Effect
@@ -15,6 +15,7 @@ from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.vectors.tolerant_hash import are_close, tolerant_hash
 
+_NO_AGREEMENT = ""  # the value of `Status.run` in a run without a common model
 _WAIT_S = 1.0  # for the hashes of members that have finished; earlier releases send none
 _SAVE_WAIT_S = 30.0  # the same for a member that is known to send one, which it does after saving its model
 
@@ -36,18 +37,21 @@ class HashComparison:
         self._models = FinalModels(context, config.weights)
         self._config = config
         self._tolerant_hash = b""
-        self._is_saving = False
-        self._is_saved: bool | None = None
-        self._waiting_since = inf
+        self._has_save_started = False
+        self._has_save_ended = False
+        self._is_saved = False
+        self._wait_timer = WaitTimer()
         self._members = {tag_of(peer) for peer in context.view(components.lifecycle.round - 1).positions}
         self.is_over = False
-        self.deadline = inf
+        self.deadline = NEVER
 
     @property
     def hashes(self) -> dict[Tag, bytes]:
         """The known hashes of the members' final models."""
         known = {
-            tag: status.model.hash for tag, status in self._board.statuses.items() if status.model and not status.run
+            tag: status.model.hash
+            for tag, status in self._board.statuses.items()
+            if status.model and status.run == _NO_AGREEMENT
         }
         if self.own_hash:
             known[tag_of(self._context.me)] = self.own_hash
@@ -55,14 +59,14 @@ class HashComparison:
 
     @property
     def own_hash(self) -> bytes:
-        """The hash of the model that this peer saves, unless it may not send that model."""
+        """The hash of the model that this peer saves. Empty until it is computed, or if it must stay private."""
         own = self._models.own
         local = self._components.lifecycle.final_model
         offers_saved_model = own is not None and local is not None and own.vector is local.vector
         return self._models.own_hash if offers_saved_model else b""
 
     @property
-    def closeness(self) -> dict[Tag, bool]:
+    def is_close_by_member(self) -> dict[Tag, bool]:
         """Whether each member's model equals this peer's up to rounding, for the members of which that is known."""
         known = {}
         for tag, digest in self.hashes.items():
@@ -76,11 +80,11 @@ class HashComparison:
         """Save and hash the final model, then publish its hashes and wait for those of the other members."""
         final_model = self._components.lifecycle.final_model
         assert final_model is not None  # the peer has finished
-        effects = self._models.choose_offer(final_model)
-        if not self._is_saving:
-            self._is_saving = True
+        effects = self._models.make_first_offer(final_model)
+        if not self._has_save_started:
+            self._has_save_started = True
             effects.append(Compute(partial(self._save_and_hash, final_model), self._on_saved))
-        if self._models.is_ready and self._is_saved is not None:
+        if self._models.is_ready and self._has_save_ended:
             self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._own_status()))
             self._update_wait(now)
         return effects
@@ -90,24 +94,23 @@ class HashComparison:
         context = self._context
         has_saved_offer = self._is_saved and self.own_hash
         if not has_saved_offer or any(context.withholds(peer) for peer in context.active_peers()):
-            return Status(run="", phase="finished")
-        offer = self._models.describe_offer(run="")
-        return Status(run="", phase="finished", model=offer, tolerant_hash=self._tolerant_hash)
+            return Status(run=_NO_AGREEMENT, phase="finished")
+        offer = self._models.describe_offer(run=_NO_AGREEMENT)
+        return Status(run=_NO_AGREEMENT, phase="finished", model=offer, tolerant_hash=self._tolerant_hash)
 
     def _update_wait(self, now: float) -> None:
         """Set `deadline` and `is_over`, depending on which linked members have not published a status yet."""
         components = self._components
         linked = list(components.links.peers)
-        if components.lifecycle.is_end_delayed:  # only extensions still keep this peer from leaving
-            self._waiting_since = min(self._waiting_since, now)
+        is_ready_to_leave = components.lifecycle.is_end_delayed  # only extensions such as this one still keep the peer
+        self._wait_timer.run_while(is_ready_to_leave, now)
+        if is_ready_to_leave:  # members that are still training are not waited for
             linked = [peer for peer in linked if components.progress.all_done([peer])]
-        else:
-            self._waiting_since = inf
         linked_members = self._members & {tag_of(peer) for peer in linked}
         awaited = linked_members - self._board.statuses.keys()
-        contacts = components.separation.contacts.values()
+        contacts = components.separation.contacts.values()  # excludes earlier releases, which may send no hash
         is_hash_expected = any(tag_of(contact.member.peer) in awaited and not contact.is_bridge for contact in contacts)
-        self.deadline = self._waiting_since + (_SAVE_WAIT_S if is_hash_expected else _WAIT_S)
+        self.deadline = self._wait_timer.deadline(_SAVE_WAIT_S if is_hash_expected else _WAIT_S)
         self.is_over = now >= self.deadline or not awaited
 
     def _save_and_hash(self, model: RoundModel) -> tuple[bool, bytes]:
@@ -115,4 +118,5 @@ class HashComparison:
         return self._config.save_result(model, None), tolerant_hash(self._config.weights.extract(model.vector))
 
     def _on_saved(self, result: tuple[bool, bytes]) -> None:
+        self._has_save_ended = True
         self._is_saved, self._tolerant_hash = result

@@ -4,7 +4,6 @@ A voter accepts a result only once it has the weights, so an agreed model surviv
 """
 
 from collections.abc import Mapping
-from math import inf
 
 import msgspec
 from msgspec.structs import replace
@@ -22,8 +21,9 @@ from p2pfl.extensions.agreement.consensus.notices import (
     tag_of,
 )
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.consensus.voting import Voter
-from p2pfl.extensions.agreement.runs.config import AgreementConfig
+from p2pfl.extensions.agreement.runs.config import SEARCH_S, AgreementConfig
 from p2pfl.extensions.agreement.runs.identity import RunIdentity
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.extensions.agreement.stages.closing import ClosingNeighbor, ClosingRounds, prefers_pairs
@@ -31,7 +31,7 @@ from p2pfl.extensions.agreement.stages.confirmation import Confirmation
 from p2pfl.extensions.agreement.stages.download import ResultDownload, result_name
 from p2pfl.extensions.agreement.stages.election import Election
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
-from p2pfl.extensions.agreement.stages.table import TRANSITIONS, ConditionTimer, Milestone, Stage
+from p2pfl.extensions.agreement.stages.table import TRANSITIONS, Milestone, Stage
 from p2pfl.extensions.agreement.stages.transfers import NamedModel, Transfers
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.components import PeerComponents
@@ -78,7 +78,9 @@ class Ending:
 
         # Exchange of models
         self.transfers = Transfers(components, context)
-        self._download = ResultDownload(components, context, quorum, self._models, self.transfers, identity.receiver)
+        self._download = ResultDownload(
+            components, context, quorum, self._models, self.transfers, identity.result_receiver
+        )
         self._prefers_pairs = prefers_pairs(context.prepared.bytes)
         self.needed_links: list[PeerId] = []
 
@@ -86,14 +88,14 @@ class Ending:
         self.stage = Stage.TRAINING
         self._closing: ClosingRounds | None = None  # set when this peer starts its closing rounds
         self._confirmation: Confirmation | None = None  # set when the result is agreed
-        self._join_timer = ConditionTimer()  # runs while no member can admit this peer
-        self._entered_at = inf  # the time of the first update
+        self._join_timer = WaitTimer()  # runs while no member can admit this peer
+        self._membership_timer = WaitTimer()  # runs from the first update
         self.problem = ""
 
     @property
     def is_over(self) -> bool:
         """Whether the agreement has reached a final stage: done or failed."""
-        return not TRANSITIONS[self.stage]
+        return self.stage in (Stage.DONE, Stage.FAILED)
 
     @property
     def end(self) -> RunEnd | None:
@@ -110,26 +112,30 @@ class Ending:
 
     def update(self, now: float) -> list[Effect]:
         """Run the current stage and any that follow from it, publish this peer's status, and answer requests."""
-        self._entered_at = min(self._entered_at, now)
+        self._membership_timer.start_if_stopped(now)
         others = self._present_members(now)
-        for tag, status in others.items():  # members without a link learn of each other's end only here
-            self.retire(self._quorum.members[tag].peer, status.finished_in)
+        for tag, status in others.items():  # members without a link learn only here that the other has finished
+            self.remove_from_topology(self._quorum.members[tag].peer, status.finished_in)
         self.needed_links = []
-        effects = self._models.restore(self._config.kept_weights)
+        effects = self._models.restore_accepted(self._config.load_kept_weights)
         self._enter_next_stage()
         effects += self._run_stage(others, now)
         while self._enter_next_stage():
             effects += self._run_stage(others, now)
         self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._own_status(others)))
-        return effects + self.serve()
+        return effects + self.answer_requests()
 
-    def serve(self) -> list[Effect]:
+    def answer_requests(self) -> list[Effect]:
         """Answer the requests for models. A peer that stays after `is_over` keeps doing so."""
         return self.transfers.poll(self._model_for)
 
-    def retire(self, peer: PeerId, finished_in: int) -> None:
-        """Arrange the topology of an open-ended run without a finished member, which would otherwise divide it."""
-        if self._context.rules.is_open_ended and finished_in:
+    def remove_from_topology(self, peer: PeerId, finished_in: int) -> None:
+        """Take a finished member out of an open-ended run's topology, in which it could disconnect the others.
+
+        Args:
+            finished_in: The first round without the member, or 0 if it has not finished.
+        """
+        if self._context.rules.is_open_ended and finished_in > 0:
             self._components.table.retire(peer, finished_in + VIEW_CHANGE_DELAY_ROUNDS)
 
     def describe_wait(self, now: float) -> str:
@@ -137,7 +143,7 @@ class Ending:
         if self.stage is Stage.FETCHING:
             return "the run has ended. Waiting for a member to send its common model. Check that one is running."
         if self._confirmation is not None:
-            names = self._quorum.names(self._confirmation.awaited) or "the other members"
+            names = self._quorum.list_names(self._confirmation.awaited) or "the other members"
             text = f"this peer has the common model, and is waiting for {names} to confirm it. {_SLOW_ADVICE}"
             return text if self.stage is Stage.CONFIRMING else ""
         if self._quorum.pause_reason:
@@ -146,8 +152,8 @@ class Ending:
             return ""
         present = self._present_members(now)
         if busy := [tag for tag, status in present.items() if status.phase in ("joining", "training")]:
-            return f"waiting for {self._quorum.names(busy)} to finish training. {_SLOW_ADVICE}"
-        finished = self._quorum.names([*present, self._me])
+            return f"waiting for {self._quorum.list_names(busy)} to finish training. {_SLOW_ADVICE}"
+        finished = self._quorum.list_names([*present, self._me])
         return (
             f"waiting for a majority to receive and accept the common model. {finished} have finished training. "
             "Check their output for a full disk or a slow link."
@@ -163,7 +169,7 @@ class Ending:
             Milestone.CLOSERS_AGREED: bool(self.voter.state.closers),
             Milestone.RESULT_AGREED: self.voter.state.record is not None,
             Milestone.HAS_WEIGHTS: self.result is not None,
-            Milestone.SAVE_ENDED: confirmation is not None and confirmation.is_saved is not None,
+            Milestone.SAVE_ENDED: confirmation is not None and confirmation.has_save_ended,
             Milestone.CONFIRMED: confirmation is not None and confirmation.is_complete,
             Milestone.GAVE_UP: bool(self.problem),
         }
@@ -185,10 +191,12 @@ class Ending:
             case Stage.FETCHING:
                 return self._finish_training(now) + self._fetch_result(others, now)
             case Stage.SAVING:
-                assert self.result is not None  # see `Milestone.HAS_WEIGHTS`
+                assert self.result is not None  # this stage begins when the weights have arrived
                 return self._collect_signatures(others).save(self.result.vector, self._config)
             case Stage.CONFIRMING:
-                self._collect_signatures(others).wait(others, self._context.rules.max_wait_s, self._entered_at, now)
+                has_just_entered = not self._membership_timer.has_run_for(SEARCH_S, now)
+                confirmation = self._collect_signatures(others)
+                confirmation.update_wait(others, self._context.rules.max_wait_s, now, has_just_entered=has_just_entered)
         return []
 
     # The work of the stages
@@ -198,8 +206,9 @@ class Ending:
         lifecycle = self._components.lifecycle
         phases = {status.phase for status in others.values()}
         is_stuck = lifecycle.state == "joining" and "training" not in phases and self._quorum.has_majority
-        timeout_s = 0.0 if "finished" in phases else LINGER_S
-        if self._join_timer.has_held(is_stuck, timeout_s, now):
+        self._join_timer.run_while(is_stuck, now)
+        timeout_s = 0.0 if "finished" in phases else LINGER_S  # a finished member shows that training is over
+        if self._join_timer.has_run_for(timeout_s, now):
             return lifecycle.finish(now)
         return []
 
@@ -208,7 +217,7 @@ class Ending:
         lifecycle = self._components.lifecycle
         effects = lifecycle.finish(now)
         if (local := lifecycle.final_model) is not None:
-            effects += self._models.choose_offer(local)
+            effects += self._models.make_first_offer(local)
         return effects
 
     def _vote(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
@@ -219,7 +228,7 @@ class Ending:
         needs_quorum = not is_loop_training  # a user's loop keeps training without a majority
         effects = self._quorum.update(self.voter.state, limit_s, now) if needs_quorum else []
         effects += self._election.vote(statuses, now)
-        latest_state = self.voter.pending or self.voter.state
+        latest_state = self.voter.awaiting_weights or self.voter.state
         effects += self._download.advance(latest_state.record, statuses, now)
         self.needed_links += self._download.needed_links
         if needs_quorum:
@@ -227,16 +236,17 @@ class Ending:
         return effects
 
     def _save_vote(self, saved: SavedVote) -> bool:
-        """Store a vote, and first the weights that it accepts. An open-ended run cannot resume, and stores none."""
+        """Store a vote, and return whether that succeeded. If the run can resume, store the accepted weights first."""
         record = saved.record
-        if record is not None and record.hash in self._models.by_hash and not self._context.rules.is_open_ended:
+        can_resume = not self._context.rules.is_open_ended
+        if can_resume and record is not None and record.hash in self._models.by_hash:
             self._config.keep_weights(record, self._models.by_hash[record.hash].vector)
         return self._config.memory.save_vote(saved)
 
     def _run_closing_rounds(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Advance the closing rounds if this peer takes part in them, and finally offer their average."""
         is_closer = self._me in split_tags(self.voter.state.closers)
-        if not is_closer or self._context.rules.secure:
+        if not is_closer or self._context.rules.secure:  # closing rounds send models without masks
             return []
         own = self._models.own
         if own is None or not self._models.is_ready:
@@ -271,7 +281,7 @@ class Ending:
     def _fetch_result(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Download the agreed model. Set `problem` if it will not arrive."""
         if self._closing is not None:
-            self._closing.discard_delivered(self.transfers, {})  # the result is agreed
+            self._closing.discard_delivered(self.transfers, present={})  # no neighbor needs these models any more
         end = self._collect_signatures(others).end
         statuses = self._with_own_status(others)
         effects = self._download.advance(end.record, statuses, now)
@@ -289,16 +299,17 @@ class Ending:
             self._confirmation = Confirmation(self._create_end(), self._components, self._board, self._quorum)
         confirmation = self._confirmation
         confirmation.collect(others)
-        if identity.receiver.end is not None:
-            confirmation.end = confirmation.end.combined_with(identity.receiver.end)
+        if identity.result_receiver.end is not None:
+            confirmation.end = confirmation.end.combined_with(identity.result_receiver.end)
         if self.stage is Stage.CONFIRMING and self.result is not None:
-            confirmation.end = identity.sender.add(confirmation.end, self.result.vector)
+            # From now on, hand the result over to members that have missed the end, and include their signatures.
+            confirmation.end = identity.result_sender.add(confirmation.end, self.result.vector)
         return confirmation
 
     def _create_end(self) -> RunEnd:
         """Describe the end of the run from the agreed state, as yet without signatures."""
         state = self.voter.state
-        assert state.record is not None  # see `Milestone.RESULT_AGREED`
+        assert state.record is not None  # only called once the result is agreed
         return RunEnd(
             lineage=self._identity.tracker.lineage,
             state=state,
@@ -337,7 +348,8 @@ class Ending:
             return "joining"
         if not self._models.is_ready:
             return "training"
-        return "closed" if self._closing is not None and self._models.own is self._closing.result else "finished"
+        offers_average = self._closing is not None and self._models.own is self._closing.result
+        return "closed" if offers_average else "finished"
 
     def _own_status(self, others: Mapping[Tag, Status]) -> Status:
         """Build the status that this peer publishes: its phase, its offer, and the models that it holds or refuses."""

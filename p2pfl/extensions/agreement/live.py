@@ -55,7 +55,7 @@ class LiveAgreement(LiveExtension):
         return config
 
     @property
-    def _requested(self) -> bool | None:
+    def _requested_common_model(self) -> bool | None:
         """The value of `common_model` that this peer proposes, or None if it leaves the choice to the others."""
         return None if SETTING not in self.run.proposed_settings else bool(self.run.proposed_settings[SETTING])
 
@@ -69,17 +69,17 @@ class LiveAgreement(LiveExtension):
             deserialize=self._deserialize,
             copy_private=self._copy_private,
             round_to_dtypes=self._round_to_dtypes,
-            extract=self._extract,
+            extract=self._extract_shared,
         )
         config = AgreementConfig(
             weights=weights,
-            requested=self._requested,
+            requested=self._requested_common_model,
             quorum_wait_s=self.options["quorum_wait"],
             memory=memory,
             resumed=resumed,
             save_result=self._save_result,
             load_result=self._load_result,
-            release=partial(self._release, memory),
+            release=partial(self._authorize_release, memory),
             provenance=partial(self._provenance, memory),
         )
         self._protocol = core.attach(partial(Agreement, config))
@@ -108,30 +108,31 @@ class LiveAgreement(LiveExtension):
         source = None if run.gate is None else run.gate.source
         provenance = UNKNOWN_ORIGIN if run.gate is None else run.provenance.current
         is_gate_missing = run.config.release.uses_gate and run.gate is None
-        needs_resume = is_gate_missing or run.config.release.gate is not None
+        has_custom_gate = run.config.release.gate is not None
+        needs_resume = is_gate_missing or has_custom_gate  # a later process could not rebuild this run's gate
         return ReleaseTerms(source, run.access.encrypted, needs_resume, provenance)
 
     def _provenance(self, memory: RunMemory, end: RunEnd) -> Provenance:
         """Return the runs that a result's weights come from, for the receiver's privacy accounting."""
-        if self._is_own(end) and self.run.gate is not None:
+        if self._is_of_own_run(end) and self.run.gate is not None:
             return self.run.provenance.current
         return memory.provenance(end) if isinstance(memory, SavedVotes) else UNKNOWN_ORIGIN
 
-    def _is_own(self, end: RunEnd) -> bool:
+    def _is_of_own_run(self, end: RunEnd) -> bool:
         """Return whether an end is that of this process's run, or of the run that it has resumed."""
         assert self._protocol is not None  # only the protocol has ends
         checkpoint = self.run.config.checkpoint
         is_resumed = checkpoint is not None and end.lineage.includes(checkpoint.run_id)
         return is_resumed or end.lineage.id == self._protocol.lineage.id
 
-    def _release(self, memory: RunMemory, end: RunEnd, peer: PeerId) -> bool:
-        """Return whether the release gate of a result's run allows sending it to a peer. Warn if it does not."""
+    def _authorize_release(self, memory: RunMemory, end: RunEnd, peer: PeerId) -> bool:
+        """Ask the release gate of a result's run, and return whether a peer may get the result. Warn if not."""
         run = self.run
         try:
-            if self._is_own(end) and run.gate is not None:
+            if self._is_of_own_run(end) and run.gate is not None:
                 if run.gate.withholds(peer):
                     raise BudgetError("the privacy limit for that peer is reached")
-                run.gate.show(end.record.round, peer)
+                run.gate.show(end.record.round, peer)  # logs the release, or raises if it is forbidden
             elif isinstance(memory, SavedVotes):
                 memory.release(end, peer)
         except (BudgetError, UsageError) as error:
@@ -143,8 +144,10 @@ class LiveAgreement(LiveExtension):
         """Save the final model, with its signed `end` if it is agreed. Return False if the write has failed."""
         run = self.run
         assert run.core is not None  # the protocol calls this method
-        if end is None and (self._is_tuned or not run.history):
-            return True  # the model is not compared, or the folder keeps the one that it has
+        if end is None and self._is_fine_tuned_locally:
+            return True  # such models are not compared, so they need not be saved before the peer leaves
+        if end is None and not run.history:
+            return True  # no round was trained, so the folder keeps the model that it has
         metadata = run.config.model_metadata(run.core.round, run.recipe, run.gate).of_round(model.round)
         if end is not None:
             metadata = model_with_end(metadata, end.signed_by(run.access.identity))
@@ -180,13 +183,13 @@ class LiveAgreement(LiveExtension):
     def _round_to_dtypes(self, vector: Vector) -> None:
         round_to_dtypes(self.run.driver.averaging.layout, vector)
 
-    def _extract(self, vector: Vector) -> Vector:
+    def _extract_shared(self, vector: Vector) -> Vector:
         return self.run.driver.averaging.shared.extract(vector)
 
     def on_learner_built(self, prepared: Prepared, learner: Learner, recipe: NetworkRecipe) -> Prepared:
         """Raise `UsageError` if the requested common model is incompatible with the members' settings."""
-        if self._requested:  # the members have merged their settings without this one
-            build_network_recipe({**(prepared.effective_settings or prepared.settings), SETTING: True})
+        if self._requested_common_model:  # the members have merged their settings without this one
+            build_network_recipe({**(prepared.effective_settings or prepared.settings), SETTING: True})  # validates
         return prepared
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:
@@ -210,7 +213,7 @@ class LiveAgreement(LiveExtension):
         return structs.replace(model_with_end(metadata, self._protocol.end), common_model=outcome["text"])
 
     @property
-    def _is_tuned(self) -> bool:
+    def _is_fine_tuned_locally(self) -> bool:
         """Whether the members' saved models differ by design."""
         return self.run.recipe is not None and bool(self.run.recipe.tune)
 
@@ -222,11 +225,11 @@ class LiveAgreement(LiveExtension):
     def _describe_outcome(self, *, is_saved: bool) -> Outcome | None:
         """Return whether the members have the same model, with a note if only the shared layers are the same."""
         run = self.run
-        if self._protocol is None or self._is_tuned:
+        if self._protocol is None or self._is_fine_tuned_locally:
             return None
         outcome = describe_outcome(self._protocol, run.members, _model_file, is_saved=is_saved)
         if outcome is None or not outcome["hash"] or run.driver.learner is None:
-            return outcome
+            return outcome  # there is no model that the note could apply to
         is_same = outcome["agreed"] or outcome["same_at"] == outcome["members"]
         if is_same and not run.driver.averaging.shared.is_full_model:
             outcome["text"] += ", apart from the layers that stay local"

@@ -48,9 +48,10 @@ def describe_outcome(
     end = agreement.end
     if end is not None and agreement.has_result and is_saved:
         return describe_end(end.signed_by(agreement.signer))
-    if agreement.ending is None and agreement.identity.resumption is None:
-        return _describe_comparison(agreement, members) if is_saved else None
-    return _describe_failure(agreement, members, file_of, is_saved=is_saved)
+    requires_common_model = agreement.ending is not None or agreement.identity.resumption is not None
+    if requires_common_model:
+        return _describe_failure(agreement, members, file_of, is_saved=is_saved)
+    return _describe_comparison(agreement, members) if is_saved else None
 
 
 def _describe_failure(
@@ -108,17 +109,17 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
     hashes = comparison.hashes if comparison else {}
     expected = {tag_of(member.peer) for member in members if _may_have_reached(member, round)}
     total = len(expected | hashes.keys())
-    identical = max(1, list(hashes.values()).count(own))
-    if total < 2 or not round:
+    identical = max(1, list(hashes.values()).count(own))  # this peer counts even if its hash is unknown
+    if total < 2 or round == 0:
         return None
-    closeness = comparison.closeness if comparison else {}
+    is_close = comparison.is_close_by_member if comparison else {}
     hashes_differ = len(set(hashes.values())) > 1
-    is_distance_unknown = any(tag not in closeness for tag in hashes)  # earlier releases send only exact hashes
+    is_distance_unknown = any(tag not in is_close for tag in hashes)  # earlier releases send only exact hashes
     if identical == total:
         text = _describe_identical_models(own, identical, total)
-    elif not all(closeness.values()):
+    elif not all(is_close.values()):
         text = f"The members' models differ. This peer's is from round {round}. {_ADVICE}"
-    elif len(closeness) == total:
+    elif len(is_close) == total:
         text = f"The members' shared weights are equal up to rounding. This peer's are from round {round}."
     elif hashes_differ and is_distance_unknown:
         text = (
@@ -138,8 +139,12 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
 
 def _may_have_reached(member: MemberRecord, round: int) -> bool:
     """Return whether a member may have trained up to a round. A failed one may have continued without this peer."""
-    has_left_earlier = member.state == "left" and (member.until or 0) < round
-    return member.since is not None and not has_left_earlier
+    if member.since is None:  # it was never given a first round
+        return False
+    if member.state == "left":
+        left_in_round = member.until or 0
+        return left_in_round >= round
+    return True
 
 
 def _describe_identical_models(digest: bytes, count: int, total: int) -> str:

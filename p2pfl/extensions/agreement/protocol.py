@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -17,11 +16,12 @@ from p2pfl.extensions.agreement.consensus.notices import (
     decode,
     tag_of,
 )
+from p2pfl.extensions.agreement.consensus.timing import LONG_AGO, NEVER
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import END
 from p2pfl.extensions.agreement.runs.identity import RunIdentity
 from p2pfl.extensions.agreement.runs.records import CheckpointedRun, Lineage, RunEnd
-from p2pfl.extensions.agreement.runs.setup import SETTING, RunSetup
+from p2pfl.extensions.agreement.runs.setup import SETTING, RunSetup, is_started_by_earlier_release
 from p2pfl.extensions.agreement.runs.standing import recipe_digest
 from p2pfl.extensions.agreement.stages.transfers import MODEL_ORIGIN, MODEL_REQUEST
 from p2pfl.protocol.extension.hooks import ProtocolExtension, RoundDecision, TransferStep
@@ -67,9 +67,9 @@ class Agreement(ProtocolExtension):
         self._lifecycle = components.lifecycle
         self._board = Board(components, self._schedule_update)
         self._context: RoundContext | None = None
-        self._last_update_at = -inf
-        self._last_poll_at = -inf
-        self._next_update_at = inf
+        self._last_update_at = LONG_AGO
+        self._last_poll_at = LONG_AGO
+        self._next_update_at = NEVER
         self._standing_inputs: _StandingInputs | None = None
         self._needed_links: list[PeerId] = []
         self.identity = RunIdentity(config, components)
@@ -82,7 +82,7 @@ class Agreement(ProtocolExtension):
 
     @property
     def saved_round(self) -> int:
-        """The round that the weights of this peer's final model are from."""
+        """The round that the weights of this peer's final model are from, or 0 if it has no final model."""
         if self._context is None:
             return 0
         final = self._lifecycle.final_model
@@ -98,7 +98,7 @@ class Agreement(ProtocolExtension):
     def has_result(self) -> bool:
         """Whether the peer has the agreed model, in memory or in the folder that it has resumed."""
         resumption = self.identity.resumption
-        return self.final_model() is not None or (resumption is not None and not resumption.lacks_result)
+        return self.final_model() is not None or (resumption is not None and resumption.has_obtained_result)
 
     @property
     def problem(self) -> str:
@@ -113,17 +113,18 @@ class Agreement(ProtocolExtension):
 
     @property
     def discarded_rounds(self) -> int:
-        """The number of rounds that this peer has trained in vain. The choice of a best round discards none."""
+        """The number of rounds that this peer has trained, but whose training is missing from its final model."""
         if self._context is None:
             return 0
         history = self._context.history
         result = self.final_model()
         if result is None or self._context.rules.is_open_ended:  # a loop reports its last rounds itself
             return history.discarded_rounds
-        unused = history.count_rounds_after(result.round)
-        if self._context.rules.stop_after:
-            unused = min(unused, history.rounds_alone)
-        return history.discarded_rounds + unused
+        rounds_after_result = history.count_rounds_after(result.round)
+        uses_early_stopping = self._context.rules.stop_after > 0
+        if uses_early_stopping:  # it drops the rounds after the best one on purpose, so only those trained alone count
+            return history.discarded_rounds + min(rounds_after_result, history.rounds_alone)
+        return history.discarded_rounds + rounds_after_result
 
     def describe_for_checkpoint(self) -> tuple[CheckpointedRun, Vector | None]:
         """Return the run's part of a checkpoint, and the average of the last secure sum if there is one."""
@@ -144,7 +145,7 @@ class Agreement(ProtocolExtension):
         return run, last.vector
 
     def _restore_sums(self, history: ModelHistory) -> None:
-        """Recall the secure sums from before a restart, which decide whether a model may become the result."""
+        """Add the secure sums from before a restart to `history`. They decide whether a model may become the result."""
         folder = self._config.resumed
         prepared = self._components.lobby.prepared
         if folder is None or prepared is None or not self.lineage.includes(folder.run.lineage.id):
@@ -154,16 +155,16 @@ class Agreement(ProtocolExtension):
             history.restore_sum(RoundModel(prepared.secure_average, folder.run.sum_round), folder.run.senders)
 
     def record_ends(self) -> None:
-        """Store the ends that this peer knows, once it has left. This blocks, so only the driver may call it."""
+        """Write to disk which runs have ended. This blocks, so the driver calls it once the peer has left."""
         memory = self._config.memory
-        sender = self.identity.sender
+        sender = self.identity.result_sender
         result = self.final_model()
         if self.end is not None:
             sender.add(self.end, None if result is None else result.vector)
         elif self.ending is None and self._context is not None and self._lifecycle.has_reached_end:
-            is_end_shared = not self._context.rules.is_open_ended  # the other loops may go on for long
-            if self.lineage.id and is_end_shared:
-                memory.save_end(self.lineage.id, None)
+            has_ended_for_all = not self._context.rules.is_open_ended  # there, each member decides when it finishes
+            if self.lineage.id and has_ended_for_all:
+                memory.save_end(self.lineage.id, None)  # a run without a common model has no result to store
         sender.store()
 
     def _schedule_update(self) -> None:
@@ -179,8 +180,8 @@ class Agreement(ProtocolExtension):
 
     def on_model_built(self, prepared: Prepared) -> Prepared | None:
         """Note whether the recipe implies a common model, and start from a result that this peer has fetched."""
-        self._setup.is_implied |= prepared.rules.common_model
-        return self.identity.with_result(prepared)
+        self._setup.recipe_implies_common_model |= prepared.rules.common_model
+        return self.identity.with_missed_result(prepared)
 
     def describe_model(self, ready: ModelReady, prepared: Prepared) -> ModelReady:
         """Add to the lobby announcement that this peer can vote, its `common_model`, and the run that it resumes."""
@@ -191,7 +192,7 @@ class Agreement(ProtocolExtension):
         return self._setup.describe_run(running, members)
 
     def before_entering(self, members: Sequence[PeerId] | None) -> tuple[list[Effect], bool]:
-        """Fail instead of entering a run that contradicts this peer's `common_model`."""
+        """Return the effects, and whether to enter the run. The peer fails if its `common_model` contradicts it."""
         if error := self._setup.find_conflict():
             return self._lifecycle.fail(error, "run differs"), False
         return [], True
@@ -199,7 +200,9 @@ class Agreement(ProtocolExtension):
     def on_run_entered(self, context: RoundContext) -> None:
         """On the first entry, adopt the run's ID, and start the agreement if the run has a common model."""
         running = self._components.lobby.running
-        if self._context is not None or running is None or context.rules.totals:
+        has_entered_before = self._context is not None
+        only_sums_statistics = context.rules.totals
+        if has_entered_before or running is None or only_sums_statistics:
             return
         self._context = context
         self.identity.enter(running)
@@ -208,7 +211,7 @@ class Agreement(ProtocolExtension):
             self._join_agreement(state)
 
     def _join_agreement(self, state: State) -> None:
-        """Take part in the agreement of a run. Leaving another run's agreement is as safe as a crash."""
+        """Take part in the agreement with this state. An earlier one is abandoned, which Paxos treats as a crash."""
         # Imported here, so that only runs with a common model load the agreement.
         from p2pfl.extensions.agreement.consensus.quorum import Quorum
         from p2pfl.extensions.agreement.ending import Ending
@@ -217,7 +220,7 @@ class Agreement(ProtocolExtension):
         config = self._config
         components = self._components
         assert context is not None
-        if context.rules.exchange == "pairs":
+        if context.rules.exchange == "pairs":  # asynchronous pairwise averaging has no common rounds
             return
         self.quorum = self.quorum or Quorum(components, context.rules)
         self.identity.tracker.merge_into(state.run, state.size)
@@ -228,21 +231,26 @@ class Agreement(ProtocolExtension):
     def _merge_runs(self, running: RunDescriptor) -> None:
         """Continue in the larger run if two with the same recipe have met, unless this one has its result."""
         own = self._agreed_state
-        if own is None:
-            # Only a run that an earlier release has started lacks a size, and may have an agreement that it omits.
-            if running.size or self._config.requested is False:
-                return
-        elif own.record is not None:
+        if not self._may_merge(own, running):
             return
-        elif (end := self.identity.receiver.end) is not None:
-            if end.state.run != own.run:  # the merge has happened without this peer
-                self._join_agreement(end.state)
+        announced_end = self.identity.result_receiver.end
+        if own is not None and announced_end is not None:
+            if announced_end.state.run != own.run:  # the runs have merged and ended without this peer
+                self._join_agreement(announced_end.state)
             return
         largest = max(self._merge_candidates(own, running), key=_merge_rank, default=None)
         if largest is None:
             return
         if own is None or _merge_rank(largest) > _merge_rank(own):
             self._join_agreement(largest)
+
+    def _may_merge(self, own: State | None, running: RunDescriptor) -> bool:
+        """Return whether this peer may join another agreement. `own` is the state of its current one, if any."""
+        if own is not None:
+            return own.record is None  # an agreed result is final
+        if self._config.requested is False:  # the user has turned the common model off
+            return False
+        return is_started_by_earlier_release(running)  # such a run may have an agreement that `running` omits
 
     def _merge_candidates(self, own: State | None, running: RunDescriptor) -> list[State]:
         """Return the published states of other runs that this peer's run could merge into."""
@@ -251,11 +259,11 @@ class Agreement(ProtocolExtension):
             return []
         larger = self.identity.tracker.larger_run()
         candidates = [state for state in others.values() if larger is not None and state.run == larger.id]
-        # Peers of earlier releases publish no standing, so only the recipe in their state can be compared.
-        with_standing = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
-        without_standing = {tag_of(peer) for peer in self._components.links.peers} - with_standing
+        # Peers of earlier releases are no contacts, so `larger_run` misses them. Their recipes are compared instead.
+        contacts = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
+        of_earlier_release = {tag_of(peer) for peer in self._components.links.peers} - contacts
         for tag, state in others.items():
-            is_matched_by_recipe = own is None or tag in without_standing
+            is_matched_by_recipe = own is None or tag in of_earlier_release
             if is_matched_by_recipe and state.recipe == recipe_digest(running):
                 candidates.append(state)
         return candidates
@@ -264,15 +272,15 @@ class Agreement(ProtocolExtension):
 
     def review_round(self, now: float) -> tuple[list[Effect], RoundDecision]:
         """Pause this peer after a round while too few members are present, or while it may be cut off from them."""
-        assert self.ending is not None  # see `reviews_rounds`
+        assert self.ending is not None  # this hook is only enabled in a run with a common model
         assert self.quorum is not None
         assert self._context is not None
-        if self._context.rules.is_open_ended:
+        if self._context.rules.is_open_ended:  # a user's own loop keeps training without the others
             return [], "continue"
         state = self.ending.voter.state
         is_alone = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE
-        may_be_cut_off = is_alone and self.quorum.suspects_any_voter(state, now)
-        lacks_members = self.quorum.absent_voters(state, now) or self.quorum.lacks_senders(now)
+        may_be_cut_off = is_alone and self.quorum.is_any_voter_unresponsive(state, now)
+        lacks_members = not self.quorum.is_majority_present(state, now) or self.quorum.lacks_senders(now)
         return [], "wait" if may_be_cut_off or lacks_members else "continue"
 
     def on_woken(self, suspended_s: float, now: float) -> None:
@@ -282,7 +290,7 @@ class Agreement(ProtocolExtension):
 
     def on_member_finished(self, peer: PeerId, rounds: int) -> None:
         if self.ending is not None:
-            self.ending.retire(peer, rounds)
+            self.ending.remove_from_topology(peer, rounds)
 
     def on_disconnected(self, peer: PeerId) -> None:
         if self.quorum is not None:
@@ -297,7 +305,7 @@ class Agreement(ProtocolExtension):
             self.ending.transfers.on_message(peer, kind, body)
 
     def on_transfer(self, peer: PeerId, step: TransferStep) -> None:
-        self.identity.receiver.on_transfer(step)
+        self.identity.result_receiver.on_transfer(step)
         if self.ending is not None:
             self.ending.transfers.on_transfer(peer, step)
 
@@ -323,10 +331,9 @@ class Agreement(ProtocolExtension):
 
     def _has_majority(self, now: float) -> bool:
         """Return whether a majority of the voters is present. True for a run without voters."""
-        state = self._agreed_state
-        if state is None or self.quorum is None:
+        if self._agreed_state is None or self.quorum is None:
             return True
-        return not self.quorum.absent_voters(state, now)
+        return self.quorum.is_majority_present(self._agreed_state, now)
 
     def poll(self, effects: list[Effect], now: float) -> list[Effect]:
         """Advance the agreement and the handover after an event. Once the result is agreed, no round is trained."""
@@ -337,25 +344,35 @@ class Agreement(ProtocolExtension):
         identity = self.identity
         effects = effects + self._update_agreement(now)
         effects += self._update_identity(now)
-        if identity.needs_timer or identity.sender.is_busy:
-            effects += identity.sender.poll() + identity.receiver.poll()
+        if identity.needs_timer or identity.result_sender.is_busy:
+            effects += identity.result_sender.poll() + identity.result_receiver.poll()
         if self.ending is not None:
-            effects = [_with_setting(effect) for effect in effects]
+            effects = [_with_common_model_setting(effect) for effect in effects]
         if self.end is not None:
             effects = [effect for effect in effects if not isinstance(effect, TrainRound)]
-        deadline = min(self._next_update_at, identity.update_at if identity.needs_timer else inf)
-        self.deadline = max(now, deadline) if deadline < inf else None
+        self.deadline = self._next_poll_time(now)
         return effects + self._leave_if_over(was_delaying, now)
 
+    def _next_poll_time(self, now: float) -> float | None:
+        """Return when `poll` must run even if no event arrives, or None if no update is scheduled."""
+        due_at = self._next_update_at
+        if self.identity.needs_timer:
+            due_at = min(due_at, self.identity.next_update_at)
+        return None if due_at == NEVER else max(now, due_at)
+
     def _leave_if_over(self, was_delaying: bool, now: float) -> list[Effect]:
-        """Leave if this peer has given up or finished serving, or finish the run if this extension has just ended."""
+        """Leave if this peer has given up or finished serving, or finish the run if this extension has just ended.
+
+        Args:
+            was_delaying: What `delays_end` returned before the current event.
+        """
         resumption = self.identity.resumption
         if self._lifecycle.state == "left":
             return []
         if self.problem:
             return self._lifecycle.leave("stopped")
         if resumption is not None and resumption.is_over:
-            return self._lifecycle.leave("rounds")
+            return self._lifecycle.leave("rounds")  # the reason for a normal end: all rounds are done
         return self._lifecycle.finish(now) if was_delaying and not self.delays_end() else []
 
     def _update_identity(self, now: float) -> list[Effect]:
@@ -363,12 +380,12 @@ class Agreement(ProtocolExtension):
         identity = self.identity
         running = self._components.lobby.running
         inputs = _StandingInputs(self._lifecycle.state, running, self._agreed_state)
-        is_due = now >= identity.update_at or identity.resumption is not None
+        is_due = now >= identity.next_update_at or identity.resumption is not None
         if inputs == self._standing_inputs and not is_due:
             return []
         self._standing_inputs = inputs
         has_no_agreement = running is not None and not running.agreement and self.ending is None
-        if has_no_agreement:  # otherwise, `_merge_runs` decides
+        if has_no_agreement:  # only the ID changes; a run with an agreement joins the other agreement instead
             larger = identity.tracker.larger_run()
             if larger is not None:
                 identity.tracker.merge_into(larger.id, larger.size)
@@ -390,22 +407,26 @@ class Agreement(ProtocolExtension):
         has_finished = self._lifecycle.state == "finished"
         is_urgent = has_finished and not self._components.table.is_large
         if not is_urgent and now < self._next_update_at:
-            if has_finished:
+            if has_finished:  # in a large network, where updates are costly and so are spaced out
                 self._schedule_update()
             return []
+        return self._advance(running, self._context, now)
+
+    def _advance(self, running: RunDescriptor, context: RoundContext, now: float) -> list[Effect]:
+        """Update the agreement or, after a run without one, the comparison. Poll again while it is in progress."""
         self._last_update_at = now
         self._merge_runs(running)
-        self._next_update_at = inf
+        self._next_update_at = NEVER
         effects: list[Effect] = []
         if self.ending is not None:
             effects = self._update_ending(self.ending, now)
         elif self.delays_end():
             if self.comparison is None:
-                self.comparison = HashComparison(self._components, self._context, self._board, self._config)
+                self.comparison = HashComparison(self._components, context, self._board, self._config)
             effects = self.comparison.update(now)
             self._next_update_at = min(now + _POLL_S, self.comparison.deadline)
         if not self.delays_end():
-            self._next_update_at = inf
+            self._next_update_at = NEVER
         return effects + self._board.flush()
 
     def _post_lobby_status(self, running: RunDescriptor) -> None:
@@ -419,9 +440,9 @@ class Agreement(ProtocolExtension):
     def _update_ending(self, ending: "Ending", now: float) -> list[Effect]:
         """Learn the latest agreed state, run the stages, and ask for the links that they need."""
         if ending.is_over:
-            return ending.serve()
+            return ending.answer_requests()
         states = list(self._board.states.values())
-        if (end := self.identity.receiver.end) is not None:
+        if (end := self.identity.result_receiver.end) is not None:
             states.append(end.state)
         ending.voter.learn(states, self._board.votes)
         effects = ending.update(now)
@@ -437,7 +458,7 @@ def _merge_rank(state: State) -> tuple[int, str]:
     return state.size, state.run
 
 
-def _with_setting(effect: Effect) -> Effect:
+def _with_common_model_setting(effect: Effect) -> Effect:
     """Add `common_model` to the settings that a `Started` event reports. Other effects are returned unchanged."""
     if isinstance(effect, Emit) and isinstance(event := effect.event, Started):
         return replace(effect, event=msgspec.structs.replace(event, settings={**event.settings, SETTING: True}))

@@ -23,11 +23,11 @@ def checkpoint_with_run(checkpoint: CheckpointMetadata, run: CheckpointedRun) ->
 def model_with_end(metadata: ModelMetadata, end: RunEnd) -> ModelMetadata:
     """Add the end to an agreed model. Model files are passed on, so the members' names and keys are left out."""
     anonymous = replace(end, names={tag: tag for tag in end.names}, signatures={})
-    lineage = end.lineage
+    run_ids = (end.lineage.id, end.lineage.predecessor, *end.lineage.merged)
     return replace(
         metadata,
         common_model=describe_end(end)["text"],
-        result_of=tuple(filter(None, (lineage.id, lineage.predecessor, *lineage.merged))),
+        result_of=tuple(run for run in run_ids if run),
         run_end=msgspec.to_builtins(anonymous, order="deterministic"),
     )
 
@@ -47,4 +47,7 @@ def read_folder(checkpoint: CheckpointMetadata, result: ModelMetadata | None, ro
     run = msgspec.convert(checkpoint.run_state, CheckpointedRun)
     if checkpoint.run_id or has_result:
         return ResumedFolder(run, end, rounds)
-    return ResumedFolder(run, None, rounds, legacy_voters=checkpoint.voters, legacy_run=checkpoint.agreement)
+    # An earlier release has stored this unfinished run, with only the ID of its agreement and the number of voters.
+    return ResumedFolder(
+        run, end=None, requested_rounds=rounds, legacy_voters=checkpoint.voters, legacy_run=checkpoint.agreement
+    )

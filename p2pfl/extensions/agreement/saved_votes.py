@@ -92,7 +92,7 @@ class SavedVotes(RunMemory):
             return msgspec.msgpack.decode(path.read_bytes(), type=kind)
         except (FileNotFoundError, NotADirectoryError):
             return {}
-        except (OSError, ValueError, msgspec.DecodeError) as error:  # voting without them could break a promise
+        except (OSError, ValueError, msgspec.DecodeError) as error:  # ignoring stored votes could break a promise
             raise UsageError(f"cannot read {path}: {error}. Delete the file once no run is in progress.") from error
 
     def _write_locked(self, write: Callable[[], None], consequence: str) -> bool:
@@ -123,6 +123,7 @@ class SavedVotes(RunMemory):
         return is_written and saved.state.run not in self.ends
 
     def _write_vote(self, saved: SavedVote) -> None:
+        """Replace the stored vote of a run, unless that run has ended. The caller holds the lock."""
         if saved.state.run not in self.ends:
             votes = {**self.votes, saved.state.run: saved}
             atomic_files.write(self._path("msgpack"), msgspec.msgpack.encode(votes), mode=0o600)
@@ -135,7 +136,9 @@ class SavedVotes(RunMemory):
         """Store that a run has ended, with its result if it has one, and delete the weights that nobody needs."""
         entry = None
         if end is not None:
-            self._write_vote(SavedVote(end.state, Vote(run, end.state.slot)))  # votes are kept longer than ends
+            # The details of old ends are dropped, but votes are not. A blank vote therefore preserves the final state.
+            blank_vote = Vote(run, end.state.slot)
+            self._write_vote(SavedVote(end.state, blank_vote))
             entry = _StoredEnd(end, self._terms(run))
         self._set_ends({**self._stored, run: entry})
         atomic_files.write(self._path("ends.msgpack"), msgspec.msgpack.encode(self._stored), mode=0o600)
@@ -182,6 +185,7 @@ class SavedVotes(RunMemory):
         if terms.is_encrypted and not self._current_terms().is_encrypted:
             raise UsageError("this peer's connections are not encrypted")
         if terms.source is not None:
-            # An unknown origin would also count the runs that began after this one had ended.
-            source = dataclasses.replace(terms.source, provenance=Provenance(terms.provenance.runs))
+            # For an incomplete provenance, the gate would also charge the runs that began after this one had ended.
+            listed_runs_only = Provenance(terms.provenance.runs, is_complete=True)
+            source = dataclasses.replace(terms.source, provenance=listed_runs_only)
             ReleaseGate(source).release_model("model", {peer: end.names[tag_of(peer)]}, round=end.record.round)

@@ -26,6 +26,8 @@ from p2pfl.specs.plugins import is_library_file
 
 _DYNAMIC_CODE = {"import_module", "__import__", "exec", "spec_from_file_location", "run_path"}
 _GENERATED_NAMES = {"_abc_impl", "__annotate__", "__annotate_func__"}  # Python 3.14 compiles annotations to functions
+_UNREAD_CONTENT = False  # stands for the values of a tensor; stored hashes depend on its text
+_PICKLE_PROTOCOL = 4
 _ENVIRONMENT = {"environ", "getenv"}
 
 
@@ -34,9 +36,13 @@ class Unidentifiable(Exception):
 
 
 def hash_source(file: str, name: str, files: FileHasher) -> str:
-    """Return a hash of a top-level name's file, and of the user's modules that it imports.
+    """Return a hash of the code that `name` in `file` depends on, including the user's modules that it imports.
 
-    Comments, formatting, unused functions and the code under `if __name__ == "__main__"` do not count.
+    Comments, formatting, unused functions and the code under `if __name__ == "__main__"` do not count. The folders of
+    the modules are added to those in which `files` looks up relative names.
+
+    Raises:
+        Unidentifiable: The code is unreadable or too long, or can load other code.
     """
     user_folders = [Path(entry or ".") for entry in sys.path if not is_library_file(f"{Path(entry).absolute()}/")]
     statements = list(dependency_statements(file, name, user_folders, with_effects=True))
@@ -81,10 +87,10 @@ class ObjectHasher:
     def __call__(self, value: Any) -> str:
         """Return the hash of a value, or raise `Unidentifiable`."""
         if isinstance(value, str | PurePath):
-            return repr(str(value)) + self._files.named_by_value(str(value))
+            return repr(str(value)) + self._files.hash_named_by_value(str(value))
         if value is None or type(value) in (bool, int, float, complex, EllipsisType):
             return repr(value)
-        if type(value) is tuple:  # a dataset may have millions, which are not worth remembering
+        if type(value) is tuple:  # a dataset may have millions, so their hashes are not cached
             return hash_parts(["tuple", *map(self, value)])
         if id(value) not in self._hash_by_id:
             self.visited.append(value)
@@ -97,9 +103,7 @@ class ObjectHasher:
         if isinstance(value, bytes | bytearray):
             return [hashlib.sha256(value).hexdigest()]
         if isinstance(value, torch.Tensor) and value.layout == torch.strided and not torch.nn.parameter.is_lazy(value):
-            raw = value.detach().cpu().resolve_conj().reshape(-1).contiguous().view(torch.uint8).numpy()
-            content = hashlib.sha256(raw.data).hexdigest() if self._reads_tensors else False
-            return value.dtype, value.shape, value.requires_grad, content
+            return self._describe_dense_tensor(value)
         if isinstance(value, np.memmap) and value.nbytes > MAX_READ_BYTES:
             raise Unidentifiable("it contains a memory-mapped array that is too large to read")
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:
@@ -116,6 +120,13 @@ class ObjectHasher:
             return value.co_code.hex(), value.co_names, value.co_varnames, constants
         return map(self, self._components(value))
 
+    def _describe_dense_tensor(self, tensor: torch.Tensor) -> tuple[object, ...]:
+        """Return a tensor's dtype, shape and `requires_grad`, and the hash of its bytes if tensors are read."""
+        values = tensor.detach().cpu().resolve_conj()  # a lazily conjugated complex tensor cannot be viewed as bytes
+        raw = values.reshape(-1).contiguous().view(torch.uint8).numpy()
+        content = hashlib.sha256(raw.data).hexdigest() if self._reads_tensors else _UNREAD_CONTENT
+        return tensor.dtype, tensor.shape, tensor.requires_grad, content
+
     def _text_or_hash(self, value: object) -> str:
         """Return a string unchanged, so that it is not taken for a file name, and the hash of any other value."""
         return value if isinstance(value, str) else self(value)
@@ -125,17 +136,17 @@ class ObjectHasher:
         if isinstance(value, ModuleType):
             if _is_user_module(value):
                 return [_defined_entries(vars(value))]
-            return [_label(value.__name__)]
+            return [_literal_text(value.__name__)]
         if isinstance(value, type):
             if _is_user_module(sys.modules.get(value.__module__)):
                 return [value.__bases__, _defined_entries(vars(value))]
-            return [_label(value.__module__, value.__qualname__)]
+            return [_literal_text(value.__module__, value.__qualname__)]
         if isinstance(value, FunctionType):
             return self._function_components(value)
         if isinstance(value, property | cached_property):
             getter = getattr(value, "fget", None) or getattr(value, "func", None)
             return [getter]
-        if isinstance(value, torch.nn.Module):
+        if isinstance(value, torch.nn.Module):  # calling train() or eval() does not make it another model
             attributes = {name: item for name, item in vars(value).items() if name != "training"}
             return [type(value), attributes]
         if _is_function_wrapper(value):
@@ -151,9 +162,9 @@ class ObjectHasher:
         closure_values = _closure_values(function)
         file = function.__globals__.get("__file__")
         if file and is_library_file(file):
-            label = _label(function.__module__, function.__qualname__)
+            label = _literal_text(function.__module__, function.__qualname__)
             is_nested = "<locals>" in function.__qualname__
-            if is_nested:
+            if is_nested:  # made by a factory or decorator, whose arguments are in the closure
                 return [label, closure_values]
             return [label, getattr(function, "__wrapped__", None)]
         if file:
@@ -167,7 +178,7 @@ class ObjectHasher:
             function.__kwdefaults__,
             closure_values,
             _used_globals(function, codes, names),
-            _label(*_hash_outside_inputs(names, constants, self._files)),
+            _literal_text(*_hash_outside_inputs(names, constants, self._files)),
         ]
 
 
@@ -181,14 +192,14 @@ def _is_function_wrapper(value: object) -> bool:
 def _pickled_components(value: object) -> list[Any]:
     """Return the objects from which `pickle` would rebuild a value, or raise `Unidentifiable` if it cannot."""
     try:
-        reduced = value.__reduce_ex__(4)
+        reduced = value.__reduce_ex__(_PICKLE_PROTOCOL)
     except Exception as error:  # pickling runs the user's code
         raise Unidentifiable(f"it contains a {type(value).__name__}, whose state cannot be read") from error
     if isinstance(reduced, str):  # the name of a global
-        return [_label(reduced)]
+        return [_literal_text(reduced)]
     padded: tuple[Any, ...] = (*reduced, None, None, None)  # only the first two entries are required
     constructor, arguments, state, list_items, dict_items = padded[:5]
-    if isinstance(state, dict):  # a cached value depends on whether it was used
+    if isinstance(state, dict):  # cached properties appear on first use, which must not change the hash
         state = {name: item for name, item in state.items() if not _is_cached_property(type(value), str(name))}
     components = [constructor, arguments, state]
     if list_items is not None:
@@ -229,7 +240,7 @@ def _used_globals(function: FunctionType, codes: list[CodeType], names: set[str]
     return used
 
 
-def _label(*parts: object) -> bytes:
+def _literal_text(*parts: object) -> bytes:
     """Return the parts' text as bytes, which `ObjectHasher` does not take for a file name."""
     return repr(parts).encode()
 
@@ -250,7 +261,7 @@ def _hash_outside_inputs(names: set[str], constants: Iterable[object], files: Fi
     environment_values = []
     if names & _ENVIRONMENT:
         environment_values = [os.environ.get(text, "") for text in texts]
-    file_hashes = [files.named_by_constant(text) for text in (*texts, *environment_values)]
+    file_hashes = [files.hash_named_by_constant(text) for text in (*texts, *environment_values)]
     return [hash_parts(environment_values), *file_hashes]
 
 
@@ -266,7 +277,7 @@ def _used_attributes(value: object, names: set[str], depth: int = 4) -> object:
     may_read_any_attribute = "getattr" in names or "__dict__" in names
     if not is_reducible or may_read_any_attribute:
         return value
-    if depth == 0:
+    if depth == 0:  # modules may refer to each other in a cycle
         return {}
     attributes = sorted(vars(value).items())
     return {name: _used_attributes(item, names, depth - 1) for name, item in attributes if name in names}
@@ -277,7 +288,7 @@ def _import_user_module(name: str, function_globals: Mapping[str, Any]) -> Modul
 
     The name is tried as an absolute import first, and then relative to the function's package.
     """
-    name_in_package = f"{function_globals.get('__package__')}.{name}".rstrip(".")
+    name_in_package = f"{function_globals.get('__package__')}.{name}".rstrip(".")  # `from . import x` has no name
     for candidate in (name, name_in_package):
         with suppress(ImportError, ValueError):
             top_level = importlib.util.find_spec(candidate.partition(".")[0])

@@ -79,7 +79,7 @@ def read_data(source: DataSource) -> DataReading:
                 data = source.load()
             digest = hasher.hash(data)
         if source.has_clients:
-            digest = hash_parts([digest, *map(FileHasher().named, _client_paths(data))])
+            digest = hash_parts([digest, *map(FileHasher().hash_named, _client_paths(data))])
     except (Exception, SystemExit):  # the run reports the errors of the user's code
         digest = ""
     return DataReading(digest, opened.states, hasher.is_complete)
@@ -96,17 +96,23 @@ def _client_paths(clients: Any) -> Iterator[str]:
         yield from (fspath(part) for part in parts if isinstance(part, str | PathLike))
 
 
+def _reachable_objects(origin: object) -> list[object]:
+    """Return the mutable objects that a function or object refers to. Hashing it visits them; the hash is unused."""
+    hasher = ObjectHasher(FileHasher(), reads_tensors=False)
+    with suppress(Exception):  # inspecting an object runs the user's code
+        unwrapped = getattr(origin, "__wrapped__", origin)
+        hasher(unwrapped)
+    return hasher.visited
+
+
 @contextmanager
 def restore_generators(origin: object) -> Iterator[None]:
     """Restore, at the end of the block, the states of all random generators that `origin` refers to.
 
     Reading data inside the block then does not change the data of the runs.
     """
-    hasher = ObjectHasher(FileHasher(), reads_tensors=False)
-    with suppress(Exception):  # inspecting an object runs the user's code
-        hasher(getattr(origin, "__wrapped__", origin))  # only called to fill `visited`
     with ExitStack() as on_exit:
-        for item in hasher.visited:
+        for item in _reachable_objects(origin):
             if isinstance(item, np.random.Generator):
                 on_exit.callback(setattr, item.bit_generator, "state", item.bit_generator.state)
             elif isinstance(item, np.random.RandomState | torch.Generator):
@@ -125,7 +131,7 @@ class _SampleHasher:
         self._read_bytes = 0
         self._read_samples = 0
         self._files = FileHasher()
-        self._copies: dict[int, Any] = {}  # the memo of `deepcopy`
+        self._deepcopy_memo: dict[int, Any] = {}  # the copy of each object, by the original's id
         self._visited: dict[int, object] = {}  # holding each object prevents the reuse of its id
         self._dataset_hashes: dict[int, str] = {}  # by the id of the Dataset
         self._hashed_datasets: list[object] = []  # held for the same reason as `_visited`
@@ -142,7 +148,7 @@ class _SampleHasher:
         if _is_dataset(value):
             if id(value) not in self._dataset_hashes:  # the clients may be subsets of one Dataset
                 self._dataset_hashes[id(value)] = hash_parts(self._describe_dataset(value))
-                self._hashed_datasets.append(value)
+                self._hashed_datasets.append(value)  # keeps it alive, so that its id is not reused
             return self._dataset_hashes[id(value)]
         if hasattr(value, "__array_interface__") and not isinstance(value, np.ndarray):  # such as an image
             value = np.asarray(value)
@@ -169,7 +175,8 @@ class _SampleHasher:
             yield None if is_stream else len(original)
             return
         dataset = self._copy(original)
-        if is_stream and dataset is original:  # the run would lose the samples that are read here
+        has_copy_failed = dataset is original
+        if is_stream and has_copy_failed:  # the run would lose the samples that are read here
             self.is_complete = False
             return
         if is_stream:
@@ -197,12 +204,12 @@ class _SampleHasher:
         Reading the original could advance its generator or fill its cache.
         """
         self._share_arrays(dataset)
-        known_count = len(self._copies)
+        known_count = len(self._deepcopy_memo)
         try:
-            return copy.deepcopy(dataset, self._copies)
+            return copy.deepcopy(dataset, self._deepcopy_memo)
         except Exception:  # copying runs the user's code, and fails for an open file
-            while len(self._copies) > known_count:  # discard the unfinished copies
-                self._copies.popitem()
+            while len(self._deepcopy_memo) > known_count:  # discard the unfinished copies
+                self._deepcopy_memo.popitem()
             return dataset
 
     def _share_arrays(self, dataset: Any) -> None:
@@ -211,10 +218,10 @@ class _SampleHasher:
         while pending:
             item = pending.pop()
             if isinstance(item, np.ndarray | torch.Tensor):
-                self._copies[id(item)] = item
+                self._deepcopy_memo[id(item)] = item
             elif id(item) not in self._visited and not isinstance(item, type | ModuleType | FunctionType | str):
                 self._visited[id(item)] = item
-                pending += gc.get_referents(item)
+                pending += gc.get_referents(item)  # its attributes and elements
 
 
 def _container_items(value: Any) -> list[Any] | None:

@@ -47,18 +47,18 @@ class FileHasher:
                 self._digests[path] = self._hash_file(path)
         return self._digests[path]
 
-    def named(self, text: str) -> str:
+    def hash_named(self, text: str) -> str:
         """Return the hash of the existing files and folders at a path, or "" if there are none."""
         return self._hash_matches(text, existing_paths)
 
-    def named_by_value(self, text: str) -> str:
+    def hash_named_by_value(self, text: str) -> str:
         """Return the hash of the files that a string in an object names, or "" unless `follows_values` is set."""
-        return self.named(text) if self.follows_values else ""
+        return self.hash_named(text) if self.follows_values else ""
 
-    def named_by_constant(self, text: str) -> str:
+    def hash_named_by_constant(self, text: str) -> str:
         """Return "", because a file that a string in the code names does not count: a run records what it opens.
 
-        Only `released_keys` overrides this.
+        A subclass overrides this to reproduce the hashes of an earlier release, which counted such files.
         """
         return ""
 
@@ -88,7 +88,7 @@ class FileHasher:
 def existing_paths(folder: Path, text: str) -> list[Path]:
     """Return `[folder / text]` if that file or folder exists, and is neither `folder` nor a parent. Else return []."""
     path = folder / Path(text).expanduser()
-    if folder.is_relative_to(path):
+    if folder.is_relative_to(path):  # the path covers the whole project, and so names no particular input
         return []
     return [path] if path.is_file() or path.is_dir() else []
 
@@ -102,7 +102,7 @@ def walk_files(folder: Path) -> Iterator[Path]:
     """Yield the files in a folder in sorted order, without hidden files and the output of runs."""
     for root, folders, files in os.walk(folder, followlinks=True):
         if is_output_folder(Path(root)):
-            folders.clear()
+            folders.clear()  # `os.walk` enters only the folders that remain in this list
             continue
         folders[:] = sorted(name for name in folders if not name.startswith((".", "__pycache__")))
         yield from (Path(root, name) for name in sorted(files) if not name.startswith("."))

@@ -39,13 +39,17 @@ class ObservedInputs(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, files=added | self.files)
 
     def locate(self, name: str) -> Path:
-        """Return the current path of a file, which is in the working directory if the project was moved or copied."""
+        """Return the current path of a recorded file, given that the project may have been moved or copied.
+
+        A file under the sweep's original directory is looked up under the working directory first.
+        """
         path = Path(name)
         if self.directory and path.is_relative_to(self.directory):
             relative = path.relative_to(self.directory)
-            is_in_working_directory = read_state(relative, 0) != FileState()  # a missing file has the empty state
-            if is_in_working_directory:
-                return relative
+            missing_file = FileState()
+            if read_state(relative, max_bytes=0) == missing_file:
+                return path
+            return relative
         return path
 
 

@@ -29,7 +29,8 @@ class InputRecorder:
         """Record the files that are opened inside the block, and save all inputs at its end.
 
         Args:
-            opened_earlier: The files that the same code has opened in earlier runs and may have cached. It is updated.
+            opened_earlier: The files that the same code has opened in earlier runs and may have cached, so they
+                count as inputs. At the end, this run's new files are added to the set, for the next run.
         """
         for path in opened_earlier:
             self._opened.add(path)
@@ -60,4 +61,5 @@ class InputRecorder:
     def _save(self) -> None:
         """Write the inputs to the run's folder, with the files that have been opened so far."""
         self._saved_count = len(self._opened.states)
-        write_inputs(self._folder, replace(self._inputs, files={}).with_files(self._opened.states))
+        without_files = replace(self._inputs, files={})  # `_opened` also has those earlier files that are still inputs
+        write_inputs(self._folder, without_files.with_files(self._opened.states))

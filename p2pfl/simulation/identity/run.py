@@ -56,7 +56,8 @@ def identify(
 
     Args:
         objects: The arguments of `simulate` that are Python objects, by name.
-        known: A cache for the runs of one sweep, during which neither files nor objects change.
+        known: A cache of digests, which this call extends. It is valid while files and objects stay unchanged.
+        hasher: Creates the file hasher for each input.
     """
     if known is None:
         known = {}
@@ -139,7 +140,7 @@ def _identify_graph(topology: TopologyLike) -> str:
 
 def _identify_setting(key: str, text: str, recipe: Recipe, hasher: Callable[[], FileHasher]) -> str:
     """Return the digest of the functions and files that a setting names, or "" if it names none."""
-    if key == "topology" and not named.is_buildable(text):
+    if key == "topology" and not named.is_buildable(text):  # a file, as opposed to a name such as "ring"
         return _identify_topology_file(text)
     files = hasher()
     kind = FILE
@@ -149,14 +150,15 @@ def _identify_setting(key: str, text: str, recipe: Recipe, hasher: Callable[[], 
     for entry in entries:
         function, options = plugins.split_function_spec(entry) or ("", entry)
         if plugins.was_passed_as_object(function):
-            kind = OBJECT
+            kind = OBJECT  # the digest's prefix, which shows that a run may change this input's state
             hash_object = ObjectHasher(files)
             hashes.append(hash_object(plugins.get_function(key, function)))
         elif function:
             hashes.append(_hash_function(function, files))
         for path in _possible_paths(key, entry, options, is_function=bool(function)):
-            hashes.append(files.named(path))
-        if key in FOLDER_SETTINGS and not function and Path(entry).is_file():
+            hashes.append(files.hash_named(path))
+        is_data_file = key in FOLDER_SETTINGS and not function and Path(entry).is_file()
+        if is_data_file:  # it may be a table with the paths of images
             hashes.extend(_hash_listed_images(entry, recipe, files))
     found = [each for each in hashes if each]
     return kind + hash_parts(found) if found else ""
@@ -177,10 +179,13 @@ def _possible_paths(key: str, entry: str, options: str, *, is_function: bool) ->
     """
     candidates: list[str] = _OPTION_VALUE.findall(options)
     if not is_function:
-        candidates += [entry, split_path(entry)[0]]
+        without_options = split_path(entry)[0]
+        candidates += [entry, without_options]
     distinct = list(dict.fromkeys(candidates))
-    if key in FOLDER_SETTINGS and entry not in NAMES:  # only here can a plain word be a folder, unlike "mlp"
+    is_built_in_dataset = entry in NAMES
+    if key in FOLDER_SETTINGS and not is_built_in_dataset:
         return distinct
+    # Elsewhere, a plain word such as "mlp" is a built-in name, even if a folder has the same name.
     return [candidate for candidate in distinct if _DOT_OR_SLASH.search(candidate)]
 
 

@@ -100,12 +100,12 @@ class _ReleasedHasher(FileHasher):
         super().__init__()
         self._named_files = named_files
 
-    def named_by_value(self, text: str) -> str:
+    def hash_named_by_value(self, text: str) -> str:
         if self.follows_values:  # these files are also a part of the current key
-            return self.named(text)
+            return self.hash_named(text)
         return self._hash_matches(text, partial(self._find_and_record, existing_paths))
 
-    def named_by_constant(self, text: str) -> str:
+    def hash_named_by_constant(self, text: str) -> str:
         return self._hash_matches(text, partial(self._find_and_record, _guess_paths))
 
     def _find_and_record(self, find: Callable[[Path, str], list[Path]], folder: Path, text: str) -> list[Path]:

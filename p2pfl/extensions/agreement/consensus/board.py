@@ -62,7 +62,7 @@ class Board:
             self._components.notices.post(topic, body)
 
     def flush(self) -> list[Effect]:
-        """Send new notices at once in a small network. A large network needs the batches of gossip."""
+        """Send new notices at once in a small network. In a large one, they wait for the next batch of gossip."""
         should_send = self._has_unsent_notices and not self._components.table.is_large
         self._has_unsent_notices = False
         return self._components.gossip.flush() if should_send else []

@@ -174,12 +174,13 @@ def split_tags(tags: Tags) -> tuple[Tag, ...]:
 
 def is_majority(count: int, total: int) -> bool:
     """Return whether `count` is more than half of `total`."""
-    return 2 * count > total
+    return count >= majority_size(total)
 
 
 def blocks_majority(count: int, total: int) -> bool:
-    """Return whether no majority of `total` voters can be formed without `count` of them."""
-    return not is_majority(total - count, total)
+    """Return whether the loss of `count` voters leaves fewer than a majority of all `total` voters."""
+    remaining = total - count
+    return remaining < majority_size(total)
 
 
 def majority_size(total: int) -> int:
@@ -188,6 +189,7 @@ def majority_size(total: int) -> int:
 
 
 def short_digest(*fields: object) -> str:
+    """Return a hash of the fields as 16 hexadecimal digits."""
     return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=8).hexdigest()
 
 

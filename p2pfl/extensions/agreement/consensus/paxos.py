@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import State, Tag, Vote, blocks_majority, is_majority
+from p2pfl.extensions.agreement.consensus.notices import State, Tag, Vote, is_majority
 
 
 def decided_value(votes: Collection[Vote], voter_count: int) -> State | None:
@@ -37,7 +37,10 @@ def next_vote(
     proposal: State | None,
     is_viable: Callable[[State], bool],
 ) -> tuple[Vote, Vote]:
-    """Return a voter's vote with the highest promise, and its vote once it also accepts that ballot's value, if any.
+    """Return the two votes that a voter can cast next in the highest known ballot.
+
+    The first only promises that ballot. The second also accepts its value, or equals the first if there is no new
+    value to accept.
 
     Args:
         votes: The known votes, including `own`.
@@ -60,12 +63,14 @@ def next_vote(
 def _choose_value(
     promises: Collection[Vote], voter_count: int, proposal: State | None, is_viable: Callable[[State], bool]
 ) -> State | None:
-    """Return the value that a leader proposes: the latest one that a promising voter has accepted, or else its own."""
+    """Return the value that a leader proposes: the latest one that a promising voter has accepted, or else its own.
+
+    An accepted value is also replaced if it is certainly undecided and no longer viable.
+    """
     accepted = max(promises, key=lambda vote: vote.accepted).value
     if accepted is None:
         return proposal
-    # Every voter of a decided value keeps it in all later ballots. If half of the voters lack it, it was not decided.
+    # A decided value stays with a majority in all later ballots. Any other value may safely be replaced.
     dissenters = sum(vote.value != accepted for vote in promises)
-    if blocks_majority(dissenters, voter_count) and not is_viable(accepted):
-        return proposal
-    return accepted
+    may_be_decided = is_majority(voter_count - dissenters, voter_count)
+    return accepted if may_be_decided or is_viable(accepted) else proposal

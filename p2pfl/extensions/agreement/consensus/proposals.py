@@ -34,6 +34,7 @@ def is_anyone_busy(state: State, statuses: Mapping[Tag, Status]) -> bool:
     """Return whether a member is still working on the model that it will offer as the result."""
     if state.closers:
         closers = [statuses[tag] for tag in split_tags(state.closers) if tag in statuses]
+        # "finished" refers to training. A member that has also completed the closing rounds is "closed".
         return any(status.phase == "finished" and status.model is not None for status in closers)
     return any(status.phase in ("joining", "training") for status in statuses.values())
 
@@ -45,7 +46,7 @@ def propose_voters(state: State, statuses: Mapping[Tag, Status], active: Collect
     departed = [tag for tag in voters if tag not in active]
     newcomers = sorted(tag for tag, status in statuses.items() if tag not in voters and status.phase != "lobby")
     next_voters = remaining + newcomers
-    if len(next_voters) < MIN_VOTERS:
+    if len(next_voters) < MIN_VOTERS:  # fewer voters would tolerate no failure, so departed ones keep their vote
         next_voters += departed[: MIN_VOTERS - len(next_voters)]
     tags = join_tags(next_voters[:MAX_VOTERS])
     return None if tags == state.voters else state.followed_by(voters=tags)
@@ -69,7 +70,11 @@ def is_refused(digest: bytes, state: State, statuses: Mapping[Tag, Status]) -> b
 
 
 def has_safe_model(topology: Topology) -> bool:
-    """Return whether some member's average of secure sums passes `reveals_one_model` when all sums are complete."""
+    """Return whether some member's secure sum could become the result without revealing a single peer's model.
+
+    Each node can subtract its own sum from the result, which leaves the models that are in only one of the two. Apart
+    from the node's own model, that must never be exactly one. All sums are assumed to be complete.
+    """
     senders_by_node = [{node, *topology.sources(node)} for node in range(topology.nodes)]
 
     def is_safe(contributors: set[int]) -> bool:
@@ -84,11 +89,12 @@ def has_safe_model(topology: Topology) -> bool:
 
 def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
     """Return whether a member could subtract its own secure sum from a model and be left with one peer's model."""
+    # A partial sum lacks some senders, and so may differ from a complete one by a single model.
     partial_sum_rounds = {round for status in statuses.values() for round in status.partial_sums}
     if model.round in partial_sum_rounds:
         return True
     if model.is_smoothed and any(round < model.round for round in partial_sum_rounds):
-        return True
+        return True  # a moving average also contains the earlier rounds
     contributors = set(split_tags(model.contributors))
     for tag, status in statuses.items():
         if status.model is None or status.model.round != model.round:
@@ -101,28 +107,40 @@ def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
 
 
 def latest_offers(offers: Mapping[Tag, Status], *, is_secure: bool) -> dict[Tag, Status]:
-    """Return the offers from the latest round of an open-ended run, or from the latest that two members have reached.
-
-    The rounds that one member trains alone at the end pull its model towards its own data. They are left out, unless
-    they are most of the run, or unless that would discard more rounds with members that have since failed.
-
-    A finished member cannot stay in a secure sum. If it is indispensable, the result is its last sum, provided that all
-    present members have contributed to it, and that it has at least a third of the rounds.
-    """
+    """Return the offers from the round that the result of an open-ended run should be from."""
     rounds = {tag: status.model.round for tag, status in offers.items() if status.model}
-    shared_round, latest_round = sorted([0, 0, *rounds.values()])[-2:]  # 0 if there are too few offers
-    extra_rounds = latest_round - shared_round
-    rounds_alone = max((offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest_round), default=0)
-    are_most_of_run = extra_rounds > shared_round
-    were_mostly_alone = 2 * rounds_alone > extra_rounds
-    chosen_round = shared_round if were_mostly_alone and not are_most_of_run else latest_round
-    if is_secure:
+    chosen_round = _last_useful_round(rounds, offers)
+    if is_secure:  # a finished member cannot stay in a secure sum, so later rounds may undo its training
+        latest_round = max(rounds.values(), default=0)
         chosen_round = min([chosen_round, *_indispensable_rounds(offers, latest_round)])
     return {tag: offers[tag] for tag in rounds if rounds[tag] == chosen_round}
 
 
+def _last_useful_round(rounds: Mapping[Tag, int], offers: Mapping[Tag, Status]) -> int:
+    """Return the latest of the members' final `rounds`, or else the latest that two members have reached.
+
+    The extra rounds that one member trains alone at the end pull its model towards its own data. They are left out,
+    unless they are most of the run, or at least half of them were averaged with members that have since failed.
+    """
+    latest_round = max(rounds.values(), default=0)
+    if len(rounds) < 2:
+        return latest_round
+    second_latest_round = sorted(rounds.values())[-2]
+    extra_rounds = latest_round - second_latest_round
+    are_most_of_run = extra_rounds > second_latest_round
+    if are_most_of_run:
+        return latest_round
+    rounds_alone = max(offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest_round)
+    were_mostly_alone = is_majority(rounds_alone, extra_rounds)
+    return second_latest_round if were_mostly_alone else latest_round
+
+
 def _indispensable_rounds(offers: Mapping[Tag, Status], latest_round: int) -> list[int]:
-    """Return the last round of each indispensable member whose secure sum qualifies as the result."""
+    """Return the last round of each indispensable member whose secure sum qualifies as the result.
+
+    A member is indispensable if it has finished early, and later rounds would undo its training. Its sum qualifies if
+    it includes all offering members, and is from at least a third of the way to `latest_round`.
+    """
     rounds = []
     for status in offers.values():
         if status.model is None or not status.is_indispensable:
@@ -150,7 +168,7 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     if models_differ and may_average and not state.closers:
         closers = list(models)[:MAX_VOTERS]
         if not all(statuses[tag].closes_by_seat for tag in closers):
-            closers.sort()
+            closers.sort()  # earlier releases sort the closers by tag, and all must use the same order
         return state.followed_by(closers="".join(closers))
     chosen = _choose_model(models.values())
     return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))

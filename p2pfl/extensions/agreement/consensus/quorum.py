@@ -1,9 +1,8 @@
 """Decides whether enough members of a run are present, and tells the user when the run pauses and continues."""
 
-from math import inf
-
 from p2pfl.events import Told
 from p2pfl.extensions.agreement.consensus.notices import State, Tag, blocks_majority, majority_size, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.printable import format_names
 from p2pfl.protocol.membership.table import is_active
 from p2pfl.protocol.messages import MemberRecord
@@ -31,8 +30,8 @@ class Quorum:
     def __init__(self, components: PeerComponents, rules: ProtocolRules) -> None:
         self._rules = rules
         self._components = components
-        self._disconnected_at: dict[PeerId, float] = {}  # infinity until `is_present` provides the time
-        self._paused_at = inf
+        self._disconnection_timers: dict[PeerId, WaitTimer] = {}
+        self._pause_timer = WaitTimer()
         self.pause_reason = ""
         self.members: dict[Tag, MemberRecord] = {}
         self.has_majority = True
@@ -48,12 +47,12 @@ class Quorum:
                 self.on_disconnected(new.peer)
         elif old is not None:
             self.members.pop(tag_of(old.peer), None)
-            self._disconnected_at.pop(old.peer, None)
+            self._disconnection_timers.pop(old.peer, None)
 
     def on_disconnected(self, peer: PeerId) -> None:
         """Note that the link to a peer is down, if this peer is supposed to have one."""
         if self._components.overlay.needs_link(peer) and peer != self._components.table.me.peer:
-            self._disconnected_at[peer] = inf
+            self._disconnection_timers[peer] = WaitTimer()  # started by the next check of presence, which has the time
 
     def is_active(self, tag: Tag) -> bool:
         """Return whether the member table lists a peer as alive, and not as an observer."""
@@ -65,20 +64,25 @@ class Quorum:
         if not self.is_active(tag):
             return False
         peer = self.members[tag].peer
-        disconnected_at = min(now, self._disconnected_at.get(peer, -inf))
-        self._disconnected_at[peer] = disconnected_at
+        since_disconnection = self._disconnection_timers.get(peer)
+        if since_disconnection is not None:
+            since_disconnection.start_if_stopped(now)
         if self._components.detector.suspects(peer):
             return False
-        if now < disconnected_at + _DETECTION_S:
-            return self._components.links.is_connected(peer)
-        return True
+        if since_disconnection is None or since_disconnection.has_run_for(_DETECTION_S, now):
+            return True  # had the member failed, the failure detector would have noticed by now
+        return self._components.links.is_connected(peer)
 
-    def suspects_any_voter(self, state: State, now: float) -> bool:
+    def is_any_voter_unresponsive(self, state: State, now: float) -> bool:
         """Return whether a voter shows signs of failure, but has not been declared dead yet."""
         return any(self.is_active(tag) and not self.is_present(tag, now) for tag in split_tags(state.voters))
 
-    def absent_voters(self, state: State, now: float) -> list[Tag]:
-        """Return the absent voters if the others are no majority, or else an empty list.
+    def is_majority_present(self, state: State, now: float) -> bool:
+        """Return whether more than half of the voters are present."""
+        return len(self.voters_missing_for_majority(state, now)) == 0
+
+    def voters_missing_for_majority(self, state: State, now: float) -> list[Tag]:
+        """Return an empty list if a majority of the voters is present, or else all absent voters.
 
         While this peer trains, a voter that has returned is absent until it has been granted a first round, or has
         finished.
@@ -93,7 +97,10 @@ class Quorum:
         return absent if blocks_majority(len(absent), len(voters)) else []
 
     def _is_isolated(self, now: float) -> bool:
-        """Return whether no peer is heard. In a large network, most members are only ever reported dead by others."""
+        """Return whether this peer has no links, or has received no message for several ping periods.
+
+        The member table cannot show this: in a large network, a peer learns of most failures only from others.
+        """
         components = self._components
         silence_s = now - components.prober.last_message_at
         return not components.links.peers or silence_s > _SILENT_PINGS * components.config.swim.period_s
@@ -105,13 +112,13 @@ class Quorum:
         neighbors = self._components.overlay.needed
         return bool(neighbors) and not links.peers and all(map(links.has_exited, neighbors))
 
-    def _is_unadmitted(self, tag: Tag) -> bool:
-        """Return whether a member has neither been granted a first round nor finished the run."""
+    def _is_admitted(self, tag: Tag) -> bool:
+        """Return whether a member has been granted a first round, or has finished the run."""
         member = self.members[tag]
-        return member.since is None and not self._components.progress.all_done([member.peer])
+        return member.since is not None or self._components.progress.all_done([member.peer])
 
-    def names(self, tags: list[Tag]) -> str:
-        """Return the members' names as a list for a message."""
+    def list_names(self, tags: list[Tag]) -> str:
+        """Return a text that lists the members by name."""
         peers = (self.members[tag].peer if tag in self.members else tag for tag in tags)
         return format_names([*map(self._components.table.display_name, peers)], _MAX_NAMES)
 
@@ -119,24 +126,26 @@ class Quorum:
         """Return whether rounds remain, but so few members are present that none of them gets a secure sum."""
         rules = self._rules
         lifecycle = self._components.lifecycle
-        if not rules.secure or lifecycle.state != "running" or lifecycle.round + 1 == rules.exchange_rounds:
+        if not rules.secure or lifecycle.state != "running":
             return False
-        return sum(self._is_taking_part(tag, now) for tag in self.members) <= rules.min_senders
+        is_last_round = lifecycle.round + 1 == rules.exchange_rounds
+        if is_last_round:
+            return False
+        needed = rules.min_senders + 1  # the senders of a sum, and its receiver
+        return sum(self._is_taking_part(tag, now) for tag in self.members) < needed
 
     def _is_taking_part(self, tag: Tag, now: float) -> bool:
         """Return whether a member is present and has been admitted to the run."""
-        return self.is_present(tag, now) and not self._is_unadmitted(tag)
+        return self.is_present(tag, now) and self._is_admitted(tag)
 
     def update(self, state: State, limit_s: float, now: float) -> list[Effect]:
         """Update `has_majority` and `pause_reason`. Return a message if a pause has just begun or ended."""
-        absent = self.absent_voters(state, now)
+        absent = self.voters_missing_for_majority(state, now)
         self.has_majority = not absent
-        if absent or self.lacks_senders(now):
-            self._paused_at = min(self._paused_at, now)
-        else:
-            self._paused_at = inf
+        lacks_members = bool(absent) or self.lacks_senders(now)
+        self._pause_timer.run_while(lacks_members, now)
         was_paused = bool(self.pause_reason)
-        is_paused = now >= self._paused_at + _REPORT_AFTER_S
+        is_paused = self._pause_timer.has_run_for(_REPORT_AFTER_S, now)
         self.pause_reason = self._describe_pause(state, absent, limit_s, now) if is_paused else ""
         if is_paused == was_paused:
             return []
@@ -147,12 +156,12 @@ class Quorum:
         if absent:
             voter_count = len(split_tags(state.voters))
             need = f"it needs {majority_size(voter_count)} of its {voter_count} members"
-            awaited = self.names(absent)
+            awaited = self.list_names(absent)
         else:
             admitted = [tag for tag, member in self.members.items() if member.since is not None]
             gone = [tag for tag in admitted if not self.is_present(tag, now)]
             need = f"secure sums need {self._rules.min_senders + 1} members"
-            awaited = f"{self.names(gone)}, or a new member" if gone else "a new member"
+            awaited = f"{self.list_names(gone)}, or a new member" if gone else "a new member"
         return f"the run is paused, because {need}. Waiting up to {limit_s:g} s for {awaited}"
 
     def _describe_change(self) -> str:
@@ -169,10 +178,10 @@ class Quorum:
 
     def find_problem(self, state: State, limit_s: float, now: float) -> str:
         """Return why the peer gives up if the pause has lasted too long, or else an empty string."""
-        if not self.pause_reason or now < self._paused_at + limit_s:
+        if not self.pause_reason or now < self._pause_timer.deadline(limit_s):
             return ""
-        if absent := self.absent_voters(state, now):
-            return f"a majority of the members was absent for {limit_s:g} s ({self.names(absent)})"
+        if absent := self.voters_missing_for_majority(state, now):
+            return f"a majority of the members was absent for {limit_s:g} s ({self.list_names(absent)})"
         return (
             f"fewer than the {self._rules.min_senders + 1} members that secure sums need were present for {limit_s:g} s"
         )

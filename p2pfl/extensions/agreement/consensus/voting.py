@@ -7,7 +7,6 @@ and two majorities never exist at once.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 
 import msgspec
 
@@ -22,6 +21,7 @@ from p2pfl.extensions.agreement.consensus.notices import (
     split_tags,
 )
 from p2pfl.extensions.agreement.consensus.paxos import decided_value, next_vote, start_ballot
+from p2pfl.extensions.agreement.consensus.timing import LONG_AGO, NEVER
 from p2pfl.protocol.participant import Compute, Effect
 
 _STAGGER_S = 1.0  # time that each candidate for leader leaves to those before it
@@ -45,7 +45,7 @@ class Voter:
 
     Attributes:
         state: The latest state that this member knows to be agreed.
-        pending: The value that this member would accept if it had the weights, or None.
+        awaiting_weights: The value that this member would accept if it had the weights, or None.
         deadline: The time at which this member starts a ballot unless another one makes progress.
     """
 
@@ -64,11 +64,11 @@ class Voter:
         self.state = state if saved is None or saved.state.slot < state.slot else saved.state
         self._vote = Vote(state.run, 0) if saved is None else saved.vote
         self._is_saving = False
-        self._save_failed_at = -inf
+        self._save_failed_at = LONG_AGO
         self._progress: _Progress | None = None
-        self._progress_at = inf
-        self.pending: State | None = None
-        self.deadline = inf
+        self._progress_at = NEVER
+        self.awaiting_weights: State | None = None
+        self.deadline = NEVER
 
     def learn(self, states: Sequence[State], votes: Mapping[Tag, Vote]) -> None:
         """Adopt the latest state that a member reports or that the votes decide, and publish it."""
@@ -80,8 +80,8 @@ class Voter:
             if decided is None:
                 break
             self.state = decided
-        self.deadline = inf
-        self.pending = None
+        self.deadline = NEVER
+        self.awaiting_weights = None
         self._post(STATE_TOPIC, msgspec.msgpack.encode(self.state))
 
     def _decided_state(self, votes: Mapping[Tag, Vote]) -> State | None:
@@ -117,7 +117,7 @@ class Voter:
             proposal: The state that this member would propose.
             leaders: The voters that may start a ballot, in the order in which they try.
             has_weights: Whether this member has the model that a state names. Only then may it accept the state.
-            is_viable: See `next_vote`.
+            is_viable: Whether a majority could still accept a state.
         """
         voters = split_tags(self.state.voters)
         if self._me not in voters or self._is_saving or now < self._save_failed_at + _SAVE_RETRY_S:
@@ -127,21 +127,26 @@ class Voter:
         ballot_number, _leader = own.promised
         if ballot_number > 0:  # after a restart, the stored vote has not been published yet
             self._post(VOTE_TOPIC, msgspec.msgpack.encode(own))
-        promise, vote = next_vote(self._me, own, current.values(), len(voters), proposal, is_viable)
-        self.pending = None
-        newly_accepted = vote.value if vote != promise else None
-        if newly_accepted is not None and not has_weights(newly_accepted):
-            self.pending = newly_accepted
-            vote = promise
-        if vote == own:
+        promise, acceptance = next_vote(self._me, own, current.values(), len(voters), proposal, is_viable)
+        vote = self._accept_if_possible(promise, acceptance, has_weights)
+        if vote == own:  # the current ballot needs nothing from this member, which may start its own
             self._schedule_ballot(current, proposal, leaders, now)
             if now >= self.deadline:
                 vote = start_ballot(self._me, own, current.values())
-                self.deadline = inf
+                self.deadline = NEVER
         if vote == own:
             return []
         self._is_saving = True
         return [Compute(partial(self._save, SavedVote(self.state, vote)), partial(self._on_saved, vote, now))]
+
+    def _accept_if_possible(self, promise: Vote, acceptance: Vote, has_weights: Callable[[State], bool]) -> Vote:
+        """Return `acceptance`, unless it accepts a new value whose weights this member lacks. Then only promise."""
+        new_value = None if acceptance == promise else acceptance.value
+        if new_value is None or has_weights(new_value):
+            self.awaiting_weights = None
+            return acceptance
+        self.awaiting_weights = new_value
+        return promise
 
     def _schedule_ballot(
         self, votes: Mapping[Tag, Vote], proposal: State | None, leaders: Sequence[Tag], now: float
@@ -156,9 +161,11 @@ class Voter:
             self._progress = progress
             self._progress_at = now
         if wants_to_lead:
-            number, leader = votes[self._me].promised
-            timeout_s = min(number * _BALLOT_S, _MAX_BALLOT_S) if leader in leaders else 0.0
-            self.deadline = self._progress_at + timeout_s + leaders.index(self._me) * _STAGGER_S
+            ballot_number, leader = votes[self._me].promised
+            is_leader_present = leader in leaders
+            timeout_s = min(ballot_number * _BALLOT_S, _MAX_BALLOT_S) if is_leader_present else 0.0
+            own_turn_s = leaders.index(self._me) * _STAGGER_S  # so that candidates do not interrupt each other
+            self.deadline = self._progress_at + timeout_s + own_turn_s
 
     def _on_saved(self, vote: Vote, started_at: float, is_saved: bool) -> None:
         """Publish a vote once it is on disk. If the write has failed, delay the next attempt."""

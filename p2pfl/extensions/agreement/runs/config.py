@@ -39,7 +39,7 @@ class AgreementConfig:
         """Store a result's weights, so that this peer still has them after a restart."""
         self.memory.save_weights(record, self.weights.serialize(vector))
 
-    def kept_weights(self, record: Record) -> Vector | None:
+    def load_kept_weights(self, record: Record) -> Vector | None:
         """Return the weights of a result that this peer had accepted before a restart, or None."""
         data = self.memory.load_weights(record)
         return None if data is None else self.weights.deserialize(data)

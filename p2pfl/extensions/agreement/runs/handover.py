@@ -9,7 +9,6 @@ holder                              member
 
 from functools import partial
 from itertools import islice
-from math import inf
 
 import msgspec
 import torch
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 
 from p2pfl.events import Told
 from p2pfl.extensions.agreement.consensus.notices import decode, tag_of
+from p2pfl.extensions.agreement.consensus.timing import LONG_AGO
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
@@ -34,11 +34,11 @@ from p2pfl.vectors.layout import Vector
 END = "run end"
 RESULT_REQUEST = "result request"
 RESULT_REPLY = "result reply"
-_TOKEN = f"{EXTENSION_TOKEN}result-"
+_TOKEN_PREFIX = f"{EXTENSION_TOKEN}result-"
+_REFUSED = ""  # in place of a token
 _RETRY_S = 5.0
 _REFUSAL_S = 30.0  # time after which a holder that has refused is asked again
 _MAX_SENT_MEMBERS = 256  # so that an end fits into one message
-_NOT_ANNOUNCED = -1  # differs from every number of signatures
 
 
 class _Transfer(msgspec.Struct, array_like=True):
@@ -59,7 +59,8 @@ class ResultSender:
         self._contacts = components.separation.contacts
         self._me = components.table.me.peer
         self._models: dict[str, Vector] = {}  # the results that are in memory
-        self._announced: dict[tuple[LinkId, str], int] = {}  # the number of signatures that were sent
+        self._sent_signature_counts: dict[tuple[LinkId, str], int] = {}
+        self._subscriptions: set[tuple[LinkId, str]] = set()  # the links that get a run's end and its new signatures
         self._replies: dict[tuple[LinkId, str], _Transfer | None] = {}  # None until the release gate has decided
         self._effects: list[Effect] = []
         self._stored = {run: end for run, end in config.memory.ends.items() if end is not None}
@@ -71,7 +72,7 @@ class ResultSender:
         return bool(self._replies)
 
     def add(self, end: RunEnd, model: Vector | None) -> RunEnd:
-        """Start to announce an end, and return it with the signatures that have arrived over bridges."""
+        """Offer a finished run's result to members that have missed it. Return the end with all known signatures."""
         run = end.lineage.id
         self.ends[run] = self.ends[run].combined_with(end) if run in self.ends else end
         if model is not None:
@@ -90,7 +91,7 @@ class ResultSender:
     def on_end(self, link: LinkId, end: RunEnd) -> None:
         """Collect the signatures that a peer has sent. If they include its own, the handover to it is complete."""
         run = end.lineage.id
-        self._announced.setdefault((link, run), _NOT_ANNOUNCED)  # the other peer also collects signatures
+        self._subscriptions.add((link, run))  # the other peer also collects signatures
         if run not in self.ends:
             return
         self.ends[run] = self.ends[run].with_signatures(end.signatures)
@@ -109,14 +110,14 @@ class ResultSender:
         if (link, request.run) in self._replies:
             self._send_reply(link, request.run)
             return
-        self._replies[link, request.run] = None
+        self._replies[link, request.run] = None  # no reply until the release gate has decided
         peer = self._contacts[link].member.peer
-        release = partial(self._release, self.ends[request.run], self._models.get(request.run), peer)
+        release = partial(self._serialize_if_allowed, self.ends[request.run], self._models.get(request.run), peer)
         self._effects.append(Compute(release, partial(self._on_released, link, request.run, peer)))
 
-    def _release(self, end: RunEnd, model: Vector | None, peer: PeerId) -> bytearray | None:
+    def _serialize_if_allowed(self, end: RunEnd, model: Vector | None, peer: PeerId) -> bytearray | None:
         """Return the serialized result, unless this peer lacks it or may not send it."""
-        if tag_of(peer) not in end.names:
+        if tag_of(peer) not in end.names:  # only the run's participants may get its result
             return None
         if model is None:
             data = self._config.memory.load_weights(end.record)
@@ -129,12 +130,12 @@ class ResultSender:
         if (link, run) not in self._replies:
             return  # the bridge has closed
         if data is None:
-            self._replies[link, run] = _Transfer(run)
+            self._replies[link, run] = _Transfer(run, token=_REFUSED)
             self._send_reply(link, run)
             del self._replies[link, run]  # the cause may pass, so the next request is decided again
             return
         end = self.ends[run]
-        token = f"{_TOKEN}{link}.{end.record.hash[:8].hex()}"
+        token = f"{_TOKEN_PREFIX}{link}.{end.record.hash[:8].hex()}"
         self._effects.append(Serve(token, torch.frombuffer(data, dtype=torch.uint8), (peer,), is_serialized=True))
         self._replies[link, run] = _Transfer(run, token, self._config.provenance(end))
         self._send_reply(link, run)
@@ -156,9 +157,10 @@ class ResultSender:
 
     def _forget_closed_links(self) -> None:
         """Drop the announcements, replies and served models of the links that have closed."""
-        self._announced = {
-            (link, run): count for (link, run), count in self._announced.items() if link in self._contacts
+        self._sent_signature_counts = {
+            (link, run): count for (link, run), count in self._sent_signature_counts.items() if link in self._contacts
         }
+        self._subscriptions = {(link, run) for link, run in self._subscriptions if link in self._contacts}
         for link, run in list(self._replies):
             if link not in self._contacts:
                 reply = self._replies.pop((link, run))
@@ -170,16 +172,19 @@ class ResultSender:
         standing = contact.standing
         named_run = standing.predecessor if standing.phase == "serving" else standing.id
         for run, end in self.ends.items():
-            is_concerned = (link, run) in self._announced or end.lineage.includes(named_run)
-            if is_concerned and self._announced.get((link, run)) != len(end.signatures):
-                self._announced[link, run] = len(end.signatures)
-                body = msgspec.msgpack.encode(_shorten(end))
+            if end.lineage.includes(named_run):
+                self._subscriptions.add((link, run))
+            if (link, run) in self._subscriptions and self._sent_signature_counts.get((link, run)) != len(
+                end.signatures
+            ):
+                self._sent_signature_counts[link, run] = len(end.signatures)
+                body = msgspec.msgpack.encode(_fit_into_message(end))
                 if len(body) <= MAX_EXTENSION_BYTES:  # only forged names are longer
                     self._effects.append(Send(link, Extension(END, body)))
 
 
-def _shorten(end: RunEnd) -> RunEnd:
-    """Return an end with only the latest signatures of a very large run."""
+def _fit_into_message(end: RunEnd) -> RunEnd:
+    """Return the end with only the first `_MAX_SENT_MEMBERS` names, and as many of the latest signatures."""
     signatures = dict(islice(reversed(end.signatures.items()), _MAX_SENT_MEMBERS))
     return replace(end, names=dict(islice(end.names.items(), _MAX_SENT_MEMBERS)), signatures=signatures)
 
@@ -222,22 +227,21 @@ class ResultReceiver:
     def on_end(self, link: LinkId, end: RunEnd) -> None:
         """Record the announced end of this peer's run, and note the sender as a source of the result."""
         if self.end is None:
-            self.end = replace(end, signatures={})
+            self.end = replace(end, signatures={})  # `combined_with` below adds those that are valid
             text = f"{self._contacts[link].member.name} reports that this peer's run has ended"
             self._effects.append(Emit(Told(peer=self._components.table.me.peer, text=text)))
         if self.end.record == end.record:
             self.end = self.end.combined_with(end)
-            self._asked_at.setdefault(link, -inf)
-            was_never_asked = self._asked_at[link] == -inf
+            self._asked_at.setdefault(link, LONG_AGO)
+            was_never_asked = self._asked_at[link] == LONG_AGO
             if was_never_asked:
                 peer = self._contacts[link].member.peer
                 self.refusing.discard(peer)  # it may have restarted with the folder that has the model
 
     def request(self, now: float) -> None:
         """Ask a holder for the result. Call this until the model is received, so that others are asked in turn."""
-        last_request_at = max(self._asked_at.values(), default=inf)
-        if now >= last_request_at + _REFUSAL_S:
-            self.refusing.clear()
+        if self._asked_at and now >= max(self._asked_at.values()) + _REFUSAL_S:
+            self.refusing.clear()  # the reasons for old refusals may have passed
         sources = self.sources
         if self.end is None or not sources or self.is_busy:
             return
@@ -257,17 +261,19 @@ class ResultReceiver:
         if prepared is None or self.end is None:
             return
         holder = self._contacts[link].member
-        if not reply.token.startswith(_TOKEN):
+        is_refusal = not reply.token.startswith(_TOKEN_PREFIX)
+        if is_refusal:
             self.refusing.add(holder.peer)
         elif not self.is_busy:
             self._is_downloading = True
             self._components.provenance.adopt(reply.provenance)
             offer = snapshot_offer(prepared, self.end.record.round, reply.token, complete=False)
-            self._effects.append(Fetch(holder.peer, holder.addresses, replace(offer, payload=self.end.record.hash)))
+            offer = replace(offer, payload=self.end.record.hash)  # the hash that the download must have
+            self._effects.append(Fetch(holder.peer, holder.addresses, offer))
 
     def on_transfer(self, step: TransferStep) -> None:
         """Handle the end of the result's download, and keep the model if its values are finite."""
-        if isinstance(step, Fetched | FetchFailed) and step.offer.token.startswith(_TOKEN):
+        if isinstance(step, Fetched | FetchFailed) and step.offer.token.startswith(_TOKEN_PREFIX):
             self._is_downloading = False
             if isinstance(step, Fetched) and step.finite:
                 self._model = step.vector

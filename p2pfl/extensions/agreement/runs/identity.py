@@ -2,18 +2,18 @@
 
 import dataclasses
 from collections.abc import Mapping
-from math import inf
 
 import msgspec
 from msgspec.structs import replace
 
 from p2pfl.events import Told
 from p2pfl.extensions.agreement.consensus.notices import State, Tag, decode, majority_size, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.timing import LONG_AGO
 from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import END, RESULT_REPLY, RESULT_REQUEST, ResultReceiver, ResultSender
 from p2pfl.extensions.agreement.runs.other_runs import OtherRuns
 from p2pfl.extensions.agreement.runs.records import Lineage, ResumedFolder, RunEnd
-from p2pfl.extensions.agreement.runs.restart import absent_majority, latest_state
+from p2pfl.extensions.agreement.runs.restart import latest_state, voters_missing_for_majority
 from p2pfl.extensions.agreement.runs.resumption import Resumption, list_members
 from p2pfl.extensions.agreement.runs.standing import StandingTracker, run_id
 from p2pfl.printable import without_period
@@ -45,7 +45,7 @@ class RunIdentity:
 
     Attributes:
         resumption: The resumed run with a common model, until the peer enters a run.
-        update_at: The time from which `update` is due.
+        next_update_at: The time from which `update` is due.
     """
 
     def __init__(self, config: AgreementConfig, components: PeerComponents) -> None:
@@ -58,25 +58,25 @@ class RunIdentity:
         self._names: dict[Tag, str] = {}
         self._was_delaying = False
         self._missed_result: _MissedResult | None = None
-        self.sender = ResultSender(config, components)
-        self.receiver = ResultReceiver(components)
+        self.result_sender = ResultSender(config, components)
+        self.result_receiver = ResultReceiver(components)
         self.resumption: Resumption | None = None
-        self.update_at = -inf
+        self.next_update_at = LONG_AGO  # the first update is due at once
         lineage = folder.run.lineage
         has_agreement = folder.run.state is not None or folder.legacy_voters > 0
         if folder.end is not None or (has_agreement and config.requested):
-            self.resumption = Resumption(config, folder, components, self.sender, self.receiver)
-        elif has_agreement:  # without its common model, the run is another one
+            self.resumption = Resumption(config, folder, components, self.result_sender, self.result_receiver)
+        elif has_agreement:  # the user has turned the common model off, which makes this a new run
             lineage = Lineage(predecessor=lineage.id)
         self.tracker = StandingTracker(components, config.memory, lineage)
         self._separation.on_change = self._on_contacts_changed
         self._separation.on_bridge_message = self.on_message
-        self._separation.refuses = self._refuses
+        self._separation.refuses = self._refuses_earlier_release
         self._publish(self._describe_waiting_peer())
 
     @property
     def needs_timer(self) -> bool:
-        """Whether a wait depends on the time alone. Otherwise, the peer's other events are frequent enough."""
+        """Whether `update` must run even without events: while the peer meets another run, resumes, or is invited."""
         is_invited = self.tracker.invitation is not None and self._components.lobby.running is None
         return bool(self._components.links.bridges) or self.resumption is not None or is_invited
 
@@ -84,9 +84,9 @@ class RunIdentity:
         """Return whom this peer waits for in the lobby, or an empty string if no other run is the reason."""
         if self.resumption is None:
             return self._other_runs.describe_wait()
-        if self.resumption.stage in ("fetching", "saving") and not self.resumption.report:
+        if self.resumption.stage in ("fetching", "saving") and not self.resumption.wait_message:
             return "the run has ended, and this peer is loading its data and downloading the common model"
-        return without_period(self.resumption.report)
+        return without_period(self.resumption.wait_message)
 
     def participants(self) -> dict[Tag, str]:
         """Return the name of every peer that has taken part in the run, including before it was resumed."""
@@ -98,21 +98,24 @@ class RunIdentity:
 
     def _publish(self, standing: RunStanding) -> None:
         """Publish this peer's standing, together with the runs that it knows to have ended."""
-        self._separation.publish(replace(standing, ended=self.tracker.read_contacts()))
+        self._separation.publish(replace(standing, ended=self.tracker.update_ended_runs()))
 
     def _on_contacts_changed(self) -> None:
         """Publish the standing again with what the contacts report, and make an update due at once."""
         assert self._separation.own is not None  # published by `__init__`
         self._publish(self._separation.own)
-        self.update_at = -inf
+        self._make_update_due()
+
+    def _make_update_due(self) -> None:
+        self.next_update_at = LONG_AGO
 
     def on_message(self, link: LinkId, message: Extension) -> None:
-        """Handle a message of the handover on the connection to a contact."""
-        self.update_at = -inf
-        if message.kind == RESULT_REQUEST and not self.is_loading:
-            self.sender.on_request(link, message.body)
+        """Handle a request for a finished run's result, the reply to one, or the announcement that a run has ended."""
+        self._make_update_due()
+        if message.kind == RESULT_REQUEST and not self.is_loading_result:  # an ignored request is repeated
+            self.result_sender.on_request(link, message.body)
         elif message.kind == RESULT_REPLY:
-            self.receiver.on_reply(link, message.body)
+            self.result_receiver.on_reply(link, message.body)
         elif message.kind == END:
             end = decode(message.body, RunEnd)
             if end is not None:
@@ -121,39 +124,40 @@ class RunIdentity:
     def _on_end(self, link: LinkId, end: RunEnd) -> None:
         """Handle the announced end of this peer's own run, or of a run whose result this peer hands over."""
         is_own = end.lineage.includes(self.tracker.lineage.id) and self._is_credible(link, end)
-        if is_own or end.lineage.id in self.sender.ends:
-            self.sender.on_end(link, end)
+        if is_own or end.lineage.id in self.result_sender.ends:
+            self.result_sender.on_end(link, end)  # collects the signatures
         if is_own:
-            self.receiver.on_end(link, end)
+            self.result_receiver.on_end(link, end)
 
     def _is_credible(self, link: LinkId, end: RunEnd) -> bool:
         """Return whether a peer that has taken part in this peer's run has sent or signed its end."""
         known = self.participants().keys()
         if tag_of(self._separation.contacts[link].member.peer) in known:
             return True
-        verified = replace(end, signatures={}).with_signatures(end.signatures)
-        return any(signer in known for signer in verified.signatures)
+        return any(signer in known for signer in end.valid_signatures(end.signatures))
 
-    def _refuses(self, hello: Hello) -> bool:
+    def _refuses_earlier_release(self, hello: Hello) -> bool:
         """Return whether a peer of an earlier release would take this one back into a run that has ended."""
         run = "" if hello.running is None else run_id(hello.running)
         if run != self.tracker.lineage.id and self.tracker.has_ended(run):
             return True
         if not self._is_serving or hello.me.state == "observer":
             return False
+        return not self._asks_for_successor(hello)
+
+    def _asks_for_successor(self, hello: Hello) -> bool:
+        """Return whether a peer resumes with another number of rounds than this one, and so asks for a new run."""
         own_rounds = self._components.config.member.requested_settings.get("rounds")
         settings = hello.asked if hello.running is None else hello.running.settings
         is_resumed = hello.keeps_identity or hello.round > 0
-        asks_for_other_rounds = settings.get("rounds", own_rounds) != own_rounds
-        starts_successor = is_resumed and asks_for_other_rounds
-        return not starts_successor
+        return is_resumed and "rounds" in settings and settings["rounds"] != own_rounds
 
     # In the lobby
 
     @property
     def _lacks_result(self) -> bool:
         """Whether this peer resumes a run whose result it lacks, and so may take part in no other run."""
-        return self.resumption is not None and self.resumption.lacks_result
+        return self.resumption is not None and not self.resumption.has_obtained_result
 
     @property
     def _is_serving(self) -> bool:
@@ -161,17 +165,17 @@ class RunIdentity:
         return self.resumption is not None and self.resumption.stage == "serving"
 
     @property
-    def is_loading(self) -> bool:
+    def is_loading_result(self) -> bool:
         """Whether the resumed folder has a result that this peer has not read yet."""
         return self.resumption is not None and self._folder.end is not None and not self.resumption.has_read_disk
 
     @property
-    def _own_state(self) -> State | None:
-        """The latest state of the resumed run in this peer's checkpoint and stored votes."""
+    def _own_resumed_state(self) -> State | None:
+        """The latest state of the resumed run that this peer knows. None once it has obtained the result."""
         state = self._folder.run.state
-        if state is None or not self._lacks_result:
+        if state is None or self.resumption is None or self.resumption.has_obtained_result:
             return None
-        if self.resumption is not None and self.resumption.end is not None:
+        if self.resumption.end is not None:
             return self.resumption.end.state
         saved = self._config.memory.votes.get(state.run)
         return saved.state if saved is not None and saved.state.slot > state.slot else state
@@ -180,13 +184,13 @@ class RunIdentity:
         """Return the latest state of the run to resume that this peer or another waiting member knows."""
         assert self._separation.own is not None  # published by `__init__`
         reported = latest_state(self._separation.own.id, self._components.lobby.ready_messages.values())
-        states = [state for state in (self._own_state, reported) if state is not None]
+        states = [state for state in (self._own_resumed_state, reported) if state is not None]
         return max(states, key=lambda state: state.slot, default=None)
 
     def describe_model(self, ready: ModelReady) -> ModelReady:
         """Return this peer's lobby announcement with what it knows about the run that it resumes."""
         lineage = self.tracker.lineage
-        state = self._own_state
+        state = self._own_resumed_state
         return replace(
             ready,
             awaits=self._legacy_quorum_size(),
@@ -198,41 +202,45 @@ class RunIdentity:
             agreement=b"" if state is None else msgspec.msgpack.encode(state),
         )
 
-    def with_result(self, prepared: Prepared) -> Prepared:
-        """Return a model that starts from the predecessor's result, if the peer had missed the last rounds."""
+    def with_missed_result(self, prepared: Prepared) -> Prepared:
+        """Return `prepared` with the previous run's result if the peer had missed its last rounds, else unchanged."""
         if self._missed_result is None:
             return prepared
         result = self._missed_result.model
         rounds = self._missed_result.completed_rounds
+        # The seats and the selection of the best round belong to the outdated checkpoint.
         return dataclasses.replace(
             prepared, vector=result.vector, round=rounds, model_round=result.round, seats=(), selection=None
         )
 
-    def _catch_up(self, resumption: Resumption) -> list[Effect]:
+    def _replace_outdated_checkpoint(self, resumption: Resumption) -> list[Effect]:
         """Replace a checkpoint's model with the run's result if the checkpoint is older, and announce the change."""
         lobby = self._components.lobby
         result = resumption.result
         end = resumption.end
-        if result is None or end is None or resumption.lacks_result:
+        if result is None or end is None or not resumption.has_obtained_result:
             return []
         if lobby.prepared is None or lobby.prepared.round >= end.rounds:
             return []
         self._missed_result = _MissedResult(result, end.rounds)
-        lobby.prepared = self.with_result(lobby.prepared)
+        lobby.prepared = self.with_missed_result(lobby.prepared)
         return self._components.messenger.broadcast(lobby.ready_message(lobby.prepared))
 
     def _legacy_quorum_size(self) -> int:
-        """Return the number of members with which a new agreement, as earlier releases start it, is safe.
+        """Return how many members must be present before an earlier release may restart this run, or 0 for any number.
 
-        If the run has a result, every majority includes a voter that accepted it. That voter waits for all others.
+        Such a release votes again from scratch, and could replace a result that is already agreed. Every majority
+        includes a voter that has accepted that result, so it is enough that such a voter waits for all others.
         """
+        if self.resumption is None or self.resumption.has_obtained_result:
+            return 0
         run = self._folder.legacy_run
         voter_count = self._folder.legacy_voters
-        state = self._own_state
+        state = self._own_resumed_state
         if state is not None:
             run = state.run
             voter_count = len(split_tags(state.voters))
-        if not voter_count or not self._lacks_result:
+        if voter_count == 0:
             return 0
         saved = self._config.memory.votes.get(run)
         has_accepted = saved is not None and saved.record is not None
@@ -242,10 +250,10 @@ class RunIdentity:
         """Return what the resumed run needs and lacks, or an empty string if enough members are present."""
         ready: Mapping[PeerId, ModelReady] = self._components.lobby.ready_messages
         state = self.resumed_state()
-        if state is None:
+        if state is None:  # the voters are unknown, so members can only be counted
             needed = max([self._legacy_quorum_size(), *(message.awaits for message in ready.values())])
             return f"{needed} of the run's members" if self._components.table.active_count < needed else ""
-        absent = absent_majority(state, [self._components.table.me.peer, *ready])
+        absent = voters_missing_for_majority(state, [self._components.table.me.peer, *ready])
         if not absent:
             return ""
         voter_count = len(split_tags(state.voters))
@@ -256,11 +264,12 @@ class RunIdentity:
     def delays_start(self) -> bool:
         """Whether this peer must not start a run yet, because of the run that it resumes or is invited to."""
         lobby = self._components.lobby
-        if self.tracker.invitation is not None and not any(ready.round for ready in lobby.ready_messages.values()):
+        has_resuming_member = any(ready.round > 0 for ready in lobby.ready_messages.values())
+        if self.tracker.invitation is not None and not has_resuming_member:
             return True  # the inviting peer is not linked yet
         if self._is_serving and not any(map(self._components.starter.asks_to_continue, lobby.ready_messages)):
             return True
-        if self.is_loading:
+        if self.is_loading_result:
             return True
         state = self.resumed_state()
         has_ended = state is not None and state.record is not None
@@ -270,9 +279,10 @@ class RunIdentity:
         """Return this peer's standing in the lobby. Once it has a run's result, that run becomes its predecessor."""
         resumption = self.resumption
         settings = self._components.config.member.requested_settings
-        if resumption is not None and resumption.end is not None and not self._lacks_result:
+        if resumption is not None and resumption.end is not None and resumption.has_obtained_result:
             self.tracker.lineage = Lineage(predecessor=resumption.end.lineage.id)
             if resumption.stage == "serving":
+                # A bound peer takes part in no other run, not even in one that continues this one.
                 declines_more = self._folder.is_round_limit_reached(resumption.end)
                 return RunStanding("serving", predecessor=resumption.end.lineage.id, is_bound=declines_more)
         lineage = self.tracker.lineage
@@ -285,37 +295,42 @@ class RunIdentity:
 
     def _with_invitations(self, standing: RunStanding) -> RunStanding:
         """Add to a resuming peer's standing who may join its run without a checkpoint."""
-        state = self._own_state
-        if state is None:
+        state = self._own_resumed_state
+        if state is None:  # there are no voters to wait for
             has_missed_end = self.tracker.has_ended(standing.id) and standing.id not in self._config.memory.ends
             return replace(standing, invites_all=self._has_rounds_left() and not has_missed_end)
-        if state.record is not None:
+        if state.record is not None:  # the result is agreed, so nobody may join
             return standing
-        has_majority = self._separation.own is not None and not self._describe_missing_members()
+        is_initialized = self._separation.own is not None  # members can be counted only after the first standing
+        has_majority = is_initialized and self._describe_missing_members() == ""
         return replace(standing, invited=state.voters, invites_all=has_majority)
 
     def _has_rounds_left(self) -> bool:
         prepared = self._components.lobby.prepared
         if prepared is None:
             return False
-        is_complete = 0 < prepared.rules.rounds <= prepared.round  # 0 rounds means no limit
-        return not is_complete
+        is_unlimited = prepared.rules.rounds <= 0
+        return is_unlimited or prepared.round < prepared.rules.rounds
+
+    def _update_resumption(self, resumption: Resumption, now: float) -> list[Effect]:
+        """Advance the resumption, given the run's latest state and the members that are still missing."""
+        prepared = self._components.lobby.prepared
+        missing = self._describe_missing_members()
+        has_too_few_peers = prepared is not None and self._components.table.active_count < prepared.rules.min_peers
+        if has_too_few_peers and missing == "":
+            missing = "a majority of the run's voters"  # the resumption's message adds "and at least --min-peers"
+        return resumption.update(self.resumed_state(), missing, now)
 
     def _update_in_lobby(self, now: float) -> list[Effect]:
         """Advance the resumption, consider invitations, and notify the lobby once nothing delays the start."""
         components = self._components
         effects: list[Effect] = []
         if self.resumption is not None:
-            prepared = components.lobby.prepared
-            missing = self._describe_missing_members()
-            has_too_few_peers = prepared is not None and components.table.active_count < prepared.rules.min_peers
-            if has_too_few_peers and not missing:
-                missing = "a majority of the run's voters"
-            effects = self.resumption.update(self.resumed_state(), missing, now)
+            effects = self._update_resumption(self.resumption, now)
         was_invited = self.tracker.invitation is not None
         self._publish(self.tracker.consider_invitations(self._describe_waiting_peer(), now))
         if self.resumption is not None:
-            effects += self._catch_up(self.resumption)
+            effects += self._replace_outdated_checkpoint(self.resumption)
         if self.tracker.invitation is not None and not was_invited:
             effects.append(Emit(Told(peer=components.table.me.peer, text=_INVITED)))
         was_delaying = self._was_delaying
@@ -329,23 +344,24 @@ class RunIdentity:
     def enter(self, running: RunDescriptor) -> None:
         """Take the identity of the run that the lobby has started or adopted."""
         self.tracker.adopt(running)
-        if self.resumption is not None and not self.resumption.lacks_result:  # the successor has an end of its own
-            self.receiver = ResultReceiver(self._components)
+        if self.resumption is not None and self.resumption.has_obtained_result:
+            # The old receiver knows the end of the previous run, which must not be taken for the end of this one.
+            self.result_receiver = ResultReceiver(self._components)
         self.resumption = None
 
     def publish_membership(self, state: State | None, has_majority: bool, now: float) -> None:
-        """State this peer's standing in the run that it has started or adopted. See `describe_member`."""
+        """Publish this peer's standing in its run, if it is in one. `state` is None without a common model."""
         lobby = self._components.lobby
         if lobby.running is None:
             return
         self.enter(lobby.running)
-        if lobby.prepared is not None and lobby.prepared.rules.totals:  # a single secure sum is no run
-            self.tracker.lineage = Lineage()
+        if lobby.prepared is not None and lobby.prepared.rules.totals:
+            self.tracker.lineage = Lineage()  # a single secure sum of statistics gets no run ID
         self._publish(self.tracker.describe_member(state, has_majority, now))
 
     def update(self, state: State | None, has_majority: bool, now: float) -> list[Effect]:
         """Bring this peer's standing up to date, and react to the standings of others."""
-        self.update_at = now + _POLL_S
+        self.next_update_at = now + _POLL_S
         effects = self._update_in_lobby(now) if self._components.lobby.running is None else []
         if self._components.lifecycle.state == "left":
             return effects

@@ -38,38 +38,48 @@ class OtherRuns:
                 effects += components.messenger.broadcast(MembershipUpdate((contact.member,)))
                 return effects + components.lifecycle.fail(_superseded_error(contact.member.name), "run differs")
             if _can_never_merge(own, contact.standing) and not components.links.is_connected(contact.member.peer):
-                effects += components.declare_dead(contact.member.peer, now)  # a forwarder may have relayed its record
+                # The peer may be in the member table all the same, because a third peer has passed its record on.
+                effects += components.declare_dead(contact.member.peer, now)
             if now >= self._opened_at[link] + _REPORT_AFTER_S:
-                effects += self._report(own, contact)
+                effects += self._report_once(own, contact)
         return effects
 
     def _is_superseded(self, own: RunStanding, other: RunStanding) -> bool:
         """Return whether a larger run was started with the same settings, but cannot merge with this peer's."""
-        is_same_experiment = bool(own.recipe) and own.recipe != other.recipe and own.settings == other.settings
-        if not is_same_experiment or other.phase != "training" or own.phase in ("ending", "ended"):
+        is_in_run = bool(own.recipe)
+        differs_only_in_model_or_data = own.settings == other.settings and own.recipe != other.recipe
+        if not (is_in_run and differs_only_in_model_or_data):
+            return False
+        if other.phase != "training" or own.phase in ("ending", "ended"):
             return False
         if own.id in other.ended or other.id in own.ended:
             return False
-        size = other.size
-        prepared = self._components.lobby.prepared
-        if prepared is not None and prepared.rules.is_robust:  # one Byzantine peer must not stop the run
-            contacts = self._components.separation.contacts.values()
-            witnesses = len({contact.member.peer for contact in contacts if contact.standing.id == other.id})
-            size = min(size, witnesses) if witnesses > 1 else 0
-        return (own.size, own.id) < (size, other.id)
+        return (own.size, own.id) < (self._credible_size(other), other.id)  # the IDs break a tie
 
-    def _report(self, own: RunStanding, contact: RunContact) -> list[Effect]:
+    def _credible_size(self, other: RunStanding) -> int:
+        """Return the size of another run. If peers may be dishonest, only those connected to this peer count."""
+        prepared = self._components.lobby.prepared
+        if prepared is None or not prepared.rules.is_robust:
+            return other.size
+        contacts = self._components.separation.contacts.values()
+        witnesses = len({contact.member.peer for contact in contacts if contact.standing.id == other.id})
+        if witnesses < 2:  # a single dishonest peer must not be able to stop this peer's run
+            return 0
+        return min(other.size, witnesses)
+
+    def _report_once(self, own: RunStanding, contact: RunContact) -> list[Effect]:
         """Tell the user once per run why its peer does not train with this one. Differing settings are a warning."""
         other = contact.standing
         me = self._components.table.me.peer
         key = other.id, other.predecessor
         if key in self._reported or len(self._reported) >= _MAX_REPORTS or own.phase in ("serving", "ended"):
             return []
-        if own.is_bound and own.id in other.ended:
-            return []  # the handover reports this
+        resumes_ended_run = own.is_bound and own.id in other.ended
+        if resumes_ended_run:
+            return []  # the user is told when the other peer offers that run's result
         self._reported.add(key)
-        text = _describe(own, contact)
-        if _differences(own, other):
+        text = _describe_separation(own, contact)
+        if _differing_settings(own, other):
             return [Emit(Warned(peer=me, text=text))]
         return [Emit(Told(peer=me, text=text))]
 
@@ -82,14 +92,15 @@ class OtherRuns:
         is_in_run = bool(separation.own.recipe)
         if is_in_run or self._components.links.peers:
             return ""
-        return f"found only peers of other runs: {without_period(_describe(separation.own, bridges[0]))}"
+        return f"found only peers of other runs: {without_period(_describe_separation(separation.own, bridges[0]))}"
 
 
-def _describe(own: RunStanding, contact: RunContact) -> str:
+def _describe_separation(own: RunStanding, contact: RunContact) -> str:
     """Return why this peer does not train with another, and what to do about it."""
     other = contact.standing
     name = printable(contact.member.name)
-    if own.id in other.ended and own.recipe:
+    is_in_run = bool(own.recipe)
+    if is_in_run and own.id in other.ended:
         return f"{name} reports that other members have finished this peer's run"
     if other.id in own.ended or other.phase in ("serving", "ended"):
         return f"{name} belongs to a run that has ended, and takes no part in this one"
@@ -97,7 +108,7 @@ def _describe(own: RunStanding, contact: RunContact) -> str:
         return f"{name} is still in the run of this script's previous block"
     if own.id in other.avoided:
         return f"{name} has gone on to the next block of its script"
-    if differences := _differences(own, other):
+    if differences := _differing_settings(own, other):
         return (
             f"{name} has other settings ({differences}), so it does not train with this peer. To change that, start "
             f"one side again with the same settings. {_APART_ADVICE}"
@@ -120,13 +131,14 @@ def _can_never_merge(own: RunStanding, other: RunStanding) -> bool:
     return are_both_in_runs and (own.recipe != other.recipe or other.id in own.ended)
 
 
-def _differences(own: RunStanding, other: RunStanding) -> str:
+def _differing_settings(own: RunStanding, other: RunStanding) -> str:
     """Return the names of the settings in which two unfinished runs differ."""
     if own.id in other.ended or other.id in own.ended:
         return ""
-    if own.recipe and other.recipe:
+    are_both_in_runs = bool(own.recipe and other.recipe)
+    if are_both_in_runs:
         names = own.settings.keys() | other.settings.keys()
-    elif settings_conflict(own, other):
+    elif settings_conflict(own, other):  # a waiting peer accepts any value for a setting that it omits
         names = own.settings.keys() & other.settings.keys()
     else:
         return ""

@@ -83,15 +83,18 @@ class RunEnd(msgspec.Struct, frozen=True):
         """The peers that have taken part in the run, and may lack its result."""
         return sorted(self.names.keys() - self.signatures.keys())
 
-    def with_signatures(self, signatures: Signatures) -> "RunEnd":
-        """Return the end with those of the untrusted signatures that are valid."""
-        valid = {
+    def valid_signatures(self, signatures: Signatures) -> Signatures:
+        """Return those of the untrusted signatures that sign this result with the key of the member that they name."""
+        return {
             tag: (key, signature)
             for tag, (key, signature) in signatures.items()
-            if tag not in self.signatures
-            and is_valid_signature(key, self.record.signed_bytes(), signature)
-            and tag == tag_of(peer_id(key))
+            if is_valid_signature(key, self.record.signed_bytes(), signature) and tag == tag_of(peer_id(key))
         }
+
+    def with_signatures(self, signatures: Signatures) -> "RunEnd":
+        """Return the end with the new, valid ones of the untrusted signatures added. Their signers count as members."""
+        new = {tag: signature for tag, signature in signatures.items() if tag not in self.signatures}
+        valid = self.valid_signatures(new)
         if not valid:
             return self
         return replace(self, signatures=self.signatures | valid, members=self.members.union(valid))
@@ -136,10 +139,13 @@ class ResumedFolder:
         return self.requested_rounds is not None and 0 < self.requested_rounds <= end.rounds
 
     def asks_for_more(self, end: RunEnd) -> bool:
-        """Return whether the user has asked for rounds after the end. A number of 0 means no limit."""
+        """Return whether the user has asked for rounds after the end of the run."""
         if self.requested_rounds is None or self.is_round_limit_reached(end):
             return False
-        return self.requested_rounds != end.planned_rounds or self.opens_run  # a repeated command asks for nothing new
+        if self.opens_run:  # the user starts the next run explicitly
+            return True
+        # A run may end before its planned rounds. Repeating the original command does not ask for the rest.
+        return self.requested_rounds != end.planned_rounds
 
 
 class RunMemory:

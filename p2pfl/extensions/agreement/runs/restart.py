@@ -15,8 +15,8 @@ def latest_state(run: str, members: Iterable[ModelReady]) -> State | None:
     return max(states, key=lambda state: state.slot, default=None)
 
 
-def absent_majority(state: State, present: Iterable[PeerId]) -> list[Tag]:
-    """Return the absent voters if the present ones are no majority, or else an empty list."""
+def voters_missing_for_majority(state: State, present: Iterable[PeerId]) -> list[Tag]:
+    """Return an empty list if a majority of the voters is present, or else all absent voters."""
     voters = split_tags(state.voters)
     absent = sorted(set(voters).difference(map(tag_of, present)))
     return absent if blocks_majority(len(absent), len(voters)) else []
@@ -25,14 +25,15 @@ def absent_majority(state: State, present: Iterable[PeerId]) -> list[Tag]:
 def choose_lineage(
     running: RunDescriptor, members: Mapping[PeerId, ModelReady], new_id: str, *, has_rounds_left: bool
 ) -> Lineage:
-    """Return the IDs for a run that does not continue an agreement.
+    """Return the ID and the predecessor of a starting run, other than one that resumes its vote on a common model.
 
     A resumed run keeps its ID, unless it trains after its end, or has only now been given a common model.
     """
     latest = max(members.values(), key=lambda ready: (ready.round, ready.run, ready.predecessor))
-    if not latest.run:
-        return Lineage(new_id, latest.predecessor)
+    if not latest.run:  # the most advanced member resumes no run
+        return Lineage(new_id, predecessor=latest.predecessor)
     has_ended = any(ready.has_ended and ready.run == latest.run for ready in members.values())
-    if running.agreement or (has_ended and has_rounds_left):
-        return Lineage(new_id, latest.run)
-    return Lineage(latest.run, latest.predecessor)
+    gains_common_model = bool(running.agreement)
+    if gains_common_model or (has_ended and has_rounds_left):
+        return Lineage(new_id, predecessor=latest.run)
+    return Lineage(latest.run, predecessor=latest.predecessor)

@@ -7,12 +7,12 @@ resumes it, and in "serving" and "continuing", which start its successor.
 """
 
 from functools import partial
-from math import inf
 from typing import Literal, TypeAlias
 
 from p2pfl.events import Told
 from p2pfl.extensions.agreement.consensus.notices import Record, State, Status, Tag, join_tags, split_tags, tag_of
 from p2pfl.extensions.agreement.consensus.proposals import DISTANT_RESULT, REVEALING_RESULT, reveals_one_model
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.runs.config import SEARCH_S, AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import ResultReceiver, ResultSender
 from p2pfl.extensions.agreement.runs.records import ResumedFolder, RunEnd
@@ -25,6 +25,7 @@ from p2pfl.vectors.layout import Vector
 
 ResumeStage: TypeAlias = Literal["gathering", "fetching", "saving", "serving", "continuing"]
 HELP_ADVICE = "If the run has ended, ask a member to run p2pfl start --resume on its folder, or to send its model file."
+_LOBBY_MARGIN_S = 1.0
 _STAY_S = 2.0  # time for others that have missed the end to ask a peer that has just saved the result
 
 
@@ -34,7 +35,7 @@ class Resumption:
     Attributes:
         end: The end of the resumed run, once this peer knows it.
         result: The agreed model, once this peer has it.
-        report: What the user has been told about the current wait.
+        wait_message: What the user has been told about the current wait.
         is_over: Whether the peer should leave. Unless it has `result`, `problem` is the reason.
     """
 
@@ -49,10 +50,10 @@ class Resumption:
         self._config = config
         self._folder = folder
         self._components = components
-        self._sender = sender
-        self._receiver = receiver
-        self._waiting_since = inf  # the start of the current wait
-        self.report = ""
+        self._result_sender = sender
+        self._result_receiver = receiver
+        self._wait_timer = WaitTimer()
+        self.wait_message = ""
         self.has_read_disk = False
         self._is_computing = False
         self._joins_successor = False
@@ -61,15 +62,15 @@ class Resumption:
         self.result: RoundModel | None = None
         self.is_over = False
         self.problem = ""
-        if folder.end is not None:
-            self.end = sender.add(folder.end, None)
+        if folder.end is not None:  # an earlier process has saved the result, whose weights are loaded later
+            self.end = sender.add(folder.end, model=None)
             self._on_saved(is_saved=True)
-        self._had_all_signatures = self.end is not None and not self.end.unsigned
+        self._had_all_signatures = self.end is not None and len(self.end.unsigned) == 0
 
     @property
-    def lacks_result(self) -> bool:
-        """Whether the peer still lacks the result of the resumed run, and so takes part in no other run."""
-        return self.stage not in ("serving", "continuing")
+    def has_obtained_result(self) -> bool:
+        """Whether the peer has the result of the resumed run. Until then, it takes part in no other run."""
+        return self.stage in ("serving", "continuing")
 
     def update(self, state: State | None, missing: str, now: float) -> list[Effect]:
         """Do the work of the current stage: wait for members, or load, download or serve the result.
@@ -80,10 +81,10 @@ class Resumption:
         """
         if self.stage == "gathering" and (end := self._find_end(state)) is not None:
             self.end = end
-            self._enter("fetching")
-        self._waiting_since = min(self._waiting_since, now)
+            self._enter_stage("fetching")
+        self._wait_timer.start_if_stopped(now)
         if self.stage == "gathering":
-            return self._gather(missing, now)
+            return self._wait_for_missing_members(missing, now)
         if self._is_computing or self._components.lobby.prepared is None:
             return []
         assert self.end is not None  # every other stage follows the end
@@ -92,20 +93,24 @@ class Resumption:
             return [Compute(partial(self._read_disk, self.end.record), self._on_loaded)]
         if self.stage == "fetching":
             return self._fetch(self.end, now)
-        self.end = self._sender.add(self.end, None if self.result is None else self.result.vector)
+        self.end = self._result_sender.add(self.end, None if self.result is None else self.result.vector)
         return self._serve(self.end, now) if self.stage == "serving" else []
 
-    def _enter(self, stage: ResumeStage) -> None:
+    def _enter_stage(self, stage: ResumeStage) -> None:
         """Switch to a stage, and reset the timeout and the message of the current wait."""
         self.stage = stage
-        self._waiting_since = inf
-        self.report = ""
+        self._restart_wait()
+
+    def _restart_wait(self) -> None:
+        """Count the timeout from the next update, and allow a new message about the wait."""
+        self._wait_timer.stop()
+        self.wait_message = ""
 
     def _report_once(self, text: str) -> list[Effect]:
         """Show a message, unless one has already been shown in the current stage."""
-        if self.report:
+        if self.wait_message:
             return []
-        self.report = text
+        self.wait_message = text
         return [Emit(Told(peer=self._components.table.me.peer, text=text))]
 
     def _give_up(self, problem: str) -> None:
@@ -113,24 +118,24 @@ class Resumption:
         self.problem = problem
 
     def _has_timed_out(self, now: float) -> bool:
-        return now >= self._waiting_since + max(SEARCH_S, self._config.quorum_wait_s)
+        return self._wait_timer.has_run_for(max(SEARCH_S, self._config.quorum_wait_s), now)
 
     def _find_end(self, state: State | None) -> RunEnd | None:
         """Return the end of the resumed run, if it is stored, announced by a peer, or implied by the agreed state."""
         run = self._folder.run
-        for stored in self._sender.ends.values():
+        for stored in self._result_sender.ends.values():
             if stored.lineage.includes(run.lineage.id):
                 return stored
-        if self._receiver.end is not None:
-            return self._receiver.end
+        if self._result_receiver.end is not None:
+            return self._result_receiver.end
         if state is None or state.record is None or state.record.run != run.lineage.id:
             return None
         voters = frozenset(split_tags(state.voters))
         return RunEnd(run.lineage, state, state.record.round, run.names, voters, planned_rounds=run.planned_rounds)
 
-    def _gather(self, missing: str, now: float) -> list[Effect]:
+    def _wait_for_missing_members(self, missing: str, now: float) -> list[Effect]:
         """Wait for the members that `missing` describes. Report a long wait, and give up at the timeout."""
-        if not missing or now < self._waiting_since + SEARCH_S:
+        if missing == "" or now < self._wait_timer.deadline(SEARCH_S):
             return []
         if self._has_timed_out(now):
             self._give_up("too few members have resumed the run")
@@ -147,7 +152,7 @@ class Resumption:
             model = self._verify(record, self._config.load_result())
             if model is not None:
                 return model
-        return self._config.kept_weights(record)
+        return self._config.load_kept_weights(record)
 
     def _verify(self, record: Record, model: Vector | None, near: Vector | None = None) -> Vector | None:
         """Return the model if it has the record's hash and is close to `near`, if that is given. Otherwise None."""
@@ -171,26 +176,30 @@ class Resumption:
 
     def _fetch(self, end: RunEnd, now: float) -> list[Effect]:
         """Take the next step toward the result: save it, verify its download, or request it until the timeout."""
-        receiver = self._receiver
+        receiver = self._result_receiver
         prepared = self._components.lobby.prepared
-        assert prepared is not None  # see `update`
+        assert prepared is not None  # only called once the model is built
         if receiver.end is not None:
             end = end.combined_with(receiver.end)
             self.end = end
         if self.result is not None:
-            self._enter("saving")
+            self._enter_stage("saving")
             self._is_computing = True
             return [Compute(partial(self._config.record_and_save, self.result.vector, end), self._on_saved)]
         model = receiver.take_model()
         if model is not None:
             self._is_computing = True
-            near = prepared.vector if prepared.rules.is_robust else None
+            near = prepared.vector if prepared.rules.is_robust else None  # the sender may be dishonest
             return [Compute(partial(self._verify, end.record, model, near), self._on_downloaded)]
-        if prepared.rules.secure and self._would_reveal(end.record):
+        if prepared.rules.secure and self._would_reveal_one_model(end.record):
             self._give_up(REVEALING_RESULT)
             return []
-        receiver.request(now)
-        if receiver.is_busy or now < self._waiting_since + SEARCH_S:
+        return self._request_result(now)
+
+    def _request_result(self, now: float) -> list[Effect]:
+        """Ask the members for the result. Report a long wait, and give up at the timeout."""
+        self._result_receiver.request(now)
+        if self._result_receiver.is_busy or now < self._wait_timer.deadline(SEARCH_S):
             return []
         if self._has_timed_out(now):
             self._give_up("the run has ended, but no member has sent its model")
@@ -199,13 +208,14 @@ class Resumption:
             f"{self._config.quorum_wait_s:g} s. Ask a member to run p2pfl start --resume on its folder."
         )
 
-    def _would_reveal(self, record: Record) -> bool:
+    def _would_reveal_one_model(self, record: Record) -> bool:
         """Return whether the result would show this peer one member's model, given the sums before its restart."""
         run = self._folder.run
         me = self._components.table.me.peer
         contributors = join_tags(map(tag_of, (me, *run.senders)))
-        own = Record(record.run, run.sum_round, contributors, b"") if run.senders else None
-        status = Status(record.run, "lobby", own, partial_sums=run.partial_sums)
+        # The check reads a member's sums from its status, and needs only their rounds and contributors.
+        last_sum = Record(record.run, run.sum_round, contributors, hash=b"") if run.senders else None
+        status = Status(record.run, "lobby", model=last_sum, partial_sums=run.partial_sums)
         return reveals_one_model(record, {tag_of(me): status})
 
     def _on_saved(self, is_saved: bool) -> None:
@@ -214,48 +224,49 @@ class Resumption:
         self._is_computing = False
         if is_saved:
             self.end = self.end.signed_by(self._components.config.member.identity)
-        self._enter("continuing" if self._folder.asks_for_more(self.end) else "serving")
+        self._enter_stage("continuing" if self._folder.asks_for_more(self.end) else "serving")
 
     # Serving the result
 
     @property
-    def has_successor(self) -> bool:
+    def is_successor_requested(self) -> bool:
         """Whether another peer asks for rounds after the end."""
         contacts = self._components.separation.contacts.values()
         if any(contact.standing.phase != "serving" and not contact.is_bridge for contact in contacts):
-            return True
+            return True  # a linked member that does not just serve the result is there to train
         return any(map(self._components.starter.asks_to_continue, self._components.lobby.ready_messages))
 
     def _serve(self, end: RunEnd, now: float) -> list[Effect]:
         """Stay for the members that lack the result, and for one that may ask for more rounds."""
         was_reported = self._joins_successor
-        self._joins_successor = self.has_successor
+        self._joins_successor = self.is_successor_requested
         if self._joins_successor:
-            self._enter("serving")
+            self._restart_wait()  # this peer must not time out before the new run starts
             text = (
                 "a member asks for more rounds, so this peer takes part in a new run. The common model of the "
                 f"finished run will be kept in the folder models/round-{end.rounds}."
             )
             return [] if was_reported else [Emit(Told(peer=self._components.table.me.peer, text=text))]
         if self._folder.end is None:  # this peer came only for the result
-            may_leave = now >= self._waiting_since + _STAY_S
-            self.is_over = (may_leave and not self._sender.is_busy) or self._has_timed_out(now)
+            may_leave = self._wait_timer.has_run_for(_STAY_S, now)
+            self.is_over = (may_leave and not self._result_sender.is_busy) or self._has_timed_out(now)
             return []
         return self._wait_for_members(end, now)
 
     def _wait_for_members(self, end: RunEnd, now: float) -> list[Effect]:
         """Report whom this serving peer waits for, and set `is_over` once nobody needs it or its time is up."""
         lobby = self._components.lobby
-        assert lobby.prepared is not None  # see `update`
+        assert lobby.prepared is not None  # only called once the model is built
         if self._had_all_signatures:
             is_needed = self._components.table.active_count < lobby.prepared.rules.min_peers
             purpose = "a member that asks for more rounds"
         else:
             is_needed = bool(end.unsigned)
             purpose = f"{list_members(end.unsigned, end.names)}, which may lack the model"
-        may_leave = not is_needed and not self._sender.is_busy and now >= self._waiting_since + _STAY_S
-        is_out_of_time = lobby.wait_until is not None and now + 1.0 >= lobby.wait_until  # which would be an error
-        self.is_over = may_leave or is_out_of_time or self._has_timed_out(now)
+        must_stay = is_needed or self._result_sender.is_busy or now < self._wait_timer.deadline(_STAY_S)
+        # Leave shortly before the lobby's own deadline, at which the peer would fail with an error.
+        is_out_of_time = lobby.wait_until is not None and now + _LOBBY_MARGIN_S >= lobby.wait_until
+        self.is_over = not must_stay or is_out_of_time or self._has_timed_out(now)
         return self._report_once(
             f"the run has ended, and its common model stays as it is. Waiting up to {self._config.quorum_wait_s:g} s "
             f"for {purpose}. Press Ctrl-C to exit. To train further, add --rounds "

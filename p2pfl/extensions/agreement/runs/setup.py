@@ -26,27 +26,35 @@ _UNSAFE_ERROR = (
 )
 
 
+def is_started_by_earlier_release(running: RunDescriptor) -> bool:
+    """Return whether a run was started by a release that describes neither the run's size nor its agreement."""
+    return running.size == 0
+
+
 class RunSetup:
     """The agreement's part of a run's description.
 
     Attributes:
-        is_implied: Whether `auto` has asked for a common model.
+        recipe_implies_common_model: Whether `auto` has asked for a common model.
     """
 
     def __init__(self, config: AgreementConfig, components: PeerComponents, identity: RunIdentity) -> None:
         self._config = config
         self._components = components
         self._identity = identity
-        self.is_implied = False
+        self.recipe_implies_common_model = False
 
     def describe_run(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady]) -> RunDescriptor:
-        """Add the ID and the first state. The setting itself is left out, because earlier releases would reject it."""
+        """Return the description of a run that this peer starts, with its ID and the state of its agreement, if any.
+
+        `common_model` is removed from the settings, because earlier releases would reject it.
+        """
         settings = {name: value for name, value in running.settings.items() if name != SETTING}
         instance = self._components.config.member.instance
         prepared = self._components.lobby.prepared
         assert prepared is not None  # the lobby starts a run only once the model is built
         resumed = self._identity.resumed_state()
-        state = resumed or self._first_state(running, members, instance)
+        state = resumed or self._create_first_state(running, members, instance)
         agreement = b"" if state is None else msgspec.msgpack.encode(state)
         running = msgspec.structs.replace(running, settings=settings, agreement=agreement)
         if resumed is not None:
@@ -54,25 +62,28 @@ class RunSetup:
             lineage = Lineage(resumed.run, next(predecessors, ""))
         else:
             new_id = short_digest(self._components.table.me.peer, instance) if state is None else state.run
-            is_complete = 0 < prepared.rules.rounds <= running.start  # 0 rounds means no limit
-            lineage = choose_lineage(running, members, new_id, has_rounds_left=not is_complete)
-        self._identity.tracker.is_confirmed = True
+            is_unlimited = prepared.rules.rounds <= 0
+            has_rounds_left = is_unlimited or running.start < prepared.rules.rounds
+            lineage = choose_lineage(running, members, new_id, has_rounds_left=has_rounds_left)
+        self._identity.tracker.is_known_alive = True
         return msgspec.structs.replace(running, id=lineage.id, predecessor=lineage.predecessor)
 
-    def _first_state(self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object) -> State | None:
+    def _create_first_state(
+        self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object
+    ) -> State | None:
         """Return the first state of a new run, or None if it has no common model. `salt` makes the run's ID unique."""
         choices = [ready.common_model for ready in members.values() if ready.common_model is not None]
-        wants_common_model = any(choices) if choices else self.is_implied
-        if not wants_common_model or self._would_reveal_models(running):
+        wants_common_model = any(choices) if choices else self.recipe_implies_common_model
+        if not wants_common_model or self._would_every_result_leak(running):
             return None
         voters = join_tags(tag_of(peer) for peer, ready in members.items() if ready.votes)
         run = short_digest(voters, running.start, salt)
         return State(run=run, recipe=recipe_digest(running), size=len(members), voters=voters)
 
-    def _would_reveal_models(self, running: RunDescriptor) -> bool:
-        """Return whether secure sums leave no member a model that it may send as the result."""
+    def _would_every_result_leak(self, running: RunDescriptor) -> bool:
+        """Return whether every possible result, together with a member's secure sum, would reveal one peer's model."""
         prepared = self._components.lobby.prepared
-        if prepared is None or not prepared.rules.secure or not running.size:
+        if prepared is None or not prepared.rules.secure or is_started_by_earlier_release(running):
             return False
         from p2pfl.extensions.agreement.consensus.proposals import has_safe_model
 
@@ -82,12 +93,12 @@ class RunSetup:
         """Return why this peer's `common_model` contradicts the run, or an empty string."""
         running = self._components.lobby.running
         requested = self._config.requested
-        if running is None or not running.size:  # a run that an earlier release has started has no size
+        if running is None or is_started_by_earlier_release(running):  # whose description omits the common model
             return ""
         has_common_model = bool(running.agreement)
         if requested is None or requested == has_common_model:
             return ""
-        if requested and self._would_reveal_models(running):
+        if requested and self._would_every_result_leak(running):
             return _UNSAFE_ERROR
         return _CONFLICT_ERROR.format("false" if requested else "true")
 
@@ -95,12 +106,12 @@ class RunSetup:
         """Return the run's first state. If an earlier release has started the run, each initial member derives it."""
         table = self._components.table
         lobby = self._components.lobby
-        is_from_earlier_release = not running.size
         is_initial_member = table.me.since == running.start
-        must_derive = is_from_earlier_release and is_initial_member
+        must_derive = is_started_by_earlier_release(running) and is_initial_member
         if not must_derive or lobby.prepared is None:
             return decode(running.agreement, State)
         ready = {**lobby.ready_messages, table.me.peer: lobby.ready_message(lobby.prepared)}
         members = [member for member in table.view(running.start).members if member.peer in ready]
         announcements = {member.peer: ready[member.peer] for member in members}
-        return self._first_state(running, announcements, salt=[member.exchange for member in members])
+        exchange_keys = [member.exchange for member in members]  # known to all members, and new in each process
+        return self._create_first_state(running, announcements, salt=exchange_keys)

@@ -1,10 +1,9 @@
 """Works out this peer's standing: which run it belongs to, whether that run is alive, and who may join it."""
 
-from math import inf
-
 from msgspec.structs import replace
 
 from p2pfl.extensions.agreement.consensus.notices import State, decode, join_tags, short_digest, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.timing import LONG_AGO, WaitTimer
 from p2pfl.extensions.agreement.runs.records import Lineage, RunMemory
 from p2pfl.protocol.membership.run_separation import TRAINING_PHASES, settings_conflict
 from p2pfl.protocol.messages import RunDescriptor, RunStanding
@@ -16,6 +15,7 @@ _INVITATION_HOLD_S = 5.0  # time for replacing the bridge to the inviting peer w
 _MIN_SLEEP_S = 3.0  # shorter pauses indicate a busy machine
 _WAKING_S = 10.0  # time for a woken peer to find out whether its links still work
 _LOSS_S = 1.0  # links that are lost for a shorter time do not change the standing
+_MAX_HEARD_ENDS = MAX_LISTED_RUNS**2
 _RECENT_ENDS = 8  # stated in every hello
 
 
@@ -25,7 +25,7 @@ def recipe_digest(running: RunDescriptor) -> str:
 
 
 def run_id(running: RunDescriptor) -> str:
-    """Return the ID of a run. Earlier releases keep it only if the run has a common model."""
+    """Return the ID of a run. That in its agreement comes first, because earlier releases omit `running.id`."""
     state = decode(running.agreement, State)
     return running.id if state is None else state.run
 
@@ -37,7 +37,7 @@ class StandingTracker:
         lineage: The run that the peer is in or resumes.
         size: The number of initial members of that run.
         invitation: The standing of the resuming or stalled peer whose run this peer has decided to join.
-        is_confirmed: Whether the run is known to have been alive when this peer entered it.
+        is_known_alive: Whether the run is known to have been alive when this peer entered it.
     """
 
     def __init__(self, components: PeerComponents, memory: RunMemory, lineage: Lineage) -> None:
@@ -47,26 +47,29 @@ class StandingTracker:
         self._running: RunDescriptor | None = None
         self._heard_ends: dict[str, None] = {}  # oldest first
         self._relevant_ends: dict[str, None] = {}  # the ended runs that contacts were still in
-        self._invited_since = inf
-        self._invitation_until = -inf
+        self._invitation_timer = WaitTimer()  # runs while an acceptable invitation is available
+        self._invitation_until = LONG_AGO
         self._woken_at: float | None = None  # None once the peer has found its members again
-        self._alone_since = inf
+        self._alone_timer = WaitTimer()
         self._has_missed_end = False  # whether a peer has finished this run, and has moved on
         self.lineage = lineage
         self.size = 0
         self.invitation: RunStanding | None = None
-        self.is_confirmed = False
+        self.is_known_alive = False
 
     def has_ended(self, run: str) -> bool:
         """Return whether this peer has recorded the end of a run, or has heard of it."""
         return run in self._memory.ends or run in self._heard_ends
 
-    def read_contacts(self) -> tuple[str, ...]:
-        """Learn which runs the contacts know to have ended, and return those that this peer states in turn."""
+    def update_ended_runs(self) -> tuple[str, ...]:
+        """Learn which runs the contacts know to have ended, and return the ended runs that this peer announces.
+
+        These are its own latest runs, and those that a contact was still in. The dicts serve as ordered sets.
+        """
         standings = [contact.standing for contact in self._contacts.values()]
         for standing in standings:
-            self._heard_ends |= dict.fromkeys(filter(None, standing.ended))
-        self._heard_ends = _keep_latest(self._heard_ends, MAX_LISTED_RUNS**2)
+            self._heard_ends |= dict.fromkeys(run for run in standing.ended if run)
+        self._heard_ends = _keep_latest(self._heard_ends, _MAX_HEARD_ENDS)
         self._relevant_ends |= {standing.id: None for standing in standings if self.has_ended(standing.id)}
         self._relevant_ends = _keep_latest(self._relevant_ends, MAX_LISTED_RUNS - _RECENT_ENDS)
         own_recent_ends = list(self._memory.ends)[-_RECENT_ENDS:]
@@ -93,8 +96,8 @@ class StandingTracker:
     def _look_for_invitation(self, own: RunStanding, standings: list[RunStanding], now: float) -> None:
         """Accept an invitation to a run once one has been available for `_INVITATION_DELAY_S`."""
         inviter = next((standing for standing in standings if self._may_accept(own, standing)), None)
-        self._invited_since = inf if inviter is None else min(self._invited_since, now)
-        if now >= self._invited_since + _INVITATION_DELAY_S:
+        self._invitation_timer.run_while(inviter is not None, now)
+        if self._invitation_timer.has_run_for(_INVITATION_DELAY_S, now):
             self.invitation = inviter
             self._invitation_until = now + _INVITATION_HOLD_S
 
@@ -110,26 +113,29 @@ class StandingTracker:
             self.invitation = None
 
     def _is_invited_by(self, inviter: RunStanding) -> bool:
-        """Return whether a peer invites this one. A peer whose start is held takes no new invitation to all."""
-        if inviter.invites_all and (self.invitation is not None or not self._is_held()):
+        """Return whether a peer invites this one, by name or with an open invitation."""
+        has_accepted = self.invitation is not None
+        # A peer whose start is delayed waits for a particular run, so it ignores new open invitations.
+        if inviter.invites_all and (has_accepted or not self._is_start_delayed()):
             return True
         return tag_of(self._components.table.me.peer) in split_tags(inviter.invited)
 
     def _may_accept(self, own: RunStanding, inviter: RunStanding) -> bool:
         """Return whether this waiting peer is invited to another peer's run, and is free and fit to join it."""
-        if not self._is_invited_by(inviter) or own.is_bound or own.phase == "serving":
+        is_tied_to_own_run = own.is_bound or own.phase == "serving"
+        if not self._is_invited_by(inviter) or is_tied_to_own_run:
             return False
-        is_finished_folder = inviter.phase == "resuming" and not inviter.is_bound and inviter.id in inviter.ended
-        if self.has_ended(inviter.id) and not is_finished_folder:
+        if self.has_ended(inviter.id) and not _trains_after_end(inviter):
             return False
-        if own.phase == "resuming":  # its checkpoint is from before the start of the inviting run
-            is_unreachable = inviter.is_bound or inviter.phase == "stalled"
-            return is_unreachable and inviter.predecessor == (own.id or own.predecessor)
+        if own.phase == "resuming":  # it only joins the successor of its checkpoint's run
+            is_successor = inviter.predecessor == (own.id or own.predecessor)
+            needs_invitation = inviter.is_bound or inviter.phase == "stalled"
+            return is_successor and needs_invitation
         companions = [contact.standing for contact in self._contacts.values() if contact.standing.phase == "waiting"]
         return not any(settings_conflict(waiting, inviter) for waiting in (own, *companions))
 
-    def _is_held(self) -> bool:
-        """Return whether this peer waits for an opener to start a run."""
+    def _is_start_delayed(self) -> bool:
+        """Return whether any extension keeps this peer from starting a run, as with `--hold`."""
         return any(extension.delays_start for extension in self._components.extensions)
 
     # In a run
@@ -142,7 +148,8 @@ class StandingTracker:
         state = decode(running.agreement, State)
         self.size = running.size if state is None else state.size
         run = run_id(running)
-        if run and not running.id and running.start:  # an earlier release has resumed the run under a new ID
+        is_resumed_by_earlier_release = not running.id and running.start > 0
+        if run and is_resumed_by_earlier_release:  # such a release gives the same run a new ID
             self.merge_into(run, self.size)
         elif run != self.lineage.id:
             self.lineage = Lineage(run, running.predecessor)
@@ -154,7 +161,10 @@ class StandingTracker:
         self.size = size
 
     def larger_run(self) -> RunStanding | None:
-        """Return the standing of a linked member of another run, which this peer's run becomes a part of."""
+        """Return the standing of the largest linked run with the same recipe, if this peer's run should merge into it.
+
+        The higher ID breaks a tie in size. A run without an ID merges into a run of any size.
+        """
         separation = self._components.separation
         own = separation.own
         if own is None:
@@ -176,15 +186,18 @@ class StandingTracker:
         phase = self._update_phase(state, has_majority, now)
         invited = ""
         if phase == "stalled" and not self.has_ended(self.lineage.id):
+            # The run's own members may return to it even without a checkpoint.
             members = (tag_of(member.peer) for member in self._components.table if member.since is not None)
             invited = join_tags(members) if state is None else state.voters
+        has_common_model = bool(running.agreement) or state is not None
+        # The settings are only sent when a peer outside the run may compare them with its own.
         includes_settings = phase in ("alone", "stalled", "ending") or bool(self._components.links.bridges)
         return RunStanding(
             phase,
             self.lineage.id,
             self.lineage.predecessor,
             self.lineage.merged,
-            recipe=short_digest(recipe_digest(running), bool(running.agreement) or state is not None),
+            recipe=short_digest(recipe_digest(running), has_common_model),
             size=self.size,
             settings={**running.settings, "common_model": bool(running.agreement)} if includes_settings else {},
             invited=invited,
@@ -206,17 +219,17 @@ class StandingTracker:
             return "unknown"
         if state is not None and state.record is not None:
             return "ended"
-        self.is_confirmed = self.is_confirmed or lifecycle.state == "running" or self._has_active_member()
+        self.is_known_alive = self.is_known_alive or lifecycle.state == "running" or self._has_active_member()
         needs_majority = state is not None and prepared is not None and not prepared.rules.is_open_ended
         has_company = has_majority if needs_majority else self._has_company()
-        self._alone_since = inf if has_company else min(self._alone_since, now)
+        self._alone_timer.run_while(not has_company, now)
         if self._woken_at is not None and has_company and now >= self._woken_at + _WAKING_S:
-            self._woken_at = None
+            self._woken_at = None  # the links have survived this peer's suspension
         self._has_missed_end |= self._has_member_moved_on()
         has_just_woken = self._woken_at is not None
-        if has_just_woken or self._has_missed_end or not self.is_confirmed:
-            return "stalled"
-        if now >= self._alone_since + _LOSS_S:
+        if has_just_woken or self._has_missed_end or not self.is_known_alive:
+            return "stalled"  # the run may have ended without this peer
+        if self._alone_timer.has_run_for(_LOSS_S, now):
             return "stalled" if needs_majority else "alone"
         return "ending" if lifecycle.state == "finished" else "training"
 
@@ -239,9 +252,18 @@ class StandingTracker:
         contacts = [contact for contact in self._contacts.values() if not contact.is_bridge]
         active_phases = (*TRAINING_PHASES, "ending", "unknown")
         active = {contact.member.peer for contact in contacts if contact.standing.phase in active_phases}
-        inactive = {contact.member.peer for contact in contacts} - active
-        linked = (member for member in self._components.messenger.connected_members() if member.state != "observer")
-        return any(member.peer not in inactive for member in linked)
+        with_standing = {contact.member.peer for contact in contacts}
+        linked = {
+            member.peer for member in self._components.messenger.connected_members() if member.state != "observer"
+        }
+        without_standing = linked - with_standing
+        return bool(linked & active or without_standing)
+
+
+def _trains_after_end(standing: RunStanding) -> bool:
+    """Return whether a peer resumes a run that it knows to have ended, and is free to start a new run from it."""
+    awaits_common_model = standing.is_bound
+    return standing.phase == "resuming" and standing.id in standing.ended and not awaits_common_model
 
 
 def _keep_latest(runs: dict[str, None], count: int) -> dict[str, None]:

@@ -6,14 +6,13 @@ sends and the one that it receives. As in training, the weight of a missing mode
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-from math import inf
 
 from p2pfl.averaging.mixing.kernel import mix
 from p2pfl.extensions.agreement.consensus.notices import State, Status, Tag, join_tags, short_digest, split_tags
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.runs.weights import SharedWeights, is_near
-from p2pfl.extensions.agreement.stages.table import ConditionTimer
 from p2pfl.extensions.agreement.stages.transfers import NamedModel, Transfers
 from p2pfl.graphs.mixing import mixing_weights
 from p2pfl.graphs.schedules import base
@@ -34,10 +33,11 @@ def prefers_pairs(model_bytes: int) -> bool:
 
 def _neighbor_weights(closers: tuple[Tag, ...], me: Tag, group_size: int) -> list[dict[Tag, float]]:
     """Return the mixing weights of a member's neighbors in each closing round."""
-    schedule = base(len(closers), group_size - 1)
+    schedule = base(len(closers), k=group_size - 1)  # the Base graph with at most k neighbors per round
+    rounds_to_exact_average = schedule.settled_after or 0
     node = closers.index(me)
     rounds = []
-    for round in range(schedule.settled_after or 0):
+    for round in range(rounds_to_exact_average):
         by_node = mixing_weights(schedule.at(round), node)
         rounds.append({closers[other]: weight for other, weight in by_node.items() if other != node})
     return rounds
@@ -73,7 +73,7 @@ class ClosingRounds:
         self, state: State, me: Tag, model: NamedModel, weights: SharedWeights, *, is_robust: bool, in_pairs: bool
     ) -> None:
         closers = split_tags(state.closers)
-        self._in_pairs = in_pairs and len(closers) >= _GROUP_SIZE  # one group of three needs no more memory
+        self._in_pairs = in_pairs and len(closers) >= _GROUP_SIZE  # with fewer members, pairs would save no memory
         self._mixing = _neighbor_weights(closers, me, group_size=2 if self._in_pairs else _GROUP_SIZE)
         self._id = short_digest(state.run, closers, "pairs") if self._in_pairs else short_digest(state.run, closers)
         self._closers = closers
@@ -81,8 +81,8 @@ class ClosingRounds:
         self._weights = weights
         self._is_robust = is_robust
         self._models = {0: model}  # by the round that starts with them
-        self._started_at = inf
-        self._memory_timer = ConditionTimer()
+        self._round_timer = WaitTimer()
+        self._memory_timer = WaitTimer()
         self._is_mixing = False
         self.neighbors = sorted({tag for row in self._mixing for tag in row})
         self.round = 0
@@ -90,7 +90,8 @@ class ClosingRounds:
     @property
     def result(self) -> NamedModel | None:
         """The average, once all rounds are complete."""
-        return self._models.get(len(self._mixing))
+        round_count = len(self._mixing)
+        return self._models.get(round_count)
 
     @property
     def _retained_rounds(self) -> list[int]:
@@ -119,12 +120,12 @@ class ClosingRounds:
         """Download the current round's models, and average them."""
         if self._is_mixing or self.result is not None or self._waits_for_memory(now):
             return []
-        self._started_at = min(self._started_at, now)
+        self._round_timer.start_if_stopped(now)
         mixing = self._mixing[self.round]
         is_waiting = False
         for tag in mixing:
             if tag in present:
-                is_waiting |= self._request(transfers, tag, present[tag], now)
+                is_waiting |= self._request_and_keep_waiting(transfers, tag, present[tag], now)
         if is_waiting:
             return []
         self._is_mixing = True
@@ -135,37 +136,47 @@ class ClosingRounds:
     def _waits_for_memory(self, now: float) -> bool:
         """Return whether to delay the next round in pairs until earlier models are freed. The wait has a timeout."""
         is_retaining = self._in_pairs and bool(self._retained_rounds)
-        is_overdue = self._memory_timer.has_held(is_retaining, _MEMORY_WAIT_S, now)
-        return is_retaining and not is_overdue
+        self._memory_timer.run_while(is_retaining, now)
+        return is_retaining and now < self._memory_timer.deadline(_MEMORY_WAIT_S)
 
-    def _request(self, transfers: Transfers, tag: Tag, neighbor: ClosingNeighbor, now: float) -> bool:
+    def _request_and_keep_waiting(self, transfers: Transfers, tag: Tag, neighbor: ClosingNeighbor, now: float) -> bool:
         """Ask for a neighbor's model of the current round, and return whether to keep waiting for it."""
         name = self._model_name(self.round, tag)
         if name in transfers.received or name in transfers.unavailable or neighbor.peer in transfers.withholding:
             return False
         transfers.request(name, [neighbor.peer], now)
         if neighbor.is_working_before(self.round):  # its downloads may take long, and have their own limits
-            self._started_at = now
+            self._round_timer.restart(now)
         wait_s = _OFFER_WAIT_S if neighbor.is_linked else _LINK_WAIT_S
-        return transfers.is_downloading(name) or now < self._started_at + wait_s
+        return transfers.is_downloading(name) or now < self._round_timer.deadline(wait_s)
 
-    def _average(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> NamedModel:
-        """Return the weighted average of this peer's model and the usable received ones. Overwrites one of those."""
+    def _prepare_received(self, own: NamedModel, received: Mapping[Tag, NamedModel]) -> Mapping[Tag, NamedModel]:
+        """Return the received models that may be averaged, after filling in this peer's local tensors in place."""
         # A member that has restarted may offer the model of another round.
         received = {tag: model for tag, model in received.items() if model.round == own.round}
         for model in received.values():
             self._weights.copy_private(own.vector, model.vector)
         if self._is_robust:
             received = {tag: model for tag, model in received.items() if is_near(model.vector, own.vector)}
+        return received
+
+    def _average(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> NamedModel:
+        """Return the weighted average of this peer's model and the usable received ones, as a new `NamedModel`.
+
+        To save memory, the average overwrites the vector of a received model.
+        """
+        received = self._prepare_received(own, received)
         if not received:
-            return replace(own)  # `FinalModels` recognizes the result by its identity
+            return NamedModel(own.vector, own.round, own.contributors)  # only a new object counts as a new offer
         own_weight = 1 - sum(mixing[tag] for tag in received)
         terms = {self._me: (own_weight, own.vector)}
         terms |= {tag: (mixing[tag], model.vector) for tag, model in received.items()}
-        # A common order gives a group the same bits, which saves downloading the result. Two terms commute.
+        # Members that add in the same order get the same bits, and need not download the result.
+        # The sum of only two terms is the same in either order.
         order = sorted(terms, key=self._closers.index) if len(terms) > 2 else list(terms)
         first_weight, first = terms[order[0]]
-        out = received[max(received, key=order.index)].vector  # a received model is not needed again
+        last_received = max(received, key=order.index)
+        out = received[last_received].vector
         mix(first, first_weight, [terms[tag] for tag in order[1:]], out)
         self._weights.round_to_dtypes(out)
         self._weights.copy_private(own.vector, out)
@@ -177,4 +188,4 @@ class ClosingRounds:
         self.round += 1
         self._models[self.round] = model
         self._is_mixing = False
-        self._started_at = inf
+        self._round_timer.stop()

@@ -2,14 +2,14 @@
 
 from collections.abc import Mapping
 from functools import partial
-from math import inf
 
 from msgspec.structs import replace
 
 from p2pfl.extensions.agreement.consensus.board import Board
 from p2pfl.extensions.agreement.consensus.notices import Status, Tag, is_majority, split_tags, tag_of
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
-from p2pfl.extensions.agreement.runs.config import SEARCH_S, AgreementConfig
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
+from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.protocol.participant import Compute, Effect
 from p2pfl.protocol.peer.components import PeerComponents
@@ -21,7 +21,8 @@ class Confirmation:
     """One member's knowledge of who has saved the result. `others` has the other present members.
 
     Attributes:
-        is_saved: Whether this peer has saved the model, or None until it has tried.
+        has_save_ended: Whether the attempt to save the model is over.
+        is_saved: Whether that attempt has succeeded.
         awaited: The members whose signature this peer waits for.
         is_satisfied: Whether this peer waits for no further signature.
         is_complete: Whether this peer may leave.
@@ -32,23 +33,25 @@ class Confirmation:
         self._board = board
         self._quorum = quorum
         self._me = tag_of(components.table.me.peer)
-        self._is_saving = False
-        self._waiting_since = inf
+        self._has_save_started = False
+        self._wait_timer = WaitTimer()
         self.end = end
-        self.is_saved: bool | None = None
+        self.has_save_ended = False
+        self.is_saved = False
         self.awaited: list[Tag] = []
         self.is_satisfied = False
         self.is_complete = False
 
     def save(self, model: Vector, config: AgreementConfig) -> list[Effect]:
         """Save the agreed model, and sign the record if that succeeds. Only the first call has an effect."""
-        if self._is_saving:
+        if self._has_save_started:
             return []
-        self._is_saving = True
+        self._has_save_started = True
         return [Compute(partial(config.record_and_save, model, self.end), self._on_saved)]
 
     def _on_saved(self, is_saved: bool) -> None:
         """Record whether the model was saved, and sign the result if it was."""
+        self.has_save_ended = True
         self.is_saved = is_saved
         if is_saved:
             self.end = self.end.signed_by(self._components.config.member.identity)
@@ -58,7 +61,8 @@ class Confirmation:
         signature = b""
         if self.is_saved:
             _key, signature = self.end.signatures[self._me]
-        return replace(status, signature=signature, is_satisfied=self.is_satisfied, cannot_save=self.is_saved is False)
+        has_save_failed = self.has_save_ended and not self.is_saved
+        return replace(status, signature=signature, is_satisfied=self.is_satisfied, cannot_save=has_save_failed)
 
     def collect(self, others: Mapping[Tag, Status]) -> None:
         """Update `end` with the final members, their names, and the signatures that they have published."""
@@ -83,24 +87,29 @@ class Confirmation:
                 members.add(tag)
         return frozenset(members)
 
-    def wait(self, others: Mapping[Tag, Status], max_wait_s: float, entered_at: float, now: float) -> None:
-        """Decide whether this peer may leave: once the present members have signed, or after a time limit."""
-        self._waiting_since = min(self._waiting_since, now)
+    def update_wait(
+        self, others: Mapping[Tag, Status], max_wait_s: float, now: float, *, has_just_entered: bool
+    ) -> None:
+        """Set `is_complete`, which lets this peer leave, once the present members have signed or time is up."""
+        self._wait_timer.start_if_stopped(now)
         voters = split_tags(self.end.state.voters)
         unable_to_sign = [tag for tag, status in others.items() if status.cannot_save]
         settled = {self._me, *self.end.signatures, *unable_to_sign}
-        self.awaited = self._find_awaited(others, settled, has_just_entered=now < entered_at + SEARCH_S)
-        # Failed voters may be a majority on the other side of a partition, which could decide no other result.
+        self.awaited = self._find_awaited(others, settled, has_just_entered=has_just_entered)
+        # A majority behind a network partition is bound to this result too, so wait for it to reconnect.
         cut_off = [tag for tag in voters if tag not in settled and self._is_cut_off(tag)]
         self.is_satisfied = not self.awaited and not is_majority(len(cut_off), len(voters))
-        timeout_s = LINGER_S
-        if self._quorum.have_neighbors_exited:
-            timeout_s = 0.0
-        elif any(tag not in settled and self._may_get_result(status) for tag, status in others.items()):
-            timeout_s = max(LINGER_S, max_wait_s)  # a member is still downloading
+        timeout_s = self._timeout_s(others, settled, max_wait_s)
         # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
         is_known_everywhere = self.is_satisfied and all(status.is_satisfied for status in others.values())
-        self.is_complete = is_known_everywhere or now >= self._waiting_since + timeout_s
+        self.is_complete = is_known_everywhere or self._wait_timer.has_run_for(timeout_s, now)
+
+    def _timeout_s(self, others: Mapping[Tag, Status], settled: set[Tag], max_wait_s: float) -> float:
+        """Return how long to wait for signatures. Nothing more is expected from the members in `settled`."""
+        if self._quorum.have_neighbors_exited:
+            return 0.0
+        is_anyone_downloading = any(self._may_get_result(others[tag]) for tag in others.keys() - settled)
+        return max(LINGER_S, max_wait_s) if is_anyone_downloading else LINGER_S
 
     def _may_get_result(self, status: Status) -> bool:
         """Return whether a member has entered the run, and has not refused the result."""

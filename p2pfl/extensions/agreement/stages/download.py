@@ -10,10 +10,10 @@ from p2pfl.extensions.agreement.consensus.proposals import (
     reveals_one_model,
 )
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.runs.config import SEARCH_S
 from p2pfl.extensions.agreement.runs.handover import ResultReceiver
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
-from p2pfl.extensions.agreement.stages.table import ConditionTimer
 from p2pfl.extensions.agreement.stages.transfers import NamedModel, Transfers
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.components import PeerComponents
@@ -51,9 +51,9 @@ class ResultDownload:
         self._quorum = quorum
         self._models = models
         self._transfers = transfers
-        self._receiver = receiver
-        self._no_link_timer = ConditionTimer()
-        self._idle_timer = ConditionTimer()
+        self._other_run_receiver = receiver
+        self._no_link_timer = WaitTimer()
+        self._idle_timer = WaitTimer()
         self.needed_links: list[PeerId] = []
 
     def _holders(self, digest: bytes, statuses: Mapping[Tag, Status]) -> list[PeerId]:
@@ -71,52 +71,61 @@ class ResultDownload:
         missing = offered - self._models.by_hash.keys()
         return {digest for digest in missing if withholding.issuperset(self._holders(digest, others))}
 
-    def _would_reveal(self, record: Record, statuses: Mapping[Tag, Status]) -> bool:
-        """Return whether a result would show this peer one member's model, as the others did not know its sums."""
+    def _would_reveal_one_model(self, record: Record, statuses: Mapping[Tag, Status]) -> bool:
+        """Return whether this peer could work out one member's model from a result and its own secure sums.
+
+        The voters check this too, but only for the members whose sums they know.
+        """
         me = tag_of(self._context.me)
         return self._context.rules.secure and reveals_one_model(record, {me: statuses[me]})
 
     def advance(self, record: Record | None, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
-        """Check a result's weights if they have arrived, or else request them. Does nothing if they are known."""
+        """Take the next step toward the weights of a result, once there is one and this peer has finished training.
+
+        Others may download the result from then on. If this peer needs the weights and may see them, it verifies them
+        if they have arrived, and otherwise requests them. Every call recomputes `needed_links`.
+        """
         models = self._models
         local = self._components.lifecycle.final_model
         self.needed_links = []
         if record is None or local is None:
             return []
         models.downloadable.add(record.hash)
-        if models.is_known(record.hash) or self._would_reveal(record, statuses):
+        if models.is_known(record.hash) or self._would_reveal_one_model(record, statuses):
             return []
         name = result_name(record.hash)
         if name in self._transfers.received:
-            return models.check(record.hash, self._transfers.received.pop(name), local)
-        vector = self._receiver.take_model()
+            return models.verify_and_keep(record.hash, self._transfers.received.pop(name), local)
+        vector = self._other_run_receiver.take_model()
         if vector is not None:
-            return models.check(record.hash, NamedModel(vector, record.round), local)
+            return models.verify_and_keep(record.hash, NamedModel(vector, record.round), local)
         self._request(name, self._holders(record.hash, statuses), now)
         return []
 
     def _request(self, name: str, holders: list[PeerId], now: float) -> None:
         """Ask the holders and the peers of later runs for a model. If no holder is linked for a while, link to one."""
         self._transfers.request(name, holders, now)
-        if not self._transfers.is_downloading(name) and not self._transfers.missing_frozen:
-            self._receiver.request(now)
+        has_frozen_parameters = self._transfers.missing_frozen_digest == ""  # peers of later runs do not send them
+        if has_frozen_parameters and not self._transfers.is_downloading(name):
+            self._other_run_receiver.request(now)
         is_linked = any(self._components.links.is_connected(peer) for peer in holders)
-        if self._no_link_timer.has_held(not is_linked, _SPREAD_S, now):
+        self._no_link_timer.run_while(not is_linked, now)
+        if self._no_link_timer.has_run_for(_SPREAD_S, now):
             self.needed_links = holders[:1]
 
     def find_problem(
         self, record: Record, members: Iterable[Tag], statuses: Mapping[Tag, Status], limit_s: float, now: float
     ) -> str:
         """Return why the agreed model will not arrive, or an empty string if it still may."""
-        if record.hash in self._models.refused:
+        if record.hash in self._models.refused:  # this peer has found the model too far from its own
             return DISTANT_RESULT
-        if self._would_reveal(record, statuses):
+        if self._would_reveal_one_model(record, statuses):
             return REVEALING_RESULT
-        refusing = self._transfers.withholding | self._receiver.refusing
+        refusing = self._transfers.withholding | self._other_run_receiver.refusing
         known = [self._quorum.members[tag] for tag in members if tag in self._quorum.members]
         willing = [member for member in known if member.peer not in (self._context.me, *refusing)]
         willing_holders = set(self._holders(record.hash, statuses)) - refusing
-        if willing_holders or self._receiver.sources:
+        if willing_holders or self._other_run_receiver.sources:
             wait_s = max(limit_s, 2 * LINGER_S)
             problem = f"no agreed model arrived within {wait_s:g} s"
         elif all(member.state == "left" for member in willing):
@@ -125,5 +134,6 @@ class ResultDownload:
         else:
             wait_s = limit_s
             problem = f"no member with the agreed model was present for {limit_s:g} s"
-        is_busy = self._transfers.is_busy or self._receiver.is_busy or bool(self._models.unchecked)
-        return problem if self._idle_timer.has_held(not is_busy, wait_s, now) else ""
+        is_busy = self._transfers.is_busy or self._other_run_receiver.is_busy or bool(self._models.unchecked)
+        self._idle_timer.run_while(not is_busy, now)
+        return problem if self._idle_timer.has_run_for(wait_s, now) else ""

@@ -16,9 +16,9 @@ from p2pfl.extensions.agreement.consensus.proposals import (
     reveals_one_model,
 )
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
+from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.consensus.voting import Voter
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
-from p2pfl.extensions.agreement.stages.table import ConditionTimer
 from p2pfl.protocol.participant import Effect
 from p2pfl.protocol.peer.lifecycle import LINGER_S
 from p2pfl.protocol.prepared import ProtocolRules
@@ -36,8 +36,8 @@ class Election:
         self._quorum = quorum
         self._voter = voter
         self._models = models
-        self._straggler_timer = ConditionTimer()  # a majority waits for the other members
-        self._stall_timer = ConditionTimer()  # nobody works, and yet there is no result
+        self._straggler_timer = WaitTimer()  # a majority waits for the other members
+        self._stall_timer = WaitTimer()  # nobody works, and yet there is no result
 
     def vote(self, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Work out this peer's proposal and the order of the leaders, and take the next step of Paxos."""
@@ -77,7 +77,8 @@ class Election:
         state = self._voter.state
         rules = self._rules
         has_training_ended = bool(state.closers) or has_majority_finished(state, statuses)
-        is_overdue = self._straggler_timer.has_held(has_training_ended, self._straggler_timeout_s(), now)
+        self._straggler_timer.run_while(has_training_ended, now)
+        is_overdue = self._straggler_timer.has_run_for(self._straggler_timeout_s(), now)
         if not has_training_ended:
             active = [tag for tag in split_tags(state.voters) if self._quorum.is_active(tag)]
             return propose_voters(state, statuses, active)
@@ -90,16 +91,19 @@ class Election:
 
     def _straggler_timeout_s(self) -> float:
         """Return how long a finished majority waits for the members that are still training or averaging."""
-        if self._voter.state.closers:
+        are_closing_rounds_agreed = bool(self._voter.state.closers)
+        if are_closing_rounds_agreed:
             return self._rules.max_wait_s
-        return inf if self._rules.is_open_ended else LINGER_S
+        if self._rules.is_open_ended:  # each member decides when it finishes, so there is no limit
+            return inf
+        return LINGER_S
 
     def _offers(self, statuses: Mapping[Tag, Status]) -> dict[Tag, Status]:
         """Return the statuses whose models may become the result."""
         offers = {tag: status for tag, status in statuses.items() if status.model}
         has_refusals = any(status.refuses for status in statuses.values())
         if not self._rules.secure and not has_refusals:
-            return offers  # skips the check below, which visits every pair of members
+            return offers  # all are acceptable, and checking that would take quadratic time
         return {
             tag: offer for tag, offer in offers.items() if offer.model and self._is_acceptable(offer.model, statuses)
         }
@@ -117,20 +121,21 @@ class Election:
         """Return why no result will be agreed, or an empty string if one still may."""
         state = self._voter.state
         is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
-        is_closing = is_anyone_busy(state, statuses) and now < self._straggler_timer.since + self._rules.max_wait_s
-        is_making_progress = not is_idle or is_downloading or is_closing
-        is_stalled = self._quorum.has_majority and not is_making_progress
+        closing_deadline = self._straggler_timer.deadline(self._rules.max_wait_s)
+        is_closing = is_anyone_busy(state, statuses) and now < closing_deadline
+        is_transferring = is_downloading or is_closing
+        is_stalled = self._quorum.has_majority and is_idle and not is_transferring
+        self._stall_timer.run_while(is_stalled, now)
         stall_s = max(limit_s, 2 * LINGER_S)
-        if self._stall_timer.has_held(is_stalled, stall_s, now):
+        if self._stall_timer.has_run_for(stall_s, now):
             return f"no agreed model arrived within {stall_s:g} s"
         if problem := self._quorum.find_problem(state, limit_s, now):
             return problem
-        if not is_idle or not has_majority_finished(state, statuses):
-            return ""
-        if self._has_candidate(statuses):
-            return ""
-        need = "most others find near their own" if self._rules.is_robust else "it may send"
-        return f"no member has a model that {need}"
+        are_all_offers_made = is_idle and has_majority_finished(state, statuses)
+        if are_all_offers_made and not self._has_candidate(statuses):
+            need = "most others find near their own" if self._rules.is_robust else "it may send"
+            return f"no member has a model that {need}"
+        return ""
 
     def _has_candidate(self, statuses: Mapping[Tag, Status]) -> bool:
         """Return whether any model that is offered, held or being checked could still become the result."""

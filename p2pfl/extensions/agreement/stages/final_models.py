@@ -35,7 +35,7 @@ class FinalModels:
 
     def __init__(self, context: RoundContext, weights: SharedWeights, accepted: Record | None = None) -> None:
         """Start without models. `accepted` is a result that this peer has voted for before a restart."""
-        self._unrestored = accepted
+        self._record_to_restore = accepted
         self._offered: NamedModel | None = None
         self._context = context
         self._weights = weights
@@ -50,8 +50,9 @@ class FinalModels:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the peer has finished, and its offer is complete."""
-        return self._local is not None and (self.own is None or bool(self.own_hash))
+        """Whether the peer has finished training, and has either hashed its offer or has no model to offer."""
+        has_finished = self._local is not None
+        return has_finished and (self.own is None or bool(self.own_hash))
 
     def is_known(self, digest: bytes) -> bool:
         """Return whether the model with a hash needs no download, because it is kept, refused or being checked."""
@@ -64,10 +65,10 @@ class FinalModels:
             return None
         return Record(run, own.round, own.contributors, self.own_hash, self._is_smoothed)
 
-    def restore(self, load: Callable[[Record], Vector | None]) -> list[Effect]:
+    def restore_accepted(self, load: Callable[[Record], Vector | None]) -> list[Effect]:
         """Load the weights that this peer has accepted before a restart. Only the first call has an effect."""
-        record = self._unrestored
-        self._unrestored = None
+        record = self._record_to_restore
+        self._record_to_restore = None
         if record is None:
             return []
 
@@ -80,16 +81,19 @@ class FinalModels:
         self.unchecked.add(record.hash)
         return [Compute(partial(load, record), on_loaded)]
 
-    def choose_offer(self, local: RoundModel) -> list[Effect]:
+    def make_first_offer(self, local: RoundModel) -> list[Effect]:
         """Choose this peer's offer, given the model that it would save. Only the first call has an effect."""
         if self._local is not None:
             return []
         self._local = local
         context = self._context
+        # With secure aggregation, a model from a sum that lacks some senders could reveal a single peer's training.
         model = context.history.of_complete_sums(local) if context.rules.secure else local
-        if model is None or not model.round:
+        if model is None or model.round == 0:
             return []
-        is_copy = model.vector is context.history.downloaded
+        is_copy = (
+            model.vector is context.history.downloaded
+        )  # taken over from a member, so its contributors are unknown
         self._is_smoothed = model.is_smoothed
         contributors = () if is_copy else context.history.contributors(model.round, context.me)
         return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, contributors))))
@@ -105,16 +109,17 @@ class FinalModels:
             self.own_hash = digest
             self.by_hash[digest] = model
 
-        self.own = self.own or model
+        if self.own is None:  # set at once, or the peer would seem to have nothing to offer while the hash is computed
+            self.own = model
         return [Compute(partial(self._weights.digest, model.vector), on_hashed)]
 
-    def check(self, expected: bytes, model: NamedModel, local: RoundModel) -> list[Effect]:
+    def verify_and_keep(self, expected: bytes, model: NamedModel, local: RoundModel) -> list[Effect]:
         """Keep a downloaded model if it has the expected hash. With a robust rule, it must be near this peer's own."""
         own = local.vector if self.own is None else self.own.vector
-        must_be_near = self._context.rules.is_robust and local.round > 0
+        must_be_near = self._context.rules.is_robust and local.round > 0  # an untrained model is no reference
 
         def inspect(vector: Vector) -> _Inspection:
-            self._weights.copy_private(own, vector)
+            self._weights.copy_private(own, vector)  # fills in the tensors that are never sent
             return _Inspection(self._weights.digest(vector), is_trusted=not must_be_near or is_near(vector, own))
 
         def on_inspected(inspection: _Inspection) -> None:

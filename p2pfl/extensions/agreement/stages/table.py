@@ -1,9 +1,7 @@
 """Defines the stages through which a member reaches the end of a run, and every transition between them."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import Enum, auto
-from math import inf
 
 
 class Stage(Enum):
@@ -47,15 +45,3 @@ TRANSITIONS: Mapping[Stage, Mapping[Milestone, Stage]] = {
     Stage.DONE: {},
     Stage.FAILED: {},
 }
-
-
-@dataclass
-class ConditionTimer:
-    """Measures how long a condition has held without interruption."""
-
-    since: float = inf
-
-    def has_held(self, condition: bool, seconds: float, now: float) -> bool:
-        """Record the condition's current value, and return whether it has been true for the last `seconds`."""
-        self.since = min(self.since, now) if condition else inf
-        return now >= self.since + seconds

@@ -3,11 +3,11 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from math import inf
 
 import msgspec
 
 from p2pfl.extensions.agreement.consensus.notices import Tags, decode
+from p2pfl.extensions.agreement.consensus.timing import LONG_AGO
 from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN, TransferStep
 from p2pfl.protocol.messages import Extension, ModelOffer
 from p2pfl.protocol.messages.fields import ShortText
@@ -45,10 +45,14 @@ class NamedModel:
 
 @dataclass
 class _Download:
-    source: PeerId = ""
-    asked_at: float = -inf
-    token: str = ""  # set while the download is in progress
+    source: PeerId | None = None  # the peer whose offer is expected
+    asked_at: float = LONG_AGO
+    token: str | None = None  # of the offer that is being downloaded
     contributors: Tags = ""
+
+    @property
+    def is_in_progress(self) -> bool:
+        return bool(self.token)
 
 
 @dataclass
@@ -57,6 +61,11 @@ class _Upload:
 
     origin: Extension  # names the contributors
     offer: ModelOffer  # has no hash until the release gate has allowed the upload
+
+    @property
+    def is_allowed(self) -> bool:
+        """Whether the release gate has allowed the upload, which adds the payload's hash to the offer."""
+        return bool(self.offer.payload)
 
 
 def _model_name(token: str) -> str:
@@ -89,10 +98,10 @@ class Transfers:
     @property
     def is_busy(self) -> bool:
         """Whether any download is in progress."""
-        return any(download.token for download in self._downloads.values())
+        return any(download.is_in_progress for download in self._downloads.values())
 
     @property
-    def missing_frozen(self) -> str:
+    def missing_frozen_digest(self) -> str:
         """The digest of the run's frozen parameters if this peer lacks them, or an empty string."""
         prepared = self._components.lobby.prepared
         running = self._components.lobby.running
@@ -101,7 +110,7 @@ class Transfers:
         return "" if prepared.frozen.digest == running.frozen else running.frozen
 
     def is_downloading(self, name: str) -> bool:
-        return name in self._downloads and bool(self._downloads[name].token)
+        return name in self._downloads and self._downloads[name].is_in_progress
 
     def request(self, name: str, holders: Sequence[PeerId], now: float) -> None:
         """Ask a linked holder for a model. Call this until the model is received, so that others are asked in turn."""
@@ -115,7 +124,7 @@ class Transfers:
             download.source = min(linked, key=lambda peer: self._attempts[peer])
             download.asked_at = now
             self._attempts[download.source] += 1
-            body = msgspec.msgpack.encode(_Message(name, needs_frozen=bool(self.missing_frozen)))
+            body = msgspec.msgpack.encode(_Message(name, needs_frozen=bool(self.missing_frozen_digest)))
             self._effects += self._context.send(download.source, Extension(MODEL_REQUEST, body))
 
     def discard(self, name: str) -> None:
@@ -171,35 +180,35 @@ class Transfers:
         download = self._downloads.get(name)
         if download is None or download.token != step.offer.token:
             return
-        download.token = ""
+        download.token = None
         if isinstance(step, Fetched) and step.finite:
             self.received[name] = NamedModel(step.vector, step.offer.round, download.contributors)
-            download.source = ""
+            download.source = None  # further offers of this model are ignored
 
     def _on_offer(self, peer: PeerId, offer: ModelOffer) -> None:
         """Start to download an offered model if it was requested from that peer, and fits this peer's model."""
         download = self._downloads.get(_model_name(offer.token))
-        if download is None or download.source != peer or download.token:
+        if download is None or download.source != peer or download.is_in_progress:
             return
         prepared = self._components.lobby.prepared
         running = self._components.lobby.running
         if prepared and running and is_snapshot_compatible(offer, prepared, running):
             download.token = offer.token
             addresses = self._components.member_record(peer).addresses
-            self._effects.append(Fetch(peer, addresses, offer, self.missing_frozen))
+            self._effects.append(Fetch(peer, addresses, offer, self.missing_frozen_digest))
 
     def _send_offer(self, token: str, peer: PeerId) -> None:
         """Send a model's contributors and its offer, provided that the release gate has allowed the upload."""
         upload = self._uploads[token, peer]
-        if upload.offer.payload:
+        if upload.is_allowed:
             self._effects += self._context.send(peer, upload.origin) + self._context.send(peer, upload.offer)
 
     def poll(self, model_for: Callable[[str, PeerId], NamedModel | None]) -> list[Effect]:
-        """Answer the requests for which `model_for` returns a model, and return all effects since the last call."""
+        """Answer the waiting requests with a model or a refusal, and return all effects since the last call."""
         for (peer, _), request in tuple(self._requests.items()):
             model = model_for(request.name, peer)
             if model is None and request.name not in self._discarded:
-                continue
+                continue  # the model may exist later, so the request keeps waiting
             del self._requests[peer, request.name]
             is_withheld = self._context.withholds(peer)
             if model is None or is_withheld:
