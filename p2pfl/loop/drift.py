@@ -40,10 +40,10 @@ class DriftMeter:
         self._round = None
         if trained.isfinite().all():
             removed = (trained - average[self._indices]).double()
-            self._drift += removed
+            self._drift = self._drift + removed  # not in place: the loop may have created it in inference mode
             self._squared_parts += float(removed.square().sum())
             self._rounds += 1
-            self._movement += average[self._indices] - start
+            self._movement = self._movement + (average[self._indices] - start)
 
     @property
     def is_distinct(self) -> bool:

@@ -419,6 +419,19 @@ def test_analysis_plots_the_logged_loss_of_a_run_without_test_scores(tmp_path):
     assert list(plots["loss"].axes[0].lines[0].get_ydata()) == [8, 6.5, 4.5]
 
 
+def test_block_in_inference_mode_averages():
+    loops = Loops()
+
+    def average(value):
+        model = nn.ParameterList([torch.ones(1)])
+        with torch.inference_mode(), p2pfl.gossip(model, **loops.options(f"site-{value}")) as peer:
+            model[0].fill_(value)
+            peer.average()
+            return model[0].item()
+
+    assert results(start(average, 2), start(average, 3)) == [2.5, 2.5]
+
+
 def test_model_that_was_converted_in_inference_mode_receives_the_common_model():
     loops = Loops()
     sites = [Site(number, nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2))) for number in range(2)]
