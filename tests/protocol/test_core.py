@@ -122,6 +122,25 @@ def test_non_finite_snapshot_is_fetched_from_another_peer() -> None:
     assert late.rounds()
 
 
+@pytest.mark.parametrize("failures", [1, 2])
+def test_released_snapshot_is_requested_once_more_for_the_same_round(failures: int) -> None:
+    net = network(2, rounds=20)
+    failed_rounds: list[int] = []
+
+    def release_early(owner: VirtualPeer, fetcher: VirtualPeer, offer: ModelOffer, vector: Vector) -> Vector | str:
+        if offer.kind != "snapshot" or len(failed_rounds) == failures:
+            return vector
+        failed_rounds.append(offer.round)
+        return "gone"
+
+    net.run_to_round(2)
+    net.download_filters.append(release_early)
+    late = net.add(2, at=net.now, asked={})
+    net.run()
+    has_kept_its_round = late.rounds()[0] == failed_rounds[0]
+    assert has_kept_its_round == (failures == 1)
+
+
 def test_joiner_in_last_round_gets_final_model() -> None:
     net = network(3, rounds=6)
     net.run_to_round(5)

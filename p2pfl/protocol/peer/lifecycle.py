@@ -362,7 +362,11 @@ class Lifecycle:
         """Try to join again after the download of the model snapshot has failed."""
         if reason == "wrong payload":  # as when this peer stores the frozen parameters in another dtype
             self._joiner.record_unusable_snapshot()
-        return self._repeat_join(now) if self.state == "joining" else []
+        if self.state != "joining":
+            return []
+        if reason == "gone" and self._joiner.take_second_attempt():
+            return self._request_snapshot(now)
+        return self._repeat_join(now)
 
     def resume_if_others_caught_up(self, now: float) -> list[Effect]:
         """Resume training with the local model if this peer is rejoining and the others have reached its first round.

@@ -61,6 +61,7 @@ class RunJoiner:
         self._connect_deadline: float | None = None  # deadline for finding out which members are reachable
         self._has_waited_for_links = False
         self._unusable_snapshots = 0
+        self._retried_round: int | None = None  # see `take_second_attempt`
         self._have_members_finished = False  # at the last retry
         self.retry_at: float | None = None  # None while no request is pending
         self.contact: PeerId | None = None  # the member whose link the latest request needs
@@ -162,6 +163,17 @@ class RunJoiner:
         self._connect_deadline = None
         frozen = "" if prepared.frozen.digest == running.frozen else running.frozen
         return [Fetch(peer, member.addresses, offer, frozen)]
+
+    def take_second_attempt(self) -> bool:
+        """Return whether to request a released snapshot again, which is allowed once for each granted round.
+
+        A member releases a snapshot once it has sent the last byte, although the download can still break off.
+        """
+        since = self._table.me.since
+        if since is None or since == self._retried_round:
+            return False
+        self._retried_round = since
+        return all(round <= since for round in self._members.reported_rounds())
 
     def record_unusable_snapshot(self) -> None:
         """Count a snapshot from which this peer could not take the frozen parameters that it lacks."""
