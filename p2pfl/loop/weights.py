@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import replace
 from itertools import chain
+from threading import RLock
 from typing import Any
 from weakref import WeakSet
 
@@ -101,7 +102,7 @@ class LoopWeights:
         tensors = module_tensors(self._model, self.layout).values()
         if not all(map(can_borrow, tensors)):
             return None
-        loan = Loan(tensors, self.layout.torch_dtype)
+        loan = Loan(tensors, self.layout.torch_dtype, RLock())
         self._loans.add(loan)
         return BorrowedVector.from_loan(loan)
 

@@ -7,6 +7,7 @@ is still in use. A borrowed vector therefore never changes, like every other vec
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate
 from typing import Any
 
@@ -23,18 +24,24 @@ _METADATA_METHODS = ("__get__", "__len__", "numel")  # the first one reads attri
 
 
 def can_borrow(tensor: Tensor) -> bool:
-    """Return whether any thread can read a tensor, and no other process can change it."""
-    return type(tensor.detach()) is Tensor and tensor.device.type == "cpu" and not tensor.is_shared()
+    """Return whether any thread can read a tensor as a flat vector, and no other process can change it."""
+    if type(tensor.detach()) is not Tensor or tensor.device.type != "cpu":
+        return False
+    return tensor.is_contiguous() and not tensor.is_shared()
 
 
 class Loan:
-    """The values that some tensors had when the loan began, in one sequence. All methods are thread-safe."""
+    """The values that some tensors had when the loan began, in one sequence. It is thread-safe with a `lock`."""
 
-    def __init__(self, tensors: Iterable[Tensor], dtype: torch.dtype) -> None:
+    def __init__(
+        self, tensors: Iterable[Tensor], dtype: torch.dtype, lock: AbstractContextManager[object] | None = None
+    ) -> None:
         self._tensors = [tensor.detach().reshape(-1) for tensor in tensors]
         # NumPy copies a block with less overhead, and without waking PyTorch's threads. It lacks bfloat16.
-        self._arrays = [tensor.numpy() if tensor.dtype == dtype else None for tensor in self._tensors]
+        # Unlike `Tensor.numpy`, DLPack leaves the owner's storage resizable.
+        self._arrays = [np.from_dlpack(tensor) if tensor.dtype == dtype else None for tensor in self._tensors]
         self._offsets = list(accumulate(map(len, self._tensors), initial=0))
+        self._read_lock = lock or nullcontext()
         self._has_ended = False
         self._copy: Vector | None = None
         self.dtype = dtype
@@ -46,14 +53,17 @@ class Loan:
 
     def read_array(self, span: range) -> NDArray[Any]:
         """Return the values of `read` as a NumPy array."""
-        if not self._has_ended:
-            values = self._copy_into(self._empty(len(span)), span.start)
-            if not self._has_ended:  # otherwise, the tensors may have changed meanwhile
-                return values
+        with self._read_lock:
+            if not self._has_ended:
+                values = self._copy_into(self._empty(len(span)), span.start)
+                if not self._has_ended:  # otherwise, the tensors may have changed meanwhile
+                    return values
         return self._kept_values().numpy()[span.start : span.stop]
 
     def select(self, indices: Tensor) -> Vector:
         """Return the values at ascending indices."""
+        if self._has_ended:
+            return self._kept_values()[indices]
         bounds = indices.numpy().searchsorted(self._offsets).tolist()
         values = torch.from_numpy(self._empty(len(indices)))
         for number, tensor in enumerate(self._tensors):
@@ -72,6 +82,8 @@ class Loan:
                 self._copy = values
         finally:
             self._has_ended = True
+            with self._read_lock:  # a read in progress must finish before the owner can free the tensors' memory
+                pass
 
     def _kept_values(self) -> Vector:
         if self._copy is None:

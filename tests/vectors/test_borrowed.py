@@ -74,3 +74,16 @@ def test_only_private_main_memory_is_borrowed():
     assert can_borrow(torch.nn.Parameter(torch.ones(1)))
     assert not can_borrow(torch.ones(1, device="meta"))
     assert not can_borrow(torch.ones(1).share_memory_())
+
+
+def test_tensor_that_cannot_be_flattened_without_a_copy_is_not_borrowed():
+    assert not can_borrow(torch.ones(2, 2, 2, 2).to(memory_format=torch.channels_last))
+
+
+def test_owner_can_free_its_tensors_after_the_loan():
+    tensor = VALUES.clone()
+    loan = Loan([tensor], torch.float32)
+    loan.end()
+    tensor.untyped_storage().resize_(0)  # as libraries for offloading do
+    assert torch.equal(loan.read(range(12)), VALUES)
+    assert loan.select(torch.tensor([1, 11])).tolist() == [1, 11]

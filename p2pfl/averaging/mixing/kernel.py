@@ -172,7 +172,7 @@ def finite_and_norm(vector: Vector) -> tuple[bool, float]:
     squared = sum(float(torch.dot(values, values)) for values in blocks)
     if math.isfinite(squared):
         return True, math.sqrt(squared)
-    if not torch.isfinite(vector).all():
+    if not all(vector[block].isfinite().all() for block in block_slices(vector)):
         return False, math.nan
     return True, math.hypot(
         *(float(torch.linalg.vector_norm(vector[block].double())) for block in block_slices(vector))

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from p2pfl.averaging.mixing.kernel import blocks_with_scratch
+from p2pfl.averaging.mixing.kernel import block_slices, blocks_with_scratch
 from p2pfl.lazy_torch import torch
 from p2pfl.vectors.layout import ModelLayout, Vector
 
@@ -75,6 +75,7 @@ def join_slices(averages: Sequence[Vector | None], local: Vector, out: Vector) -
     count = len(averages)
     for average, own, target in zip(averages, split_vector(local, count), split_vector(out, count), strict=True):
         if average is None:
-            target.copy_(own)
+            for block in block_slices(target):  # see `BorrowedVector`
+                target[block] = own[block]
         elif average.data_ptr() != target.data_ptr():
             target.copy_(average)
