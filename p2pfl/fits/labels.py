@@ -15,10 +15,12 @@ def label_name(name: str, labels: Mapping[str, str]) -> str:
     """Label the variables in the name of a term or group, such as "log(bili) × sex = f". Categories are unchanged."""
     if not labels:
         return name
-    keys = "|".join(map(re.escape, sorted(labels, key=len, reverse=True)))
+    longest_first = sorted(labels, key=len, reverse=True)  # so that "age > 60" is preferred to "age"
+    keys = "|".join(map(re.escape, longest_first))
     operator = r" (?:[<>=/]|[<>!]=|\(merged\)) "
     # A variable starts the name, or follows " × ", "log(" or the comma between two comparisons.
     start = rf"^|(?<= × )|(?<=log\()|(?<=, )(?=(?:{keys}){operator})"
+    # It ends the name, or precedes ")", "^", " × ", " (merged)" or an operator.
     end = rf"$|[)^]| × | \(merged\)|{operator}"
     return re.sub(rf"(?:{start})(?:{keys})(?={end})", lambda match: labels[match[0]], name)
 
@@ -30,15 +32,16 @@ def label_table(table: pd.DataFrame, labels: Mapping[str, str]) -> pd.DataFrame:
 
 
 def time_label(formula: Formula, labels: Mapping[str, str]) -> str:
-    """Return the title of a time axis. A divided time does not have the unit of its column."""
+    """Return the title of a time axis. A time such as `days / 365.25` gets the unit that its divisor implies."""
     time = formula.time
     assert time is not None  # checked by `parse_request`
     if key := find_name(str(time), labels):
         return labels[key]
     label = labels.get(find_name(time.column, labels) or "", time.column)
-    if not time.operation:
+    if time.is_plain_column:
         return label
-    unit = _UNITS_BY_DAYS.get(float(time.argument))
+    divisor = float(time.argument)
+    unit = _UNITS_BY_DAYS.get(divisor)
     if unit:
         label_has_unit = unit in label.lower() and "day" not in label.lower()
         return label if label_has_unit else f"Time ({unit}s)"

@@ -24,6 +24,8 @@ from p2pfl.runtime.run_sync import make_sync
 from p2pfl.specs import did_you_mean_suffix
 from p2pfl.specs.matching import find_name
 
+_MIN_OWNERS = MIN_SENDERS_FOR_TOTALS + 1  # the other senders, and this peer
+
 
 async def secure_fit_async(
     data: pd.DataFrame,
@@ -76,17 +78,15 @@ async def secure_fit_async(
         )
 
     def make_run(
-        scope: QueryScope, tracker: ParticipantTracker, record: Callable[[], None], peer_options: dict[str, Any]
+        scope: QueryScope, tracker: ParticipantTracker, log_release: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[StudyReport]:
         """Create the sequence of secure sums for the fit, with the history of the dataset in `scope`."""
-        sums = FitSums(
-            StudyPlan((request,)), table, open_history(*scope), owners=min_peers, min_owners=MIN_SENDERS_FOR_TOTALS + 1
-        )
-        return SequenceRun(sums, tracker, record, **peer_options)
+        sums = FitSums(StudyPlan((request,)), table, open_history(*scope), owners=min_peers, min_owners=_MIN_OWNERS)
+        return SequenceRun(sums, tracker, log_release, **peer_options)
 
     query = PeerQuery(str(request), tuple(columns), f"the {request}", len(frame), make_run)
     report, members = await run_query(query, min_peers=min_peers, **options)
-    return to_result(request, report.only_fit(), members, {})
+    return to_result(request, report.only_fit(), members, without={})
 
 
 def _find_column(frame: pd.DataFrame, name: str) -> str:

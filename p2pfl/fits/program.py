@@ -25,16 +25,16 @@ from p2pfl.fits.methods.baseline import summarize_groups
 from p2pfl.fits.methods.regression import fit_regression
 from p2pfl.fits.methods.survival import estimate_survival
 from p2pfl.fits.pooling.agreement import ColumnFindings, LocalTable, agree_on_columns, compare_columns
-from p2pfl.fits.pooling.columns import DRAW, LocalRows
+from p2pfl.fits.pooling.columns import RANDOM_DRAW, LocalRows
 from p2pfl.fits.pooling.sums import (
-    CHECKED,
+    PAUSE_AFTER_CHECKS,
     Program,
     SharedRefusal,
-    add,
-    attempt,
+    confirm_no_owner_failed,
     contribution_bits,
     encode_program,
-    together,
+    result_or_refusal,
+    run_together,
 )
 from p2pfl.fits.requests.plan import ParsedFit, StudyPlan, needed_columns, parse_plan, source_columns
 from p2pfl.fits.requests.request import Deviation, FitError, FitReport, StudyReport
@@ -44,11 +44,11 @@ from p2pfl.specs.matching import match_key
 
 @dataclass(frozen=True, eq=False)
 class _CheckedFit:
-    """A fit that has passed its checks. `remainder` computes its result."""
+    """A fit that has passed its checks. `paused_program` computes its result."""
 
     fit: ParsedFit
     guard: DisclosureGuard
-    remainder: Program[FitReport]
+    paused_program: Program[FitReport]
     warnings: tuple[str, ...] = ()
 
 
@@ -69,7 +69,8 @@ class FitSums:
         self._plan = parse_plan(plan)
         self._history = history
         self._min_owners = min_owners
-        self._table = replace(table, frame=table.frame.assign(**{DRAW: history.draw(table.patient_ids())}))
+        draws = history.draw(table.patient_ids())  # secret random numbers, which decide whose rows are withheld
+        self._table = replace(table, frame=table.frame.assign(**{RANDOM_DRAW: draws}))
 
     def start(self, position: int, peers: int) -> Generator[int, int, StudyReport]:
         """Return the generator that yields this owner's contributions, receives the totals and returns the report."""
@@ -80,13 +81,13 @@ class FitSums:
         fits = self._plan.fits
         table_rows = yield from agree_on_columns(self._table, self._plan)
         rows = table_rows.with_shared_categories()
-        findings, answers = yield from together(compare_columns(self._table, rows), self._load_answers(table_rows))
+        findings, answers = yield from run_together(compare_columns(self._table, rows), self._load_answers(table_rows))
         rows = rows.with_derived(self._plan.derived)
         checked: list[_CheckedFit] = []
         reports: dict[ParsedFit, FitReport] = {}
         baseline_tables_last = sorted(fits, key=lambda fit: fit.request.method == "baseline")
         for fit in baseline_tables_last:
-            verdict = yield from attempt(self._check(fit, rows, answers, findings))
+            verdict = yield from result_or_refusal(self._check(fit, rows, answers, findings))
             if isinstance(verdict, SharedRefusal):
                 reports[fit] = FitReport(refusal=str(verdict))
             else:
@@ -101,13 +102,12 @@ class FitSums:
     def _compute(self, checked: list[_CheckedFit]) -> Program[dict[ParsedFit, FitReport]]:
         """Record the subsets of the checked fits, and compute their results."""
         self._history.record(subset for each in checked for subset in each.guard.subsets)
-        # The empty sum tells all owners if one could not record.
-        _, *results = yield from together(add([]), *map(_compute_or_refuse, checked))
+        _, *results = yield from run_together(confirm_no_owner_failed(), *map(_compute_or_refuse, checked))
         return {each.fit: result for each, result in zip(checked, results, strict=True)}
 
     def _load_answers(self, table_rows: LocalRows) -> Program[Answers]:
         """Return all owners' earlier answers about the columns of the plan, including the derived ones."""
-        keys = _keys(self._plan.columns) | _keys(each.name for each in self._plan.derived)
+        keys = _history_keys(self._plan.columns) | _history_keys(each.name for each in self._plan.derived)
         return load_answers(self._history, self._table, table_rows, keys)
 
     def _check(
@@ -128,20 +128,22 @@ class FitSums:
     def _find_safe_rows(
         self, fit: ParsedFit, own: Selection, rows: LocalRows, answers: Answers
     ) -> Program[_CheckedFit]:
-        """Check a fit on its own rows, and then on fewer rows until it is safe."""
+        """Check a fit on its own rows, and then on fewer until it is safe. If it never is, raise the first conflict."""
         outcome = source_columns([fit.formula.outcome.column], rows.derived) if fit.formula.outcome else ()
-        used = (*required_columns(fit, rows), *find_filled_columns(own, answers.about(_keys(outcome)), rows))
+        # Filling in a column changes the rows of earlier answers, so the guard watches such columns for changes too.
+        filled = find_filled_columns(own, answers.subsets_about(_history_keys(outcome)), rows)
+        used = (*required_columns(fit, rows), *filled)
         make_guard = partial(DisclosureGuard, rows, answers=answers, min_owners=self._min_owners, columns=used)
-        first = make_guard(own)
+        own_guard = make_guard(own)
         try:
-            return (yield from _run_checks(fit, first))
+            return (yield from _run_checks(fit, own_guard))
         except RowConflict as conflict:
             columns = source_columns((variable.column for variable in fit.formula.variables), rows.derived)
-            earlier = answers.about(_keys(columns))
+            earlier = answers.subsets_about(_history_keys(columns))
             needed = needed_columns((variable.column for variable in fit.formula.variables), rows.derived)
-            incomplete = [name for name in needed if rows.missing[name] and name not in own.complete]
+            incomplete = [name for name in needed if rows.missing_counts[name] and name not in own.complete]
             shares_categories = any(each.shares_categories for each in rows.derived)
-            rows_may_differ = shares_categories or not all(_has_same_rows(subset, first) for subset in earlier)
+            rows_may_differ = shares_categories or not all(_has_same_rows(subset, own_guard) for subset in earlier)
             fewer_rows_may_help = rows_may_differ or bool(incomplete) or len(self._plan.fits) > 1
             if not fewer_rows_may_help:  # the terms are at fault
                 raise
@@ -156,27 +158,26 @@ class FitSums:
 
 def _has_same_rows(subset: Subset, guard: DisclosureGuard) -> bool:
     """Return whether an earlier answer used the guard's selection of rows, in the same version of the data."""
-    criteria = tuple(each for each in subset.criteria if each.argument)  # without those of the form `column != ""`
-    return Selection(subset.complete, criteria) == guard.selection and subset.version == guard.version
+    return Selection(subset.complete, subset.value_criteria) == guard.selection and subset.version == guard.version
 
 
-def _keys(columns: Iterable[str]) -> set[str]:
-    """Return the `Subset.key`s under which answers about some columns of the table are recorded."""
+def _history_keys(columns: Iterable[str]) -> set[str]:
+    """Return the `Subset.column_key`s under which answers about some columns of the table are recorded."""
     return {prefix + match_key(name) for name in columns for prefix in ("", LOG_RANK_PREFIX)}
 
 
 def _run_checks(fit: ParsedFit, guard: DisclosureGuard) -> Program[_CheckedFit]:
-    """Run the program of a fit until it yields `CHECKED`, and return it paused there."""
+    """Run the program of a fit until it yields `PAUSE_AFTER_CHECKS`, and return it paused there."""
     request = fit.request
     formula = fit.formula
-    if request.times:
+    if request.method == "kaplan-meier":
         program = estimate_survival(request, formula, guard)
     elif request.method == "baseline":
         program = summarize_groups(formula, guard)
     else:
         program = fit_regression(request, formula, guard)
     contribution = next(program)
-    while contribution is not CHECKED:
+    while contribution is not PAUSE_AFTER_CHECKS:
         received = yield contribution
         contribution = program.send(received)
     return _CheckedFit(fit, guard, program)
@@ -189,7 +190,7 @@ def _name_refusal(fit: ParsedFit, reason: str) -> str:
 
 
 def _compute_or_refuse(checked: _CheckedFit) -> Program[FitReport]:
-    """Return the result of a fit, or its refusal if the totals show that it has none. This can run in `together`."""
+    """Return the report of a fit. A refusal becomes a report too, so that the plan's other fits continue."""
     try:
         return (yield from _compute_report(checked))
     except SharedRefusal as refusal:
@@ -200,14 +201,14 @@ def _compute_report(checked: _CheckedFit) -> Program[FitReport]:
     """Compute the result of a fit, and add its patient flow and all notes."""
     fit = checked.fit
     guard = checked.guard
-    report, flow = yield from together(checked.remainder, count_exclusions(fit, guard))
+    report, flow = yield from run_together(checked.paused_program, count_exclusions(fit, guard))
     notes = dict.fromkeys((*checked.warnings, *flow.notes, *guard.notes, *report.notes))
     completed: FitReport = msgspec.structs.replace(
         report,
-        rows=guard.count,
+        rows=guard.row_count,
         dropped=sum(exclusion.rows for exclusion in flow.exclusions),
         flow=flow.exclusions,
-        clusters=guard.patients if guard.is_clustered else 0,
+        clusters=guard.patient_count if guard.is_clustered else 0,
         notes=tuple(map(str, notes)),  # msgspec cannot encode a subclass of str
         deviations=tuple(str(note) for note in notes if isinstance(note, Deviation)),
     )

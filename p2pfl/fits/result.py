@@ -37,12 +37,12 @@ if TYPE_CHECKING:
 _TABLE_SUFFIXES = (".csv", ".tex")
 _PLOT_SUFFIXES = (".png", ".svg", ".pdf")
 _NO_BASELINE_PLOT = "a baseline table has no plot. Save it as a .csv or .tex file."
-_OPTIONAL = (float, type(None))
+_OPTIONAL_FLOAT = (float, type(None))
 _COLUMN_TYPES: dict[Method, dict[str, Any]] = {
     "kaplan-meier": {"group": str, "start": float, "time": float, "at_risk": int, "events": int, "censored": int}
-    | dict.fromkeys(("survival", "low", "high"), _OPTIONAL),
+    | dict.fromkeys(("survival", "low", "high"), _OPTIONAL_FLOAT),
     "baseline": {"variable": str, "level": (str, type(None)), "group": str, "count": int}
-    | dict.fromkeys(("percent", "mean", "std", "q1", "median", "q3"), _OPTIONAL),
+    | dict.fromkeys(("percent", "mean", "std", "q1", "median", "q3"), _OPTIONAL_FLOAT),
 }
 
 
@@ -139,7 +139,8 @@ class FitResult:
         """Return the formatted table as LaTeX, with the title and the summary as its caption."""
         caption = " ".join([f"{self.title}.", *self.flow_lines(), *self.summary_lines()])
         is_regression = self.method not in ("baseline", "kaplan-meier")  # the other tables need the page width
-        return latex.to_latex(self.formatted(), caption, compact=is_regression).replace(r"\textasciitilde{}", r"$\sim$")
+        text = latex.to_latex(self.formatted(), caption, compact=is_regression)
+        return text.replace(r"\textasciitilde{}", r"$\sim$")  # a text tilde would be raised like an accent
 
     def csv_text(self) -> str:
         """Return the unrounded table as CSV."""
@@ -175,6 +176,7 @@ class FitResult:
         if self.method != "kaplan-meier":
             return plots.forest_plot(self.method, table)
         log_rank = f"{_test_name(self.log_rank)} {_format_p(self.log_rank)}" if self.log_rank else ""
+        # Parsing the formula requires a grid, so a result without one gets a single interval.
         grid = self.times or (0.0, float(self.table["time"].max()), 1)
         formula = parse_request(FitRequest(method=self.method, formula=self.formula, times=grid))
         return plots.survival_plot(table, time_label(formula, self.labels), log_rank, self.report_at, round_times(grid))
@@ -209,19 +211,29 @@ class FitResult:
         table = self.formatted()
         flow, summary = ("<br>".join(map(escape_html, lines)) for lines in (self.flow_lines(), self.summary_lines()))
         html = html_table(self.title, list(table.columns), table.to_numpy().tolist())
-        return (
-            f'<div class="tex2jax_ignore mathjax_ignore"><p>{flow}</p>{html}<p>{summary}</p></div>'  # "$" is not math
-        )
+        # The classes keep a notebook from typesetting text between dollar signs as math.
+        return f'<div class="tex2jax_ignore mathjax_ignore"><p>{flow}</p>{html}<p>{summary}</p></div>'
 
 
 def check_save_path(path: str | os.PathLike[str], method: Method) -> Path:
-    """Return the path, or raise `UsageError` if a result of this method cannot be saved there. Creates nothing."""
+    """Check that a result of this method can be saved at a path, and return the path. Creates nothing.
+
+    Raises:
+        UsageError: If the file format does not suit the result.
+        DataError: If the file cannot be written.
+    """
     file = Path(path)
     suffixes = _TABLE_SUFFIXES + _PLOT_SUFFIXES
     if file.suffix.lower() not in suffixes:
         raise UsageError(f"cannot save {file}: unsupported format. Use one of the extensions {', '.join(suffixes)}.")
     if method == "baseline" and file.suffix.lower() in _PLOT_SUFFIXES:
         raise UsageError(f"cannot save {file}: {_NO_BASELINE_PLOT}")
+    check_writable(file)
+    return file
+
+
+def check_writable(file: Path) -> None:
+    """Raise `DataError` unless a file can be overwritten, or created below its nearest existing parent."""
     existing = next(place for place in (file, *file.absolute().parents) if os.access(place, os.F_OK))
     if existing == file and existing.is_dir():
         raise DataError(f"cannot write {file}: {existing} is a folder. Choose another path.")
@@ -229,7 +241,6 @@ def check_save_path(path: str | os.PathLike[str], method: Method) -> Path:
         raise DataError(f"cannot write {file}: {existing} is not a folder. Choose another path.")
     if not os.access(existing, os.W_OK):
         raise DataError(f"cannot write {file}: {existing} is not writable. Choose another path.")
-    return file
 
 
 def to_result(
@@ -272,12 +283,17 @@ def to_result(
 def _find_problem(method: Method, report: FitReport) -> str:
     """Return why a report cannot be shown, or an empty string."""
     table = report.table
-    regression: dict[str, Any] = {"term": str, **dict.fromkeys((*estimate_columns(method), "p_value"), _OPTIONAL)}
-    for column, types in _COLUMN_TYPES.get(method, regression).items():
+    regression_types: dict[str, Any] = {
+        "term": str,
+        **dict.fromkeys((*estimate_columns(method), "p_value"), _OPTIONAL_FLOAT),
+    }
+    for column, types in _COLUMN_TYPES.get(method, regression_types).items():
         if not table.get(column) or not all(isinstance(cell, types) for cell in table[column]):
             return f"the column '{column}' is missing or has values of the wrong type"
-    test = astuple(report.log_rank) if report.log_rank else ()
-    if any(isinstance(cell, float) and not math.isfinite(cell) for cells in (test, *table.values()) for cell in cells):
+    values = [cell for cells in table.values() for cell in cells]
+    if report.log_rank:
+        values += astuple(report.log_rank)
+    if not all(math.isfinite(value) for value in values if isinstance(value, float)):
         return "a number is not finite"
     if method == "baseline":
         groups = tuple(dict.fromkeys(table["group"]))

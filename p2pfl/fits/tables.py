@@ -12,7 +12,7 @@ from p2pfl.printable import printable
 INTERCEPT = "intercept"
 RATIO_NAMES: dict[Method, str] = {"logistic": "Odds ratio", "poisson": "Rate ratio", "cox": "Hazard ratio"}
 _INTERCEPT_NAMES = {"logistic": "intercept (baseline odds)", "poisson": "intercept (baseline rate)"}
-_MISSING = "–"
+_DASH = "–"
 _MAX_DECIMALS = 6
 
 
@@ -40,7 +40,8 @@ def format_table(method: Method, table: pd.DataFrame) -> pd.DataFrame:
 
 def format_count(row: dict[str, Any], column: str) -> str:
     """Return a count of a survival table, with a tilde if it is rounded."""
-    return f"{'~' if row.get('precision') else ''}{row[column]}"
+    is_rounded = bool(row.get("precision"))
+    return f"~{row[column]}" if is_rounded else f"{row[column]}"
 
 
 def format_survival(row: dict[str, Any]) -> tuple[str, str]:
@@ -58,9 +59,10 @@ def count_at_risk(rows: pd.DataFrame, time: float) -> str:
     for row in to_records(rows):
         if math.isclose(row["start"], time):
             return format_count(row, "at_risk")
+        # Results of earlier releases lack "remaining", the number at risk at the end of a row's interval.
         if math.isclose(row["time"], time) and isinstance(row.get("remaining"), int):
             return format_count(row, "remaining")
-    return _MISSING
+    return _DASH
 
 
 def _regression_lines(method: Method, table: pd.DataFrame) -> list[list[str]]:
@@ -69,13 +71,13 @@ def _regression_lines(method: Method, table: pd.DataFrame) -> list[list[str]]:
     for index, row in enumerate(to_records(table)):
         values = [row[column] for column in estimate_columns(method)]
         decimals = _estimate_decimals(*values)
-        estimate, low, high = (_format_number(value, decimals, method in RATIO_NAMES) for value in values)
+        estimate, low, high = (_format_number(value, decimals, is_ratio=method in RATIO_NAMES) for value in values)
         term = row["term"]
         p_value = format_p_value(row["p_value"])
         is_intercept = index == 0 and term == INTERCEPT
         if is_intercept and method in _INTERCEPT_NAMES:  # its exponential is not a ratio, so a test means nothing
             term = _INTERCEPT_NAMES[method]
-            p_value = _MISSING
+            p_value = _DASH
         lines.append([term, estimate, f"{low} to {high}", p_value])
     return lines
 
@@ -125,14 +127,14 @@ def _baseline_lines(table: pd.DataFrame) -> list[list[str]]:
 def _format_quartiles(row: dict[str, Any]) -> str:
     """Return "median [Q1, Q3]", or a dash if they are withheld. The owners have already rounded them."""
     if None in (row["median"], row["q1"], row["q3"]):
-        return _MISSING
+        return _DASH
     return f"{row['median']:.12g} [{row['q1']:.12g}, {row['q3']:.12g}]"
 
 
 def _format_number(value: float | None, decimals: int, is_ratio: bool = False) -> str:
     """Format a number with fixed decimals. Extreme values get an exponent, and extreme ratios significant digits."""
     if value is None:
-        return _MISSING
+        return _DASH
     if abs(value) >= 1e9 or (decimals > _MAX_DECIMALS and 0 < abs(value) < 1e-4):
         return f"{value:.2e}"
     if is_ratio and not 0.1 <= value < 100:

@@ -30,7 +30,7 @@ def lookalikes(counts, rng):
 
     def outputs(counts):
         curve, ends = SurvivalCurve(*counts), np.arange(INTERVALS) + 1
-        times = curve.release_times(curve.accurate, preferred=PREFERRED)
+        times = curve.release_times(curve.accurate_intervals, preferred=PREFERRED)
         yield (table := curve.table(ends, times, is_rounded=True))
         yield curve.median(ends, times, table)
 

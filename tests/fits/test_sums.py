@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.fits.pooling.sums import add, add_counts, contribution_bits, encode_program
+from p2pfl.fits.pooling.sums import add_counts, add_over_owners, contribution_bits, encode_program
 from p2pfl.fits.requests.request import FitError, FitReport, StudyReport
 from tests.support.fits import run_programs
 
@@ -13,7 +13,7 @@ def run(program, totals=None):
 
 def test_totals_are_exact_across_several_sums():
     def program(position):
-        values = yield from add([[1e30, 1.0, -1e30][position], *range(1500)])
+        values = yield from add_over_owners([[1e30, 1.0, -1e30][position], *range(1500)])
         counts = yield from add_counts([4095, position, 0] * 3000)
         return StudyReport((FitReport(table={"totals": (*map(float, values), *counts)}),))
 
@@ -27,7 +27,7 @@ def test_refusal_by_one_owner_hides_the_totals(refuses):
     def program(position):
         if refuses and position == 1:
             raise FitError("too revealing")
-        yield from add([7.0] * 1024)
+        yield from add_over_owners([7.0] * 1024)
         return StudyReport()
 
     totals = []

@@ -11,9 +11,9 @@ from math import prod
 from typing import Any, NamedTuple
 
 from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Answers, Subset, describe_cell
-from p2pfl.fits.guards.leverage import find_revealing
+from p2pfl.fits.guards.leverage import are_totals_revealing
 from p2pfl.fits.pooling.columns import LocalRows, Mask
-from p2pfl.fits.pooling.sums import CHECKED, Program, add_and_share, add_counts
+from p2pfl.fits.pooling.sums import PAUSE_AFTER_CHECKS, Program, add_and_share, add_counts, share_message
 from p2pfl.fits.requests.formula import Term, Variable, quote
 from p2pfl.fits.requests.plan import FALLBACK_SEPARATOR, source_columns
 from p2pfl.fits.requests.request import Deviation, FitError
@@ -24,7 +24,7 @@ from p2pfl.specs.matching import match_key
 MAX_CELLS = 400  # per fit; a cell is a combination of values of discrete variables
 _MAX_PAIRS = 12_000  # two sums
 _MAX_SHORTLIST = 1000  # fits into an owner's message
-_RARELY_SELECTED = 15  # a group that expects 7 events has this many in 3% of the fits that are answered
+_MIN_RELIABLE_COUNT = 15  # a group that expects 7 events has this many in 3% of the fits that are answered
 _MAX_NOISE = 4000  # keeps the totals of `add_counts` in range
 
 
@@ -48,9 +48,9 @@ class DisclosureGuard:
 
     Attributes:
         mask: The local rows that the fit uses.
-        count: The number of used rows over all owners. Set by `check_cells`, like the next two attributes.
-        patients: The number of their patients.
-        sites: The number of owners that have any of them.
+        row_count: The number of used rows over all owners. Set by `check_cells`, like the next two attributes.
+        patient_count: The number of their patients.
+        site_count: The number of owners that have any of them.
         min_owners: The number of owners that must have usable rows. `check_cells` raises it to the owners' maximum.
         subsets: The subsets that the fit describes, as far as they have been checked.
         version: The `Subset.version` of these.
@@ -61,53 +61,67 @@ class DisclosureGuard:
     ) -> None:
         """Create the guard for a fit that uses some `columns` of the table."""
         self._columns = tuple(columns)
-        selecting = (*selection.complete, *(each.column for each in selection.criteria))
-        sources = source_columns((*self._columns, *selecting), rows.derived)
-        used = {match_key(name) for source in sources for name in source.split(FALLBACK_SEPARATOR)}
-        stamps = {match_key(name): column.stamp for name, column in rows.columns.items() if match_key(name) in used}
-        self._stamps = tuple(sorted((name, stamp) for name, stamp in stamps.items() if stamp))
-        self.version = answers.version_for(stamps)
+        content_hashes = _content_hashes(rows, selection, self._columns)
+        self._content_hashes = tuple(sorted((name, digest) for name, digest in content_hashes.items() if digest))
+        self.version = answers.oldest_unchanged_version(content_hashes)
         self.rows = rows
         self.selection = selection
         self.answers = answers
         self.min_owners = min_owners
         self.mask = selection.mask(rows)
-        self.count = self.patients = self.sites = 0
+        # These totals over all owners are unknown until `check_cells` has run.
+        self.row_count = 0
+        self.patient_count = 0
+        self.site_count = 0
         self.notes: list[str] = []
         self.subsets: list[Subset] = []
 
     @property
     def is_clustered(self) -> bool:
         """Whether some patients have several used rows."""
-        return self.patients < self.count
+        return self.patient_count < self.row_count
 
     @property
     def unit(self) -> str:
-        """What the minimums count, for messages."""
-        return "rows" if self.patients == self.count else "patients"
+        """The word for what is counted in messages: "patients" if some have several rows, and otherwise "rows"."""
+        return "rows" if self.patient_count == self.row_count else "patients"
 
     def for_column(self, column: str, selection: Selection) -> "DisclosureGuard":
-        """Return a guard that defines the subsets of one column of a table, on rows of its own.
+        """Return a new guard for one column of a baseline table, which has its own selection of rows.
 
-        Earlier subsets are evaluated on the current rows, so an amendment of a column that selected them also counts.
+        It also watches for changes in the columns whose empty cells earlier answers about this column have omitted,
+        because the rows of those answers are reconstructed from the current data.
         """
         columns = {*self._columns, column}
-        for earlier in self.answers.about([self.subset(column).key]):
-            selecting = (*earlier.complete, *(each.column for each in earlier.criteria if not each.argument))
-            columns.update(source_columns(selecting, earlier.derived))
+        for earlier in self.answers.subsets_about([self.define_subset(column).column_key]):
+            columns.update(source_columns(earlier.nonempty_columns, earlier.derived))
         return DisclosureGuard(self.rows, selection, self.answers, self.min_owners, columns)
 
-    def subset(self, column: str, conditions: Term = (), *, factors: Term = (), **more: Any) -> Subset:
-        """Define the subset of the used rows in which the fit describes a column. See `Subset` for the arguments."""
+    def define_subset(self, column: str, conditions: Term = (), *, factors: Term = (), **flags: Any) -> Subset:
+        """Return the history entry which says that the fit describes `column` in the used rows with `conditions`.
+
+        Args:
+            factors: The variables whose product weights each row.
+            flags: The boolean fields of `Subset`.
+        """
         complete, criteria = self.selection
         names = {column.removeprefix(LOG_RANK_PREFIX), *(each.column for each in conditions + criteria + factors)}
         names.update(complete)
-        for derived in reversed(self.rows.derived):
+        for derived in reversed(self.rows.derived):  # a derived column can be computed from those before it
             if derived.name in names:
                 names.update(derived.sources)
-        used = tuple(derived for derived in self.rows.derived if derived.name in names)
-        more |= {"version": self.version, "stamps": self._stamps}
-        return Subset(column, conditions, complete, criteria=criteria, factors=factors, derived=used, **more)
+        definitions = tuple(derived for derived in self.rows.derived if derived.name in names)
+        return Subset(
+            column,
+            conditions,
+            complete,
+            criteria=criteria,
+            factors=factors,
+            derived=definitions,
+            version=self.version,
+            stamps=self._content_hashes,
+            **flags,
+        )
 
     def cells(self, term: Term) -> list[Term]:
         """Return all combinations of the values of a term's discrete variables, or [] if it has none."""
@@ -116,7 +130,7 @@ class DisclosureGuard:
             raise FitError(f"the formula has more than {MAX_CELLS} combinations of categories. Use fewer interactions.")
         return list(product(*levels)) if levels else []
 
-    def select(self, conditions: Iterable[Variable]) -> Mask:
+    def used_rows_with(self, conditions: Iterable[Variable]) -> Mask:
         """Return the used rows that meet all comparisons."""
         return self.mask & self.rows.matches(conditions)
 
@@ -129,6 +143,8 @@ class DisclosureGuard:
     ) -> Program[dict[Term, int]]:
         """Return the number of patients in each cell, or raise `FitError` if there are too few rows or owners.
 
+        The same sum also sets the guard's pooled counts, and raises `min_owners` to the strictest owner's value.
+
         Args:
             variables: The discrete variables of the cells. Every row must have one of their known values.
             subsets: Subsets to check as in `check_subsets`, which takes one sum less here.
@@ -139,16 +155,20 @@ class DisclosureGuard:
             raise FitError(f"the formula has more than {MAX_CELLS} categories and combinations. Use fewer terms.")
         levels = {variable: found for variable in variables if (found := self.rows.levels(variable))}
         local_rows = int(self.mask.sum())
-        local_patients = self.rows.count(self.mask)
-        unknown = [local_rows - sum(int(self.select([level]).sum()) for level in known) for known in levels.values()]
-        sizes = [self.rows.count(self.select(cell)) for cell in unique]
-        new = list(dict.fromkeys(subsets))
+        local_patients = self.rows.count_patients(self.mask)
+        rows_without_level = [
+            local_rows - sum(int(self.used_rows_with([level]).sum()) for level in known) for known in levels.values()
+        ]
+        sizes = [self.rows.count_patients(self.used_rows_with(cell)) for cell in unique]
+        new_subsets = list(dict.fromkeys(subsets))
+        has_patients = local_patients > 0
+        has_enough_patients = local_patients >= MIN_ROWS
         totals, messages = yield from add_and_share(
-            [local_rows, local_patients, int(local_patients > 0), int(local_patients >= MIN_ROWS), *unknown, *sizes],
-            (self.min_owners, self._find_suspects(new)),
+            [local_rows, local_patients, int(has_patients), int(has_enough_patients), *rows_without_level, *sizes],
+            (self.min_owners, self._find_locally_near(new_subsets)),
             tuple[int, list[Subset]],
         )
-        self.count, self.patients, self.sites, usable_owners, *counts = map(int, totals)
+        self.row_count, self.patient_count, self.site_count, usable_owners, *counts = map(int, totals)
         unknown_by_variable = dict(zip(levels, counts[: len(levels)], strict=True))
         size_by_cell = dict(zip(unique, counts[len(levels) :], strict=True))
         self.min_owners = max(self.min_owners, *(minimum for minimum, _ in messages))
@@ -156,17 +176,17 @@ class DisclosureGuard:
         self._check_owners(usable_owners, len(messages))
         self._check_known_values(unknown_by_variable)
         self._check_cell_sizes(size_by_cell, hints or {})
-        yield from self._compare_subsets(new, (suspects for _, suspects in messages))
+        yield from self._accept_unless_near(new_subsets, (locally_near for _, locally_near in messages))
         return size_by_cell
 
     def _check_owners(self, usable: int, total: int) -> None:
-        """Raise `FitError` if too few owners have enough usable rows. Otherwise, add a note unless all have."""
+        """Raise `FitError` unless `min_owners` owners have enough usable rows. Add a note if any owner lacks them."""
         if usable < self.min_owners:
             message = (
                 f"only {usable} of the required {self.min_owners} owners have at least {MIN_ROWS} usable {self.unit}, "
                 "so the result would reveal the values of single owners."
             )
-            incomplete = format_names(self.selection.complete, len(self.selection.complete))
+            incomplete = format_names(self.selection.complete, max_names=len(self.selection.complete))
             if incomplete:
                 message += f" These columns have empty cells: {incomplete}."
             raise FitError(message)
@@ -189,9 +209,9 @@ class DisclosureGuard:
     def _check_cell_sizes(self, size_by_cell: Mapping[Term, int], hints: Mapping[Variable, str]) -> None:
         """Raise `FitError` if a cell has only a few patients, or if one side of a threshold has none."""
         for cell, size in size_by_cell.items():
-            # Treating no row differently from few rows would let a series of thresholds find a column's maximum.
+            # If "age > x" were answered for 0 rows but refused for 1, varying x would find the oldest patient's age.
             is_empty_threshold = size == 0 and len(cell) == 1 and self.rows.is_threshold(cell[0])
-            if is_small(size) or is_empty_threshold:
+            if is_small_nonzero(size) or is_empty_threshold:
                 raise FitError(
                     f"fewer than {MIN_ROWS} {self.unit} have {describe_cell(cell)}, so the result could reveal them. "
                     f"{hints.get(cell[-1], '')}"
@@ -199,62 +219,72 @@ class DisclosureGuard:
                 )
 
     def check_subsets(self, subsets: Iterable[Subset]) -> Program[None]:
-        """Raise `FitError` if a subset nearly equals another one of this fit, or one of an earlier fit."""
+        """Accept subsets, or raise `FitError` if one nearly equals another one of this fit or of an earlier fit."""
         new = list(dict.fromkeys(subsets))
-        _, suspects = yield from add_and_share([], self._find_suspects(new), list[Subset])
-        yield from self._compare_subsets(new, suspects)
+        near_by_owner = yield from share_message(self._find_locally_near(new), list[Subset])
+        yield from self._accept_unless_near(new, near_by_owner)
 
     def find_near_earlier(self, candidates: Sequence[Subset]) -> Program[set[Subset]]:
-        """Return the candidates that nearly equal a subset of an earlier fit. Pass the ones that are used to `add`."""
+        """Return the candidates that differ from a subset of an earlier answer in only a few patients."""
         earlier = set(self.answers.subsets)
+        # A repeated subset reveals nothing more, so only new ones prompt a search of each owner's rows.
         new = [subset for subset in candidates if subset not in earlier]
-        _, suspects = yield from add_and_share([], self._find_suspects(new, only_earlier=True), list[Subset])
-        near = yield from self._near_pairs(candidates, suspects)
-        return {candidate for candidate, _ in near}
+        near_by_owner = yield from share_message(self._find_locally_near(new, only_earlier=True), list[Subset])
+        # Whatever any owner has found is then compared with every candidate, over the rows of all owners.
+        near_pairs = yield from self._near_pairs(candidates, near_by_owner)
+        return {candidate for candidate, _ in near_pairs}
 
-    def add(self, subsets: Iterable[Subset]) -> None:
-        """Add subsets that have passed `find_near_earlier`, and that are known to differ enough from each other."""
+    def add_subsets(self, subsets: Iterable[Subset]) -> None:
+        """Add subsets to those that the fit describes. The caller is responsible for checking them."""
         self.subsets += subsets
 
-    def finish_checks(self, *, is_safe_alone: bool = True) -> Program[None]:
-        """Check the leverage in the terms of all answers together, and wait until the whole plan has been checked.
+    def finish_checks(self, *, skip_new_columns: bool = True) -> Program[None]:
+        """Check that all answers together single out no rows, and pause until the plan's other fits are checked.
 
         Args:
-            is_safe_alone: Whether other checks suffice for a column that no earlier answer describes.
+            skip_new_columns: Whether to skip the columns that no earlier answer describes.
         """
-        yield from self.check_leverage(self.subsets, is_safe_alone=is_safe_alone)
-        yield CHECKED
+        yield from self.check_leverage(self.subsets, skip_new_columns=skip_new_columns)
+        yield PAUSE_AFTER_CHECKS
 
-    def check_leverage(self, latest: Iterable[Subset], *, is_safe_alone: bool) -> Program[None]:
+    def check_leverage(self, latest: Iterable[Subset], *, skip_new_columns: bool) -> Program[None]:
         """Raise `RowConflict` if all answers about a column of the `latest` subsets together single out few rows."""
         earlier = set(self.answers.subsets)
         totals = dict.fromkeys(subset for subset in (*self.answers.subsets, *self.subsets) if subset.is_total)
-        keys = dict.fromkeys(subset.key for subset in latest if subset.is_total and subset not in earlier)
-        stacks = [[subset for subset in totals if subset.key == key] for key in keys]  # all totals of each column
-        if is_safe_alone:  # only the columns of earlier answers need the check
-            stacks = [stack for stack in stacks if earlier.intersection(stack)]
-        verdicts = yield from find_revealing(self.answers, stacks, self.rows.patients)
-        for stack, is_revealing in zip(stacks, verdicts, strict=True):
+        columns_with_new_totals = dict.fromkeys(
+            subset.column_key for subset in latest if subset.is_total and subset not in earlier
+        )
+        totals_by_column = [
+            [subset for subset in totals if subset.column_key == key] for key in columns_with_new_totals
+        ]
+        if skip_new_columns:
+            totals_by_column = [
+                column_totals for column_totals in totals_by_column if earlier.intersection(column_totals)
+            ]
+        verdicts = yield from are_totals_revealing(self.answers, totals_by_column, self.rows.patient_of_row)
+        for column_totals, is_revealing in zip(totals_by_column, verdicts, strict=True):
             if is_revealing:
-                raise RowConflict(_leverage_message(stack))
+                raise RowConflict(_leverage_message(column_totals))
 
-    def _find_suspects(self, new: Sequence[Subset], *, only_earlier: bool = False) -> list[Subset]:
-        """Return the subsets that nearly equal a new one in this owner's rows.
+    def _find_locally_near(self, new: Sequence[Subset], *, only_earlier: bool = False) -> list[Subset]:
+        """Return the known subsets that differ from a new one in only a few of this owner's patients.
 
-        A pair that differs in only a few rows overall also does so at some owner, so no other pair must be summed.
+        These come from earlier answers, and also from this fit unless `only_earlier` is set.
         """
-        others = self.answers.about(subset.key for subset in new)
+        others = self.answers.subsets_about(subset.column_key for subset in new)
         if not only_earlier:
             others += [*self.subsets, *new]
         return [
             other
             for other in dict.fromkeys(others)
-            if any(is_small(self.answers.difference(*pair)) for pair in _pair_by_column(new, other))
+            if any(
+                is_small_nonzero(self.answers.count_differing_patients(*pair)) for pair in _pair_by_column(new, other)
+            )
         ]
 
-    def _compare_subsets(self, new: Sequence[Subset], suspects: Iterable[list[Subset]]) -> Program[None]:
-        """Accept the new subsets, or raise `FitError` if one nearly equals a subset that some owner suspects."""
-        near = yield from self._near_pairs(new, suspects)
+    def _accept_unless_near(self, new: Sequence[Subset], near_by_owner: Iterable[list[Subset]]) -> Program[None]:
+        """Accept the new subsets, or raise `FitError` if one nearly equals another subset over all owners' rows."""
+        near = yield from self._near_pairs(new, near_by_owner)
         if not near:
             self.subsets += new
             return
@@ -268,61 +298,75 @@ class DisclosureGuard:
         raise RowConflict(message)
 
     def _near_pairs(
-        self, new: Sequence[Subset], suspects: Iterable[list[Subset]]
+        self, new: Sequence[Subset], near_by_owner: Iterable[list[Subset]]
     ) -> Program[list[tuple[Subset, Subset]]]:
-        """Return the pairs of a new subset and a suspect that differ in only a few patients over all owners."""
-        pairs = [pair for other in sorted(set(chain(*suspects))) for pair in _pair_by_column(new, other)]
+        """Return the pairs of a new subset and another one that differ in only a few patients over all owners.
+
+        Such a pair is also near at some single owner, so only the subsets that an owner has found near are compared.
+        """
+        pairs = [pair for other in sorted(set(chain(*near_by_owner))) for pair in _pair_by_column(new, other)]
         if len(pairs) > _MAX_PAIRS:
-            pairs = yield from self._shortlist(pairs)
+            pairs = yield from self._drop_distant_pairs(pairs)
         if not pairs:
             return []
-        totals = yield from add_counts([_randomize_large(self.answers.difference(*pair)) for pair in pairs])
-        return [pair for pair, total in zip(pairs, totals, strict=True) if is_small(total)]
+        totals = yield from add_counts(
+            [_randomize_if_large(self.answers.count_differing_patients(*pair)) for pair in pairs]
+        )
+        return [pair for pair, total in zip(pairs, totals, strict=True) if is_small_nonzero(total)]
 
-    def _shortlist(self, pairs: Sequence[tuple[Subset, Subset]]) -> Program[list[tuple[Subset, Subset]]]:
+    def _drop_distant_pairs(self, pairs: Sequence[tuple[Subset, Subset]]) -> Program[list[tuple[Subset, Subset]]]:
         """Drop the pairs of subsets that some owner reports to differ in enough of its own patients.
 
         At a small owner, nearly all pairs are close. Such an owner sends no list, and so rules out no pair.
         """
-        close = [index for index, pair in enumerate(pairs) if self.answers.difference(*pair) < MIN_ROWS]
-        message = [close] if len(close) <= _MAX_SHORTLIST else []
-        _, messages = yield from add_and_share([], message, list[list[int]])
-        remaining = set(range(len(pairs)))
-        for shortlist in chain(*messages):
-            remaining.intersection_update(shortlist)
-        return [pairs[index] for index in sorted(remaining)]
+        close = [index for index, pair in enumerate(pairs) if self.answers.count_differing_patients(*pair) < MIN_ROWS]
+        lists_to_send = [close] if len(close) <= _MAX_SHORTLIST else []
+        lists_by_owner = yield from share_message(lists_to_send, list[list[int]])
+        close_everywhere = set(range(len(pairs)))
+        for close_at_owner in chain(*lists_by_owner):
+            close_everywhere.intersection_update(close_at_owner)
+        return [pairs[index] for index in sorted(close_everywhere)]
 
 
-def _randomize_large(count: int) -> int:
+def _content_hashes(rows: LocalRows, selection: Selection, columns: Sequence[str]) -> dict[str, str]:
+    """Return the content hash (stamp) of each table column that a fit uses or selects rows by, by `match_key`."""
+    selecting = (*selection.complete, *(each.column for each in selection.criteria))
+    sources = source_columns((*columns, *selecting), rows.derived)
+    used = {match_key(name) for source in sources for name in source.split(FALLBACK_SEPARATOR)}
+    return {match_key(name): column.stamp for name, column in rows.columns.items() if match_key(name) in used}
+
+
+def _randomize_if_large(count: int) -> int:
     """Replace a large count by a random large one, which hides the small counts of other owners in the total."""
     return count if count < MIN_ROWS else MIN_ROWS + secrets.randbelow(_MAX_NOISE)
 
 
 def _pair_by_column(subsets: Iterable[Subset], other: Subset) -> list[tuple[Subset, Subset]]:
-    """Return the pairs of unweighted subsets that describe the same column."""
-    key = other.key
-    return [(subset, other) for subset in subsets if not (subset.factors or other.factors) and subset.key == key]
+    """Pair `other` with each subset that describes the same column. Weighted ones are left to the leverage check."""
+    if other.is_weighted:
+        return []
+    return [(subset, other) for subset in subsets if subset.column_key == other.column_key and not subset.is_weighted]
 
 
-def is_small(count: float) -> bool:
+def is_small_nonzero(count: float) -> bool:
     """Return whether a number of rows is too small to be described. An empty set reveals no row."""
     return 0 < count < MIN_ROWS
 
 
-def warn_of_selection(counts: Iterable[int]) -> list[str]:
+def warn_of_borderline_counts(counts: Iterable[int]) -> list[str]:
     """Return a note if one of the counts of outcomes may have passed the minimum only by chance."""
     note = Deviation(
-        f"A group has fewer than {_RARELY_SELECTED} events or non-events, and a fit with fewer than {MIN_ROWS} is "
+        f"A group has fewer than {_MIN_RELIABLE_COUNT} events or non-events, and a fit with fewer than {MIN_ROWS} is "
         "refused. The count may have passed that limit only by chance, so the intervals and p-values are unreliable."
     )
-    return [note] if any(MIN_ROWS <= count < _RARELY_SELECTED for count in counts) else []
+    return [note] if any(MIN_ROWS <= count < _MIN_RELIABLE_COUNT for count in counts) else []
 
 
-def _leverage_message(stack: Sequence[Subset]) -> str:
+def _leverage_message(totals: Sequence[Subset]) -> str:
     """Explain why the totals of a column are refused: an amendment if there was one, or else their terms."""
-    latest = stack[-1]
-    current = dict(latest.stamps)
-    amended = sorted({name for each in stack for name, stamp in each.stamps if current.get(name, stamp) != stamp})
+    latest = totals[-1]
+    current_hashes = dict(latest.stamps)
+    amended = sorted({name for each in totals for name in each.changed_columns(current_hashes)})
     if amended:
         return (
             f"the values of {format_names(amended, conjunction='and')} or their owners have changed since an earlier "
@@ -343,8 +387,8 @@ def _near_subsets_message(subset: Subset, other: Subset, is_same_fit: bool) -> s
         fix = "Omitting further rows did not help. Use the same criteria and the same columns with empty cells in both."
     else:
         fix = "Use the same thresholds in both."
-    subject = "also" if is_same_fit else "an earlier fit or another analysis of the plan does so"
+    second_use = "also" if is_same_fit else "an earlier fit or another analysis of the plan does so"
     return (
-        f"this fit describes {subset.column!r} in {subset}, and {subject} "
+        f"this fit describes {subset.column!r} in {subset}, and {second_use} "
         f"in {other}. These sets differ in fewer than {MIN_ROWS} rows, which a comparison could reveal. {fix}"
     )

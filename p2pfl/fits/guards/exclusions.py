@@ -3,9 +3,11 @@
 import math
 from dataclasses import dataclass
 
+import numpy as np
+
 from p2pfl.fits.guards.disclosure import Selection
 from p2pfl.fits.pooling.columns import LocalRows, Mask
-from p2pfl.fits.pooling.sums import Program, add
+from p2pfl.fits.pooling.sums import Program, add_over_owners
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
 from p2pfl.fits.requests.request import Deviation, FitError
 from p2pfl.printable import format_names
@@ -32,26 +34,29 @@ class _Loss:
 
     @property
     def share(self) -> float:
+        """The fraction of the patients that lack a value, or 0 if there are no patients."""
         return self.lost / max(self.patients, 1)
 
     def excess_over(self, other: "_Loss") -> float:
         """Return the difference of the shares, or 0 if it may be chance or would describe only a few patients."""
         if min(self.lost, other.patients) < MIN_ROWS:
             return 0.0
-        pooled = (self.lost + other.lost) / (self.patients + other.patients)
-        error = math.sqrt(pooled * (1 - pooled) * (1 / self.patients + 1 / other.patients))
+        pooled_share = (self.lost + other.lost) / (self.patients + other.patients)
+        standard_error = math.sqrt(pooled_share * (1 - pooled_share) * (1 / self.patients + 1 / other.patients))
         difference = self.share - other.share
-        return difference if difference > _MIN_STANDARD_ERRORS * error else 0.0
+        return difference if difference > _MIN_STANDARD_ERRORS * standard_error else 0.0
 
 
 def compare_exclusions(fit: ParsedFit, usable: Selection, rows: LocalRows) -> Program[list[str]]:
     """Return a note if empty cells depend on the event, or raise `FitError` if that would invalidate the result."""
     formula = fit.formula
-    if fit.request.method not in ("logistic", "cox", "kaplan-meier") or not usable.complete:
+    has_events = fit.request.method in ("logistic", "cox", "kaplan-meier")
+    omits_empty_cells = bool(usable.complete)
+    if not (has_events and omits_empty_cells):
         return []
     assert formula.outcome is not None  # checked by `parse_request`
-    time = needed_columns([formula.time.column], rows.derived) if formula.time else ()
-    eligible = _eligible_rows(usable, time, rows)
+    time_columns = needed_columns([formula.time.column], rows.derived) if formula.time else ()
+    eligible = _eligible_rows(usable, time_columns, rows)
     has_outcome = rows.has_values([formula.outcome.column])
     has_event = has_outcome & rows.matches([rows.event(formula.outcome)])
     outcomes = [eligible & has_event, eligible & has_outcome & ~has_event, eligible & ~has_outcome]
@@ -59,9 +64,9 @@ def compare_exclusions(fit: ParsedFit, usable: Selection, rows: LocalRows) -> Pr
     column_sets = [*([name] for name in columns), columns]
     masks = [eligible, *(~rows.has_values(names) for names in column_sets)]
     # For each outcome, count all patients, those who lack each column, and those who lack any column.
-    totals = yield from add([[rows.count(mask & each) for each in outcomes] for mask in masks])
+    totals = yield from add_over_owners([[rows.count_patients(mask & each) for each in outcomes] for mask in masks])
     (events, non_events, unknown), *losses = totals.astype(int).tolist()
-    if not non_events and min(events, unknown) >= MIN_ROWS:
+    if non_events == 0 and min(events, unknown) >= MIN_ROWS:
         raise FitError(
             f"all patients with a value for {formula.outcome.column} have the event, so omitting the others would bias "
             "the result. If an empty cell means that there was no event, the owners must fill it in."
@@ -94,10 +99,14 @@ def _compare_losses(pair: list[_Loss], columns: list[str], *, is_time: bool) -> 
     return None
 
 
-def _eligible_rows(usable: Selection, time: tuple[str, ...], rows: LocalRows) -> Mask:
-    """Return the rows that meet the criteria. A row without a time passes criteria on it, such as `days > 0`."""
-    eligible = rows.matches(())
+def _eligible_rows(usable: Selection, time_columns: tuple[str, ...], rows: LocalRows) -> Mask:
+    """Return the rows that meet the inclusion criteria.
+
+    A row without a follow-up time passes a criterion such as `days > 0`, which would otherwise hide its loss.
+    """
+    eligible = np.ones(len(rows.frame), dtype=bool)
     for criterion in usable.criteria:
-        time_columns = [name for name in needed_columns([criterion.column], rows.derived) if name in time]
-        eligible &= rows.matches([criterion]) | ~rows.has_values(time_columns)
+        tested_times = [name for name in needed_columns([criterion.column], rows.derived) if name in time_columns]
+        lacks_tested_time = ~rows.has_values(tested_times)
+        eligible &= rows.matches([criterion]) | lacks_tested_time
     return eligible

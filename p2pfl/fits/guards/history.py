@@ -15,9 +15,9 @@ import msgspec
 import numpy as np
 
 from p2pfl.fits.pooling.agreement import LocalTable
-from p2pfl.fits.pooling.columns import DRAW, TRAINED, LocalRows, Mask
+from p2pfl.fits.pooling.columns import RANDOM_DRAW, TRAINED, LocalRows, Mask
 from p2pfl.fits.pooling.sums import Floats, Program, share_list
-from p2pfl.fits.requests.formula import Term, Variable
+from p2pfl.fits.requests.formula import Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import DerivedColumn, source_columns
 from p2pfl.fits.requests.request import FitError
 from p2pfl.printable import format_names
@@ -28,6 +28,7 @@ from p2pfl.storage.files.json_file import JsonFile
 LOG_RANK_PREFIX = "log-rank test of "  # with a time column, the name under which such a test is recorded
 TRAINED_ROWS = (Variable(TRAINED, "==", "1"),)
 _MIGRATED = "\0migrated"  # after the name of a dataset, the key of the subsets that earlier releases have described
+_UNKNOWN_HASH = ""
 _DELETION_WARNING = "If you delete it, a later answer could be compared with an earlier one to reveal a row."
 
 
@@ -62,62 +63,97 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
     is_query: bool = False
 
     @cached_property
-    def key(self) -> str:
+    def column_key(self) -> str:
         """The identifier of the described column, which a derived column shares with its source."""
         return self._key_of(self.column)
 
     @cached_property
     def is_total(self) -> bool:
-        """Whether the subset stands for a total of its column. One that the column itself selects is only a count."""
-        is_count = any(self._key_of(each.column) == self.key for each in self.conditions)
+        """Whether the answer reveals a sum of the column's values in these rows.
+
+        If the rows are selected by the column itself, as in "age > 60" for age, it reveals only their number. A
+        log-rank test reveals no sum either.
+        """
+        is_count = any(self._key_of(each.column) == self.column_key for each in self.conditions)
         return not is_count and not self.column.startswith(LOG_RANK_PREFIX)
 
     @cached_property
-    def hidden_criteria(self) -> Term:
-        """The criteria that the owners have added to those of the plan."""
-        return tuple(each for each in self.criteria if each.column in (DRAW, TRAINED))
+    def protective_criteria(self) -> Term:
+        """The criteria that the guards have added: to withhold rows at random, or to use only the training rows."""
+        return tuple(each for each in self.criteria if each.column in (RANDOM_DRAW, TRAINED))
 
-    def upgraded(self, table: LocalTable) -> "Subset":
-        """Fill in the rows and the version, if an earlier release stored this subset in the grid without them."""
-        if self.version or not table.version:
-            return self
-        return msgspec.structs.replace(self, criteria=TRAINED_ROWS, version=table.first_version)
+    @property
+    def is_weighted(self) -> bool:
+        """Whether each row is weighted by the product of some variables."""
+        return bool(self.factors)
+
+    @property
+    def has_squared_factor(self) -> bool:
+        """Whether a variable occurs more than once in the product that weights each row."""
+        return len(set(self.factors)) < len(self.factors)
+
+    @property
+    def nonempty_columns(self) -> list[str]:
+        """The columns in which the rows must have a value, without repetitions."""
+        tested = [each.column for each in self.criteria if each.is_nonempty_test]
+        return list(dict.fromkeys((*tested, *self.complete)))
+
+    @property
+    def value_criteria(self) -> Term:
+        """The criteria that compare a column with a value, such as "age >= 18"."""
+        return tuple(each for each in self.criteria if not each.is_nonempty_test)
+
+    def changed_columns(self, current_hashes: Mapping[str, str]) -> list[str]:
+        """Return the columns whose current content hash differs from the one recorded in `stamps`."""
+        return [name for name, recorded in self.stamps if name in current_hashes and current_hashes[name] != recorded]
+
+    def in_current_format(self, table: LocalTable) -> "Subset":
+        """Return the subset in the current format.
+
+        Earlier releases stored no data version, and their fits in the grid used only the training rows.
+        """
+        is_in_grid = bool(table.version)
+        if is_in_grid and not self.version:
+            return msgspec.structs.replace(self, criteria=TRAINED_ROWS, version=table.first_version)
+        return self
 
     def is_covered_by(self, others: Iterable["Subset"]) -> bool:
-        """Return whether one of the `others` defines the same total as this subset, which is that of a query."""
-        return any(
-            each._is_plain_total() and each._restrictions() == self._restrictions()
-            for each in others
-            if match_key(each.column) == each.key == self.key
-        )
+        """Return whether one of the `others` already gives this query's total: the same column in the same rows."""
+        for other in others:
+            # A derived column has the key of its source, so the name must match too.
+            is_same_column = other.column_key == self.column_key and match_key(other.column) == self.column_key
+            if is_same_column and other._is_plain_total() and other._row_requirements() == self._row_requirements():
+                return True
+        return False
 
     def _is_plain_total(self) -> bool:
         """Return whether this is an unweighted total over all rows of its fit."""
         return not (self.conditions or self.factors or self.is_centered)
 
-    def _restrictions(self) -> set[Variable]:
+    def _row_requirements(self) -> set[Variable]:
         """Return what the rows must meet, apart from having a value in the described column."""
-        complete = (Variable(name, "!=", "") for name in self.complete)
-        return {each for each in (*self.criteria, *complete) if each.argument or match_key(each.column) != self.key}
+        requirements = {*self.criteria, *map(nonempty_test, self.complete)}
+        implied = {each for each in requirements if each.is_nonempty_test and match_key(each.column) == self.column_key}
+        return requirements - implied
 
     def _key_of(self, column: str) -> str:
-        """Return the `match_key` of a column, or that of its last source if it is derived."""
+        """Return the normalized name of a column, or of its source if it is derived. A duration uses its last end."""
         return match_key(source_columns([column], self.derived)[-1])
 
     def __str__(self) -> str:
-        parts = [str(each) for each in self.criteria if each.argument and each not in self.hidden_criteria]
+        parts = [str(each) for each in self.value_criteria if each not in self.protective_criteria]
         if self.conditions:
             parts.append(describe_cell(self.conditions))
-        nonempty = [each.column for each in self.criteria if not each.argument]  # criteria of the form `column != ""`
-        complete = list(dict.fromkeys((*nonempty, *self.complete)))
-        if complete:
-            parts.append(f"a value in {format_names(complete, conjunction='and')}")
+        if self.nonempty_columns:
+            parts.append(f"a value in {format_names(self.nonempty_columns, conjunction='and')}")
         return f"the rows with {' and '.join(parts)}" if parts else "all rows"
 
 
 def query_subset(column: str, criteria: Term, version: str = "") -> Subset:
-    """Return the subset in which a statistics query describes a column, without stamps."""
-    return Subset(column, (), (), criteria=(*criteria, Variable(column, "!=", "")), version=version, is_query=True)
+    """Return the subset that a statistics query describes: the rows that meet the criteria and have a value."""
+    return Subset(
+        column, conditions=(), complete=(), criteria=(*criteria, nonempty_test(column)), version=version, is_query=True
+    )
 
 
 def describe_cell(cell: Term) -> str:
@@ -144,22 +180,23 @@ class SubsetHistory:
         """Store further subsets. Raises `FitError` if another request has meanwhile described one of their columns."""
         new = list(subsets)
         with self._file.locked() as stored:
-            current = (stored or {}).get(self._dataset, [])
-            unseen = set(current).difference(self.subsets, new)
-            if {each.key for each in unseen} & {each.key for each in new}:
+            on_disk = (stored or {}).get(self._dataset, [])
+            added_by_others = set(on_disk).difference(self.subsets, new)
+            if {each.column_key for each in added_by_others} & {each.column_key for each in new}:
                 raise FitError("another fit or query on the same columns is in progress. Try again.")
             self.subsets = list(dict.fromkeys((*self.subsets, *new)))
-            self._file.write({**(stored or {}), self._dataset: list(dict.fromkeys((*current, *new)))})
+            self._file.write({**(stored or {}), self._dataset: list(dict.fromkeys((*on_disk, *new)))})
 
     def migrate(self, find_queries: Callable[[], Iterable[Subset]]) -> None:
         """Add the statistics queries that earlier releases did not store here. Only the first call has an effect."""
         with self._file.locked() as stored:
             datasets = stored or {}
             self.subsets = datasets.get(self._dataset, [])
-            if self._dataset + _MIGRATED not in datasets:
+            migration_key = self._dataset + _MIGRATED  # lists the subsets that existed at the migration
+            if migration_key not in datasets:
                 queries = [each for each in find_queries() if not each.is_covered_by(self.subsets)]
                 self.subsets = [*queries, *self.subsets]
-                self._file.write({**datasets, self._dataset: self.subsets, self._dataset + _MIGRATED: self.subsets})
+                self._file.write({**datasets, self._dataset: self.subsets, migration_key: self.subsets})
 
     def columns_of_earlier_releases(self) -> set[str]:
         """Return the `match_key` of each column by which an earlier release has counted or selected rows.
@@ -202,6 +239,20 @@ def _unpack_mask(bits: int, row_count: int) -> Mask:
     return np.unpackbits(packed, count=row_count).astype(bool)
 
 
+def _can_be_subtracted(first: Subset, second: Subset) -> bool:
+    """Return whether the difference between the answers about two subsets describes the rows in which they differ."""
+    involves_query = first.is_query or second.is_query
+    if involves_query and first.is_total != second.is_total:
+        return False  # one is a count of rows, and the other a total of their values
+    is_same_category = bool(first.conditions) and first.conditions == second.conditions
+    if not is_same_category:
+        return True
+    is_count = not first.is_total
+    if is_count and first.protective_criteria != second.protective_criteria:
+        return False  # the counts differ by withheld rows, and nobody knows which rows they are
+    return first.is_exact and second.is_exact  # inexact totals are left to the leverage check
+
+
 class Answers:
     """The subsets that all owners' earlier answers and the checked fits of the current plan describe.
 
@@ -217,14 +268,14 @@ class Answers:
         self._rows_by_derived: dict[tuple[DerivedColumn, ...], LocalRows] = {(): rows}
         self._bits: dict[Subset, _RowBits] = {}
 
-    def about(self, keys: Iterable[str]) -> list[Subset]:
+    def subsets_about(self, keys: Iterable[str]) -> list[Subset]:
         """Return the subsets that describe any of some columns."""
         wanted = set(keys)
-        return [subset for subset in self.subsets if subset.key in wanted]
+        return [subset for subset in self.subsets if subset.column_key in wanted]
 
-    def version_for(self, stamps: Mapping[str, str]) -> str:
-        """Return the oldest version since which no answer has seen other values in some columns, given their stamps."""
-        outdated = {each.version for each in self.subsets if self._is_outdated(each, stamps)}
+    def oldest_unchanged_version(self, current_hashes: Mapping[str, str]) -> str:
+        """Return the oldest data version since which some columns are unchanged, given their current content hashes."""
+        outdated = {each.version for each in self.subsets if self._is_outdated(each, current_hashes)}
         newest_first = reversed(dict.fromkeys(each.version for each in self.subsets))
         oldest = self.version
         for version in newest_first:
@@ -234,51 +285,55 @@ class Answers:
         return oldest
 
     def spans_amendment(self, subsets: Sequence[Subset]) -> bool:
-        """Return whether a column may have had different values for some subsets of one described column."""
-        stamps = {subset.key: "" for subset in subsets}
-        stamps.update(item for subset in subsets for item in subset.stamps)
-        return any(self._is_outdated(subset, stamps) for subset in subsets)
+        """Return whether the data may have changed between the answers behind some subsets, given oldest first."""
+        latest_hashes = {subset.column_key: _UNKNOWN_HASH for subset in subsets}
+        for subset in subsets:
+            latest_hashes.update(subset.stamps)
+        return any(self._is_outdated(subset, latest_hashes) for subset in subsets)
 
-    def _is_outdated(self, subset: Subset, stamps: Mapping[str, str]) -> bool:
-        """Return whether a column may have been amended since a subset was recorded, given the current stamps."""
-        if subset.stamps:
-            return any(stamps.get(name, stamp) != stamp for name, stamp in subset.stamps)
-        if subset.is_query and subset.key not in stamps:
+    def _is_outdated(self, subset: Subset, current_hashes: Mapping[str, str]) -> bool:
+        """Return whether one of the columns in `current_hashes` may have changed since a subset was recorded."""
+        has_recorded_hashes = bool(subset.stamps)
+        if has_recorded_hashes:
+            return bool(subset.changed_columns(current_hashes))
+        if subset.is_query and subset.column_key not in current_hashes:  # a query depends only on its own column
             return False
-        return subset.version != self.version
+        return subset.version != self.version  # any change of the data may have affected the columns
 
     def withheld_rows(self, subsets: Iterable[Subset]) -> Mask:
         """Return the local rows that some of the subsets withhold at random."""
-        random_criteria = {criterion for subset in subsets for criterion in subset.criteria if criterion.column == DRAW}
-        return ~self._rows.matches(random_criteria)
+        random_criteria = {
+            criterion for subset in subsets for criterion in subset.criteria if criterion.column == RANDOM_DRAW
+        }
+        kept_by_all = self._rows.matches(random_criteria)
+        return ~kept_by_all
 
     def weights(self, subset: Subset) -> Floats:
-        """Return the weight of each local row in the total that a subset stands for."""
+        """Return each local row's weight in a subset's total: the product of the factors for members, and else 0.
+
+        A centered subset then subtracts the mean weight from all rows of its fit.
+        """
         rows = self._rows_for(subset)
-        members, selected = self._masks(subset)
-        weights = np.prod([members.astype(float), *map(rows.value, subset.factors)], axis=0)
-        if subset.is_centered and selected.any():
-            weights[selected] -= weights[selected].mean()
+        members, fit_rows = self._members_and_fit_rows(subset)
+        weights = np.prod([members.astype(float), *map(rows.values_or_zeros, subset.factors)], axis=0)
+        if subset.is_centered and fit_rows.any():
+            weights[fit_rows] -= weights[fit_rows].mean()
         return np.asarray(weights)
 
-    def difference(self, first: Subset, second: Subset) -> int:
-        """Return the number of local patients with a row that is in only one of two subsets."""
-        if first.is_total != second.is_total and (first.is_query or second.is_query):
-            return 0  # a count of rows cannot be subtracted from a total of their values
+    def count_differing_patients(self, first: Subset, second: Subset) -> int:
+        """Count the local patients that subtracting two answers would isolate, which are in only one subset."""
+        if not _can_be_subtracted(first, second):
+            return 0
         first_bits = self._as_bits(first)
         second_bits = self._as_bits(second)
-        is_exact = first.is_exact and second.is_exact
-        # A few withheld rows in a category change only its count, and nobody knows which rows they are.
-        is_blurred = not first.is_total and first.hidden_criteria != second.hidden_criteria
-        is_same_cell = bool(first.conditions) and first.conditions == second.conditions
-        if is_same_cell and (is_blurred or not is_exact):
-            return 0  # left to the comparison of all rows of the two fits, and to the leverage check
         differing = first_bits.members ^ second_bits.members
-        if first.conditions and not is_exact:
+        has_exact_totals = first.is_exact and second.is_exact
+        if first.conditions and not has_exact_totals:
+            # Rows that one fit omits for empty cells are counted when the two fits' whole sets of rows are compared.
             differing &= first_bits.complete & second_bits.complete
-        if self._rows.patients is None:
+        if self._rows.patient_of_row is None:  # each row is another patient
             return differing.bit_count()
-        return self._rows.count(_unpack_mask(differing, len(self._rows.frame)))
+        return self._rows.count_patients(_unpack_mask(differing, len(self._rows.frame)))
 
     def _rows_for(self, subset: Subset) -> LocalRows:
         """Return the local rows with the derived columns of a subset. The result is cached."""
@@ -286,23 +341,23 @@ class Answers:
             self._rows_by_derived[subset.derived] = self._rows.with_derived(subset.derived)
         return self._rows_by_derived[subset.derived]
 
-    def _masks(self, subset: Subset) -> tuple[Mask, Mask]:
+    def _members_and_fit_rows(self, subset: Subset) -> tuple[Mask, Mask]:
         """Return the local members of a subset, and all rows of its fit."""
         rows = self._rows_for(subset)
         selected = rows.has_values(subset.complete) & rows.matches(subset.criteria)
         return selected & rows.matches(subset.conditions), selected
 
     def _as_bits(self, subset: Subset) -> _RowBits:
-        """Return the members of a subset and the complete rows, with one bit per row."""
+        """Return two cached bit sets: a subset's rows, and the rows with a value in all columns that it requires."""
         if subset not in self._bits:
-            members, _ = self._masks(subset)
+            members, _ = self._members_and_fit_rows(subset)
             complete = self._rows_for(subset).has_values(subset.complete)
             self._bits[subset] = _RowBits(_pack_mask(members), _pack_mask(complete))
         return self._bits[subset]
 
 
 def load_answers(history: SubsetHistory, table: LocalTable, rows: LocalRows, keys: Collection[str]) -> Program[Answers]:
-    """Return all owners' earlier answers about some columns, given their `Subset.key`s."""
-    own = [subset.upgraded(table) for subset in history.subsets if subset.key in keys]
+    """Return all owners' earlier answers about some columns, given their `Subset.column_key`s."""
+    own = [subset.in_current_format(table) for subset in history.subsets if subset.column_key in keys]
     earlier = yield from share_list(own, list[Subset])
     return Answers(rows, earlier, table.version)

@@ -14,7 +14,7 @@ from scipy import linalg
 
 from p2pfl.fits.guards.history import Answers, Subset
 from p2pfl.fits.pooling.columns import Mask
-from p2pfl.fits.pooling.sums import Floats, Program, add, add_arrays, symmetric_matrix
+from p2pfl.fits.pooling.sums import Floats, Program, add_arrays, add_over_owners, symmetric_matrix
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 MAX_LEVERAGE = 0.499  # a combination of terms that singles out one or two rows gives one a leverage of 0.5 or more
@@ -22,60 +22,66 @@ _MAX_CONCENTRATION = 0.99  # the largest share of a combination's sum of squares
 _MAX_SECRET_LEVERAGE = 0.9  # of a row that is withheld at random, or that only some versions of the data may have had
 _RIDGE = 1e-12  # hides the rounding errors of collinear weights
 
-Patients = npt.NDArray[np.intp] | None  # see `LocalRows.patients`
+Patients = npt.NDArray[np.intp] | None  # see `LocalRows.patient_of_row`
 
 
-def singles_out(
+def singles_out_patients(
     basis: Floats,
     patients: Patients,
     *,
-    known: Floats | None = None,
+    earlier_basis: Floats | None = None,
     withheld: Mask | None = None,
     limit: float = MAX_LEVERAGE,
 ) -> bool:
-    """Return whether few local patients dominate a combination of columns that are orthonormal over all owners.
+    """Return whether some combination of released totals is dominated by a few local patients.
 
     Args:
-        known: Such a basis for the earlier answers alone. What they have already revealed does not count.
-        withheld: The rows that were withheld at random. Nobody knows them, so they must only not be isolated.
+        basis: The local rows' weights in the totals, [rows, totals], made orthonormal over all owners.
+        patients: The index of each row's patient, or None if each row is another patient.
+        earlier_basis: The same for the earlier answers alone. What they have already revealed does not count.
+        withheld: The rows that were withheld at random. Nobody knows which they are, so they have a higher limit.
         limit: The largest allowed leverage of any other patient.
     """
     patients = np.arange(len(basis)) if patients is None else patients
-    known = basis[:, :0] if known is None else known
+    earlier_basis = np.zeros((len(basis), 0)) if earlier_basis is None else earlier_basis
     withheld = np.zeros(len(basis), bool) if withheld is None else withheld
     leverages = _patient_leverages(basis, patients)
-    earlier_leverages = _patient_leverages(known, patients)
-    is_secret = np.bincount(patients, withheld) > 0
-    was_exposed = earlier_leverages > np.where(is_secret, _MAX_SECRET_LEVERAGE, MAX_LEVERAGE)
+    earlier_leverages = _patient_leverages(earlier_basis, patients)
+    is_withheld = np.bincount(patients, weights=withheld) > 0
+    was_exposed = earlier_leverages > np.where(is_withheld, _MAX_SECRET_LEVERAGE, MAX_LEVERAGE)
 
-    # Check single patients. A leverage that was already too high may rise halfway to 1.
-    limits = np.where(is_secret, _MAX_SECRET_LEVERAGE, limit)
+    # Check single patients. A leverage that was already too high may rise halfway to 1, plus a rounding margin.
+    limits = np.where(is_withheld, _MAX_SECRET_LEVERAGE, limit)
     limits = np.where(was_exposed, (1.001 + earlier_leverages) / 2, limits)
     if (leverages > np.maximum(limits, limit)).any():
         return True
 
     # Check the few patients with the highest leverages together.
-    relevant_leverages = np.where(was_exposed | is_secret, 0.0, leverages)
+    relevant_leverages = np.where(was_exposed | is_withheld, 0.0, leverages)
     top_patients = np.argsort(-relevant_leverages, kind="stable")[: MIN_ROWS - 1]
     top_rows = np.isin(patients, top_patients)
-    return _count_concentrated(basis[top_rows]) > _count_concentrated(known[top_rows])
+    return _count_concentrated_directions(basis[top_rows]) > _count_concentrated_directions(earlier_basis[top_rows])
 
 
 def _patient_leverages(basis: Floats, patients: npt.NDArray[np.intp]) -> Floats:
     """Return the total leverage of each patient's rows in an orthonormal basis."""
-    return np.asarray(np.bincount(patients, np.square(basis).sum(axis=1)), float)
+    return np.asarray(np.bincount(patients, weights=np.square(basis).sum(axis=1)), float)
 
 
-def _count_concentrated(basis_rows: Floats) -> int:
+def _count_concentrated_directions(basis_rows: Floats) -> int:
     """Count the independent directions of an orthonormal basis that lie almost entirely in the given rows."""
+    # Each squared singular value is the share of one direction's sum of squares that is in these rows.
     shares = np.linalg.svd(basis_rows, compute_uv=False) ** 2
     return int((shares > _MAX_CONCENTRATION).sum())
 
 
-def find_revealing(
+def are_totals_revealing(
     answers: Answers, stacks: Sequence[Sequence[Subset]], patients: Patients, limit: float = MAX_LEVERAGE
 ) -> Program[list[bool]]:
-    """Return for each list of subsets of one column whether its new ones single out few patients. Takes three sums."""
+    """Return for each stack whether its totals single out a few patients beyond what earlier answers did.
+
+    A stack lists the earlier and the new subsets whose totals describe one column. `limit` is the largest leverage.
+    """
     if not stacks:
         return []
     weights = [np.column_stack([answers.weights(subset) for subset in stack]) for stack in stacks]
@@ -88,10 +94,10 @@ def find_revealing(
     for stack, matrix, triangle in zip(stacks, weights, triangles, strict=True):
         gram = symmetric_matrix(triangle.astype(float), len(stack))
         is_earlier = np.array([subset in earlier for subset in stack])
-        check = partial(singles_out, patients=patients, withheld=answers.withheld_rows(stack), limit=limit)
+        check = partial(singles_out_patients, patients=patients, withheld=answers.withheld_rows(stack), limit=limit)
         is_revealing = any(_check_stack(stack, matrix, gram, is_earlier, check, answers.spans_amendment(stack)))
         local_verdicts.append(int(is_revealing))
-    objecting_owners = yield from add(local_verdicts)
+    objecting_owners = yield from add_over_owners(local_verdicts)
     return [bool(count) for count in objecting_owners]
 
 
@@ -114,7 +120,7 @@ def _check_stack(
         weights: The weight of each local row in each total, [rows, totals].
         gram: The cross products of the weights over all owners, [totals, totals].
         is_earlier: Which totals belong to earlier answers.
-        check: `singles_out` for this owner's patients.
+        check: `singles_out_patients` for this owner's patients.
         is_amended: Whether the data may have changed between the answers.
     """
     norms = _ones_for_zeros(np.sqrt(np.diag(gram)))
@@ -123,22 +129,26 @@ def _check_stack(
 
     def basis(chosen: Mask, rows: Floats = weights) -> Floats:
         """Transform local rows to the basis in which the chosen totals' weights are orthonormal over all owners."""
-        root = np.linalg.cholesky(gram[np.ix_(chosen, chosen)] + _RIDGE * np.eye(chosen.sum()))
+        chosen_gram = gram[np.ix_(chosen, chosen)]
+        root = np.linalg.cholesky(chosen_gram + _RIDGE * np.eye(chosen.sum()))
         return np.asarray(linalg.solve_triangular(root, rows[:, chosen].T, lower=True).T)
 
-    # The squares behind a standard deviation often have a high leverage, so they only count if they isolate rows.
-    is_square = np.array([len(set(subset.factors)) < len(subset.factors) for subset in stack])
-    yield check(basis(~is_square), known=basis(~is_square & is_earlier))
-    yield check(basis(~is_square & ~is_earlier))  # an earlier release also recorded some fits that it refused
-    if is_square.any():
-        yield check(basis(np.ones_like(is_square)), known=basis(is_earlier), limit=_MAX_CONCENTRATION)
+    is_square = np.array([subset.has_squared_factor for subset in stack])
+    is_linear = ~is_square
+    is_new = ~is_earlier
+    yield check(basis(is_linear), earlier_basis=basis(is_linear & is_earlier))
+    # The new totals must also be safe alone, because an old history can list fits that were never answered.
+    yield check(basis(is_linear & is_new))
+    if is_square.any():  # the squares behind a standard deviation often have a high leverage, so their limit is higher
+        yield check(basis(is_linear | is_square), earlier_basis=basis(is_earlier), limit=_MAX_CONCENTRATION)
     if not is_amended:
         return
     # The rows that an amendment has changed or deleted are unknown, so any row may be in only the answers before it.
     versions = list(dict.fromkeys(subset.version for subset in stack))
-    position = np.array([versions.index(subset.version) for subset in stack])
-    for last in range(len(versions) - 1):
-        weights_before = weights * (position <= last)
-        odds = np.square(basis(~is_square, weights_before)).sum(axis=1).max(initial=0)
-        leverage_if_added = odds / (1 + odds)
+    version_of_total = np.array([versions.index(subset.version) for subset in stack])
+    for last_version in range(len(versions) - 1):
+        weights_before = weights * (version_of_total <= last_version)
+        # A row with the squared norm d in the basis gets the leverage d / (1 + d) when it is added (Sherman-Morrison).
+        squared_norm = np.square(basis(is_linear, weights_before)).sum(axis=1).max(initial=0)
+        leverage_if_added = squared_norm / (1 + squared_norm)
         yield bool(leverage_if_added > _MAX_SECRET_LEVERAGE)

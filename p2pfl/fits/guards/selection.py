@@ -1,15 +1,16 @@
 """Chooses the rows of a fit, so that it cannot be compared with other answers, and accounts for all other rows."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 
 import numpy as np
 
-from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection, is_small
+from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection, is_small_nonzero
 from p2pfl.fits.guards.history import Subset
-from p2pfl.fits.pooling.columns import DRAW, UNDECLARED, LocalRows
-from p2pfl.fits.pooling.sums import Program, add
-from p2pfl.fits.requests.formula import Term, Variable
+from p2pfl.fits.pooling.columns import RANDOM_DRAW, UNDECLARED, LocalRows
+from p2pfl.fits.pooling.sums import Program, add_over_owners
+from p2pfl.fits.requests.formula import Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
 from p2pfl.fits.requests.request import Deviation, Exclusion
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -19,7 +20,9 @@ _MAX_LOSS = 1 / 3  # of the usable patients; a fit that is only safe on fewer is
 _MAX_COMMON_LOSS = 0.1  # up to this loss, the rows of another answer are preferred to withholding rows at random
 _MAX_ALTERNATIVES = 32
 # Each share of withheld patients includes the smaller ones, so repeating a fit never shows it on other patients.
-_WITHHELD = tuple(Variable(DRAW, ">=", f"{2 ** (-step / 2):.3g}") for step in range(44, 2, -1))
+_RANDOM_WITHHOLDING_CRITERIA = tuple(
+    Variable(RANDOM_DRAW, ">=", f"{2 ** (-step / 2):.3g}") for step in range(44, 2, -1)
+)
 _COMMON_ROWS_NOTE = Deviation(
     "Some usable rows are left out, so that the results use a common set of rows. Results on nearly the same "
     "rows would reveal the few rows in which they differ."
@@ -57,7 +60,10 @@ class _ExclusionCount:
 
 
 def required_columns(fit: ParsedFit, rows: LocalRows) -> tuple[str, ...]:
-    """Return the columns of the table in which a row needs a value. A baseline table needs only the group."""
+    """Return the table columns in which a row needs a value to be used in a fit.
+
+    A baseline table does not require its terms, because it summarizes each over the rows that have it.
+    """
     formula = fit.formula
     variables = (formula.outcome, *formula.complete) if fit.request.method == "baseline" else formula.variables
     return needed_columns((each.column for each in (*fit.criteria, *variables) if each), rows.derived)
@@ -65,24 +71,24 @@ def required_columns(fit: ParsedFit, rows: LocalRows) -> tuple[str, ...]:
 
 def spell_criteria(criteria: Term, rows: LocalRows) -> Term:
     """Return criteria with the agreed spellings of their values. Raises `FitError` if one does not suit its column."""
-    return tuple(rows.levels(criterion)[-1] for criterion in criteria)
+    return tuple(map(rows.with_agreed_spelling, criteria))
 
 
 def select_usable_rows(fit: ParsedFit, rows: LocalRows) -> Selection:
-    """Return all rows that a fit can use, regardless of the other fits of its plan."""
-    incomplete = sorted(name for name in required_columns(fit, rows) if rows.missing[name])
-    return Selection(tuple(incomplete), spell_criteria(fit.criteria, rows))
+    """Return the selection of the rows that meet a fit's criteria and have all values that it requires."""
+    columns_with_gaps = sorted(name for name in required_columns(fit, rows) if rows.missing_counts[name])
+    return Selection(tuple(columns_with_gaps), spell_criteria(fit.criteria, rows))
 
 
 def find_filled_columns(own: Selection, earlier: Sequence[Subset], rows: LocalRows) -> list[str]:
-    """Return the columns whose empty cells earlier answers omitted, and that have since been filled in.
+    """Return the columns that had empty cells at the time of an earlier answer, and have none now.
 
-    The rows of those answers are no longer known, so the amendment affects a fit unless its own rows were used before.
+    Returns [] if an earlier answer used the fit's `own` selection, since the fit then adds no new set of rows.
     """
-    if any((each.complete, each.criteria) == own for each in earlier):
+    if any(Selection(each.complete, each.criteria) == own for each in earlier):
         return []
-    omitted = {match_key(name) for each in earlier for name in each.complete}
-    return [name for name, gaps in rows.missing.items() if not gaps and match_key(name) in omitted]
+    had_gaps = {match_key(name) for each in earlier for name in each.complete}
+    return [name for name, gaps in rows.missing_counts.items() if gaps == 0 and match_key(name) in had_gaps]
 
 
 def find_alternatives(
@@ -95,27 +101,51 @@ def find_alternatives(
         columns: Further columns whose empty cells may be omitted.
     """
 
-    def restrict(complete: Iterable[str], criteria: Iterable[Variable]) -> Selection:
+    def restrict(complete: Iterable[str], criteria: Iterable[Variable] = ()) -> Selection:
         """Return the fit's own selection with further complete columns and criteria."""
         names = {find_name(name, rows.columns) or name for name in (*own.complete, *complete)}
         added = (each for each in criteria if each not in own.criteria)
         return Selection(tuple(sorted(names)), (*own.criteria, *added))
 
     # A common selection omits the rows that another answer omits, or the rows with an empty cell in some columns.
-    common = [restrict(each.complete, each.hidden_criteria) for each in earlier]
-    gaps = yield from add([rows.count(own.mask(rows) & ~rows.has_values([name])) for name in columns])
-    nearly_complete = [name for name, gap in zip(columns, gaps, strict=True) if is_small(gap)]
-    common.append(restrict(nearly_complete, ()))
-    common += [restrict([name], ()) for name in columns]
-    complete_cases = restrict([name for each in common for name in each.complete], ())
-    bases = dict.fromkeys([restrict((), ()), *(restrict(each.complete, ()) for each in common), complete_cases])
+    common = [restrict(each.complete, each.protective_criteria) for each in earlier]
+    gaps = yield from add_over_owners(
+        [rows.count_patients(own.mask(rows) & ~rows.has_values([name])) for name in columns]
+    )
+    nearly_complete = [name for name, gap in zip(columns, gaps, strict=True) if is_small_nonzero(gap)]
+    common.append(restrict(nearly_complete))
+    common += [restrict([name]) for name in columns]
+    complete_cases = restrict(name for each in common for name in each.complete)
+    # A base selection omits rows only for their empty cells.
+    bases = dict.fromkeys(restrict(each.complete) for each in (own, *common, complete_cases))
     common += bases
     # The other selections withhold a random share of the patients of a base selection.
-    base_of = {restrict(base.complete, [share]): base for base in bases for share in _WITHHELD}
+    base_of = {restrict(base.complete, [share]): base for base in bases for share in _RANDOM_WITHHOLDING_CRITERIA}
 
     candidates = list(dict.fromkeys((own, *common, *base_of)))
-    totals = yield from add([rows.count(each.mask(rows)) for each in candidates])
+    totals = yield from add_over_owners([rows.count_patients(each.mask(rows)) for each in candidates])
     sizes = dict(zip(candidates, totals, strict=True))
+    ranked = _rank_alternatives(own, sizes, common, base_of)
+    tried = ranked[:_MAX_ALTERNATIVES]
+    if complete_cases in ranked[_MAX_ALTERNATIVES:]:  # the last resort
+        tried.append(complete_cases)
+    return tried
+
+
+def _rank_alternatives(
+    own: Selection,
+    sizes: Mapping[Selection, Fraction],
+    common: Sequence[Selection],
+    base_of: Mapping[Selection, Selection],
+) -> list[Selection]:
+    """Sort the acceptable selections by their loss of patients, but start with common ones that lose only a few.
+
+    Args:
+        own: All rows that the fit could use.
+        sizes: The number of patients in each selection.
+        common: The selections that omit the same rows as other answers, or rows with empty cells.
+        base_of: For each other selection, the one from which it withholds patients at random.
+    """
     losses = {each: 1 - size / sizes[own] for each, size in sizes.items() if size < sizes[own]}
     preferred = []
     others = []
@@ -124,13 +154,13 @@ def find_alternatives(
             break
         if selection not in common:
             withheld_patients = sizes[base_of[selection]] - sizes[selection]
-            if withheld_patients >= MIN_ROWS:
+            if withheld_patients >= MIN_ROWS:  # fewer would not hide each other
                 others.append(selection)
         elif losses[selection] <= _MAX_COMMON_LOSS:
             preferred.append(selection)
         else:
             others.append(selection)
-    return [each for rank, each in enumerate(preferred + others) if rank < _MAX_ALTERNATIVES or each == complete_cases]
+    return preferred + others
 
 
 def count_exclusions(fit: ParsedFit, guard: DisclosureGuard) -> Program[PatientFlow]:
@@ -142,9 +172,9 @@ def count_exclusions(fit: ParsedFit, guard: DisclosureGuard) -> Program[PatientF
     local = []
     for step in steps:
         excluded = remaining & ~guard.rows.matches([step.requirement])
-        local.append([int(excluded.sum()), guard.rows.count(excluded)])
+        local.append([int(excluded.sum()), guard.rows.count_patients(excluded)])
         remaining &= ~excluded
-    totals = yield from add(local)
+    totals = yield from add_over_owners(local)
     counts = []
     needed_notes = set()
     for step, (rows, patients) in zip(steps, totals.astype(int).tolist(), strict=True):
@@ -172,27 +202,30 @@ def _join_small_exclusions(counts: Iterable[_ExclusionCount]) -> list[_Exclusion
 def _exclusion_steps(fit: ParsedFit, guard: DisclosureGuard) -> Iterator[_ExclusionStep]:
     """Yield the steps of a patient flow: the fit's criteria, its empty cells, and then what the guards have added."""
     complete, criteria = guard.selection
+    planned_criteria = criteria[: len(fit.criteria)]
+    added_criteria = criteria[len(fit.criteria) :]
 
     def without_value(names: Iterable[str], suffix: str = "", note: str = "") -> Iterator[_ExclusionStep]:
         """Yield the steps that exclude the empty cells and the undeclared values of some columns."""
         for name in names:
-            if name in complete:
-                yield _ExclusionStep(f"no value for {name}{suffix}", Variable(name, "!=", ""), note)
+            if name in complete:  # the selection lists only the columns that have unusable cells
+                yield _ExclusionStep(f"no value for {name}{suffix}", nonempty_test(name), note)
                 reason = f"a value for {name} that its owner has not declared{suffix}"
                 yield _ExclusionStep(reason, Variable(name, "!=", UNDECLARED), note)
 
-    for criterion in criteria[: len(fit.criteria)]:
+    for criterion in planned_criteria:
         yield from without_value(needed_columns([criterion.column], guard.rows.derived))
         yield _ExclusionStep(f"not {criterion}", criterion)
     yield from without_value(required_columns(fit, guard.rows))
+    # A column may be listed again here. Its repeated step finds no rows left to exclude.
     yield from without_value(complete, " (common set of rows)", _COMMON_ROWS_NOTE)
-    for criterion in criteria[len(fit.criteria) :]:
-        note = _WITHHELD_NOTE if criterion.column == DRAW else _COMMON_ROWS_NOTE
-        yield _ExclusionStep(describe_hidden_criterion(criterion), criterion, note)
+    for criterion in added_criteria:
+        note = _WITHHELD_NOTE if criterion.column == RANDOM_DRAW else _COMMON_ROWS_NOTE
+        yield _ExclusionStep(describe_protective_criterion(criterion), criterion, note)
 
 
-def describe_hidden_criterion(criterion: Variable) -> str:
-    """Return the reason for an exclusion by one of the `Subset.hidden_criteria`."""
-    if criterion.column == DRAW:
+def describe_protective_criterion(criterion: Variable) -> str:
+    """Return the reason for an exclusion that the guards have added: a random draw, or the limit to training rows."""
+    if criterion.column == RANDOM_DRAW:
         return "withheld at random"
     return "dropped for training, as in the fits of an earlier release (common set of rows)"

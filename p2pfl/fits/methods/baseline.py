@@ -8,11 +8,20 @@ from collections.abc import Iterator, Sequence
 
 from p2pfl.fits.guards.categories import merge_small_categories
 from p2pfl.fits.guards.disclosure import DisclosureGuard
-from p2pfl.fits.guards.selection import describe_hidden_criterion
-from p2pfl.fits.methods.baseline_checks import BaselineChecks, ShownVariable
+from p2pfl.fits.guards.selection import describe_protective_criterion
+from p2pfl.fits.methods.baseline_checks import ALL_GROUPS, OTHERS, BaselineChecks, ShownVariable
 from p2pfl.fits.methods.quartiles import QUARTILES, QuartileSearch, find_quartiles
 from p2pfl.fits.methods.survival import find_groups
-from p2pfl.fits.pooling.sums import CHECKED, Floats, Program, add, exact_moments, mean_and_scatter, together
+from p2pfl.fits.pooling.sums import (
+    PAUSE_AFTER_CHECKS,
+    Floats,
+    Program,
+    add_over_owners,
+    exact_moments,
+    mean_and_scatter,
+    row_count_of,
+    run_together,
+)
 from p2pfl.fits.requests.formula import Formula, Variable
 from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, to_columns
 from p2pfl.printable import format_names
@@ -25,8 +34,9 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     """Compute the baseline table. A variable whose summary could reveal individual rows is withheld."""
     cut_columns = {each.name for each in guard.rows.derived if each.kind == "cut"}
     if formula.outcome:  # the outcome defines the groups
-        formula = yield from merge_small_categories(formula, [formula.outcome], [], guard)
+        formula = yield from merge_small_categories(formula, [formula.outcome], outcomes=[], guard=guard)
     groups = yield from find_groups(guard, (formula.outcome,) if formula.outcome else ())
+    # Small ranges are joined with their neighbors here. Small categories without an order later become "others".
     cuts = [variable for (variable,) in formula.terms if variable.column in cut_columns]
     formula = yield from merge_small_categories(formula, cuts, [*groups.values()], guard)
     variables = [variable for (variable,) in formula.terms]
@@ -36,30 +46,35 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
         raise FitError(next(iter(checks.conflicts.values())))
     shown = [checks.shown[variable] for variable in variables if variable in checks.shown]
     cells = checks.cells
-    numeric = [(each.variable, each.guard.select(cell)) for each in shown if not each.levels for cell in cells.values()]
+    numeric = [
+        (each.variable, each.guard.used_rows_with(cell)) for each in shown if each.is_numeric for cell in cells.values()
+    ]
     values = [guard.rows.numbers(variable, mask) for variable, mask in numeric]
-    yield CHECKED
+    yield PAUSE_AFTER_CHECKS
 
-    sizes, numbers = yield from together(
-        add([int(guard.select(cell).sum()) for cell in cells.values()]),
-        _summarize_numbers(values, [guard.rows.count(mask) for _, mask in numeric]),
+    sizes, numbers = yield from run_together(
+        add_over_owners([int(guard.used_rows_with(cell).sum()) for cell in cells.values()]),
+        _summarize_numbers(values, [guard.rows.count_patients(mask) for _, mask in numeric]),
     )
     table: list[dict[str, Cell]] = [
         dict.fromkeys(_COLUMNS) | {"variable": "rows", "group": group, "count": int(size)}
         for group, size in zip(cells, sizes, strict=True)
     ]
-    summaries = iter(numbers)
+    summaries = iter(numbers)  # one for each numeric variable and group
     for each in shown:
-        lines = _category_lines(each, list(cells)) if each.levels else _number_lines(each, list(cells), summaries)
+        if each.is_numeric:
+            lines = _number_lines(each, {group: next(summaries) for group in cells})
+        else:
+            lines = _category_lines(each, list(cells))
         table += [{"variable": str(each.variable), **line} for line in lines]
     return FitReport(table=to_columns(table), notes=tuple(_describe_table(variables, checks, guard)))
 
 
 def _category_lines(shown: ShownVariable, groups: Sequence[str]) -> Iterator[dict[str, Cell]]:
     """Yield a table row with the count and percentage for each category and group. The merged others come last."""
-    levels: list[Variable | None] = [*shown.guard.rows.in_declared_order(filter(None, shown.levels))]
-    if None in shown.levels:
-        levels.append(None)
+    levels: list[Variable | None] = [*shown.guard.rows.in_declared_order(shown.named_levels)]
+    if OTHERS in shown.levels:
+        levels.append(OTHERS)
     for level in levels:
         counts = shown.levels[level]
         for group, count, total in zip(groups, counts.rows.tolist(), shown.sizes.tolist(), strict=True):
@@ -67,12 +82,10 @@ def _category_lines(shown: ShownVariable, groups: Sequence[str]) -> Iterator[dic
             yield {"level": _level_name(level), "group": group, "count": count, "percent": percent}
 
 
-def _number_lines(
-    shown: ShownVariable, groups: Sequence[str], summaries: Iterator[dict[str, Cell]]
-) -> Iterator[dict[str, Cell]]:
-    """Yield a table row for each group from the next of the `summaries`, without a withheld mean or deviation."""
-    for group in groups:
-        line = {"group": group, **next(summaries)}
+def _number_lines(shown: ShownVariable, summary_by_group: dict[str, dict[str, Cell]]) -> Iterator[dict[str, Cell]]:
+    """Yield a table row with each group's summary, in which a withheld mean or standard deviation is None."""
+    for group, summary in summary_by_group.items():
+        line = {"group": group, **summary}
         if not shown.has_mean:
             line["mean"] = None
         if not shown.has_std:
@@ -85,16 +98,16 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
     shown = [checks.shown[variable] for variable in variables if variable in checks.shown]
     if guard.is_clustered:
         yield (
-            f"The {guard.count} rows belong to {guard.patients} patients. The table describes rows, so a patient with "
-            "several rows counts several times."
+            f"The {guard.row_count} rows belong to {guard.patient_count} patients. The table describes rows, so a "
+            "patient with several rows counts several times."
         )
-    if any(not each.levels for each in shown):
+    if any(each.is_numeric for each in shown):
         yield f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows."
     names = _distinct_names(variables)
     incomplete: list[str] = []
     reduced: list[str] = []
     for each in shown:
-        omitted = guard.count - each.sizes[-1]
+        omitted = guard.row_count - each.sizes[ALL_GROUPS]
         if reasons := _further_exclusions(each, guard):
             reduced.append(f"{names[each.variable]} ({omitted} in total; {', or '.join(reasons)})")
         elif omitted:
@@ -104,7 +117,7 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
     variables_by_note: dict[str, Sequence[object]] = {
         "To protect patients, further rows are omitted from some variables, besides any empty cells": reduced,
         "The smallest and the undeclared categories are merged into 'others'": [
-            _describe_others(each) for each in shown if None in each.levels
+            _describe_others(each) for each in shown if OTHERS in each.levels
         ],
         "The mean is withheld, because it would single out a few rows": [
             each.variable for each in shown if not each.has_mean
@@ -124,7 +137,7 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
 
 
 def _distinct_names(variables: Sequence[Variable]) -> dict[Variable, str]:
-    """Name the variables for notes. A table can list one column both as a number and as categories."""
+    """Name the variables for notes. If a column is listed both as `x` and as `C(x)`, the latter keeps its C."""
     names = {variable: str(variable) for variable in variables}
     for variable in variables:
         if variable.operation == "C" and Variable(variable.column) in variables:
@@ -132,14 +145,14 @@ def _distinct_names(variables: Sequence[Variable]) -> dict[Variable, str]:
     return names
 
 
-def _further_exclusions(shown: ShownVariable, table: DisclosureGuard) -> list[str]:
+def _further_exclusions(shown: ShownVariable, table_guard: DisclosureGuard) -> list[str]:
     """Return the reasons why a variable omits rows of the table in which it has a value."""
     complete, criteria = shown.guard.selection
-    added = criteria[len(table.selection.criteria) :]
-    columns = [name for name in complete if name not in table.selection.complete]
-    columns += [each.column for each in added if not each.argument]
+    added = criteria[len(table_guard.selection.criteria) :]  # a variable's criteria start with those of the table
+    columns = [name for name in complete if name not in table_guard.selection.complete]
+    columns += [each.column for each in added if each.is_nonempty_test]
     reasons = [f"no value for {name}" for name in columns if name != shown.variable.column]
-    reasons += [describe_hidden_criterion(each) for each in added if each.argument]
+    reasons += [describe_protective_criterion(each) for each in added if not each.is_nonempty_test]
     return list(dict.fromkeys(reasons))
 
 
@@ -157,19 +170,22 @@ def _level_name(level: Variable | None) -> str:
 
 
 def _summarize_numbers(local: Sequence[Floats], patients: Sequence[int]) -> Program[list[dict[str, Cell]]]:
-    """Return the count, mean, sample standard deviation and rounded quartiles of each array over all owners."""
+    """Return the count, mean, sample standard deviation and rounded quartiles of each array over all owners.
+
+    `patients` has the number of local patients behind each array. Quartiles are omitted for few or constant values.
+    """
     if not local:
         return []
     contributions = [
         [*exact_moments(values[:, None]).flat, count] for values, count in zip(local, patients, strict=True)
     ]
-    totals = yield from add(contributions)
+    totals = yield from add_over_owners(contributions)
     summaries = []
     summary_by_search = {}
     for values, total in zip(local, totals, strict=True):
         moments = total[:-1].reshape(2, 2)
         patient_count = total[-1]
-        row_count = int(moments[0, 0])
+        row_count = row_count_of(moments)
         summary: dict[str, Cell] = {"count": row_count}
         summaries.append(summary)
         if not row_count:

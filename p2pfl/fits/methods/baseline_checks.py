@@ -6,19 +6,22 @@ A variable that conflicts with another answer loses rows or cells of its own. Th
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, combinations
+from typing import Final
 
 import numpy as np
 
-from p2pfl.fits.guards.disclosure import DisclosureGuard, RowConflict, Selection, is_small
+from p2pfl.fits.guards.disclosure import DisclosureGuard, RowConflict, Selection, is_small_nonzero
 from p2pfl.fits.guards.history import Subset
-from p2pfl.fits.guards.leverage import find_revealing
+from p2pfl.fits.guards.leverage import are_totals_revealing
 from p2pfl.fits.guards.selection import find_alternatives
 from p2pfl.fits.methods.survival_curve import Counts
-from p2pfl.fits.pooling.sums import Program, add, together
-from p2pfl.fits.requests.formula import Term, Variable
+from p2pfl.fits.pooling.sums import Program, add_over_owners, run_together
+from p2pfl.fits.requests.formula import ALL_ROWS, Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import needed_columns
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
+OTHERS: Final = None  # the level that combines the rare and the unknown categories
+ALL_GROUPS = -1  # in an array of counts by group, the index of their total
 _MAX_OWN_LEVERAGE = 0.35  # in one variable, which leaves room for the leverage in the others
 _TRIES_PER_STEP = 6  # after this many selections, a variable gives up its mean before it loses further rows
 
@@ -32,7 +35,7 @@ class GroupCounts:
 
     def has_small_group(self) -> bool:
         """Return whether some group has too few patients to be described."""
-        return any(map(is_small, self.patients))
+        return any(map(is_small_nonzero, self.patients))
 
 
 @dataclass
@@ -42,7 +45,7 @@ class ShownVariable:
     Attributes:
         guard: Defines the rows over which the variable is summarized.
         sizes: The number of these rows in each group, and overall.
-        levels: The rows and patients by group for each shown category, with None for all others. Empty for a number.
+        levels: The rows and patients by group for each shown category, including `OTHERS`. Empty for a number.
     """
 
     variable: Variable
@@ -51,6 +54,16 @@ class ShownVariable:
     levels: dict[Variable | None, GroupCounts]
     has_mean: bool = True
     has_std: bool = True
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether the variable is summarized as a number, and so has no categories."""
+        return not self.levels
+
+    @property
+    def named_levels(self) -> list[Variable]:
+        """The shown categories, without the merged others."""
+        return [level for level in self.levels if level is not OTHERS]
 
 
 class BaselineChecks:
@@ -63,16 +76,18 @@ class BaselineChecks:
     """
 
     def __init__(self, guard: DisclosureGuard, outcome: Variable | None, groups: Mapping[str, Term]) -> None:
-        self.cells: dict[str, Term] = {**groups, "all": ()}
+        self.cells: dict[str, Term] = {**groups, "all": ALL_ROWS}
         self.shown: dict[Variable, ShownVariable] = {}
         self.conflicts: dict[Variable, str] = {}
         self._guard = guard
         self._outcome = outcome
         self._is_grouped = len(groups) > 1
-        self._group_sizes = [guard.subset(outcome.column, cell) for cell in self.cells.values() if outcome]
+        self._group_subsets = (
+            [guard.define_subset(outcome.column, cell) for cell in self.cells.values()] if outcome else []
+        )
 
     def run(self, variables: Sequence[Variable]) -> Program[None]:
-        """Check all variables. Raises `RowConflict` if not even the sizes of the groups are safe."""
+        """Sort the variables into `shown` and `conflicts`. Raises `RowConflict` if even the group sizes are unsafe."""
         guard = self._guard
         complete, criteria = guard.selection
         filters = yield from _find_common_rows(guard, variables, is_grouped=self._is_grouped)
@@ -80,35 +95,39 @@ class BaselineChecks:
         try:
             yield from self._accept(selections)
         except RowConflict:
-            yield from self._accept({})  # checks the sizes of the groups alone
-            yield from self._accept_halves(selections)
+            yield from self._accept({})  # without variables, this raises only if the group sizes are at fault
+            yield from self._accept_by_bisection(selections)
         for variable in list(self.conflicts):
-            yield from self._accept_reduced(variable, selections[variable])
+            yield from self._accept_with_less_detail(variable, selections[variable])
 
-    def _accept_halves(self, selections: Mapping[Variable, Selection]) -> Program[None]:
-        """Accept the variables that are safe on all of their rows, and find the others by bisection."""
+    def _accept_by_bisection(self, selections: Mapping[Variable, Selection]) -> Program[None]:
+        """Bisect variables that conflict as a whole: accept each safe half, and add single failures to `conflicts`."""
         items = list(selections.items())
         middle = len(items) // 2
-        for half in filter(None, (dict(items[:middle]), dict(items[middle:]))):
+        for half in (dict(items[:middle]), dict(items[middle:])):
+            if not half:
+                continue
             try:
                 yield from self._accept(half)
             except RowConflict as conflict:
                 if len(half) == 1:
-                    self.conflicts |= dict.fromkeys(half, str(conflict))
+                    [variable] = half
+                    self.conflicts[variable] = str(conflict)
                 else:
-                    yield from self._accept_halves(half)
+                    yield from self._accept_by_bisection(half)
 
-    def _accept_reduced(self, variable: Variable, own: Selection) -> Program[None]:
+    def _accept_with_less_detail(self, variable: Variable, own: Selection) -> Program[None]:
         """Accept a variable on fewer rows or without its mean, if that is safe."""
         guard = self._guard
-        described = [guard.subset(variable.column), *self._group_sizes]
-        earlier = [*guard.answers.about(each.key for each in described), *guard.subsets]
-        selections = [own, *(yield from find_alternatives(own, earlier, [], guard.rows))]
+        described = [guard.define_subset(variable.column), *self._group_subsets]
+        earlier = [*guard.answers.subsets_about(each.column_key for each in described), *guard.subsets]
+        selections = [own, *(yield from find_alternatives(own, earlier, columns=[], rows=guard.rows))]
         can_omit_moments = self._is_grouped and not guard.rows.levels(variable)
         attempts = []  # pairs of a selection, and whether to show the mean and standard deviation
+        # The selections lose more and more rows. After each batch, rather give up the moments than further rows.
         for start in range(0, len(selections), _TRIES_PER_STEP):
             batch = selections[start : start + _TRIES_PER_STEP]
-            attempts += [(selection, True) for selection in batch if selection != own]
+            attempts += [(selection, True) for selection in batch if selection != own]  # `own` has already failed
             if can_omit_moments:
                 attempts += [(selection, False) for selection in batch]
         for selection, with_moments in attempts:
@@ -116,48 +135,49 @@ class BaselineChecks:
                 yield from self._accept({variable: selection}, with_moments=with_moments)
             except RowConflict:
                 continue
-            if variable in self.shown:
+            if variable in self.shown:  # otherwise this selection has left too few values
                 del self.conflicts[variable]
                 return
 
     def _accept(self, selections: Mapping[Variable, Selection], *, with_moments: bool = True) -> Program[None]:
         """Add the variables that have enough values to `shown`, or raise `RowConflict` and add none."""
         guard = self._guard
-        counted = yield from together(*(self._count(*item) for item in selections.items()))
+        counted = yield from run_together(*(self._count_if_enough(*item) for item in selections.items()))
         candidates: list[ShownVariable] = [each for each in counted if each]
-        subsets = [*self._group_sizes, *chain(*map(self._described_subsets, candidates))]
+        subsets = [*self._group_subsets, *chain(*map(self._described_subsets, candidates))]
         first_new = len(guard.subsets)
         try:
-            moments, _ = yield from together(
-                self._choose_moments(candidates, with_moments), guard.check_subsets(subsets)
+            moments, _ = yield from run_together(
+                self._mark_safe_moments(candidates, with_moments), guard.check_subsets(subsets)
             )
-            guard.add(moments)
-            yield from guard.check_leverage(guard.subsets[first_new:], is_safe_alone=False)
+            guard.add_subsets(moments)
+            yield from guard.check_leverage(guard.subsets[first_new:], skip_new_columns=False)
         except RowConflict:
-            del guard.subsets[first_new:]
+            del guard.subsets[first_new:]  # undo what this attempt has added
             raise
         self.shown |= {each.variable: each for each in candidates}
 
-    def _count(self, variable: Variable, selection: Selection) -> Program[ShownVariable | None]:
+    def _count_if_enough(self, variable: Variable, selection: Selection) -> Program[ShownVariable | None]:
         """Return the counts of a variable in some rows, or None if they are too small."""
         guard = self._guard.for_column(variable.column, selection)
         rows = guard.rows
         levels = rows.levels(variable)
-        group_masks = [guard.select(cell) for cell in self.cells.values()]
+        group_masks = [guard.used_rows_with(cell) for cell in self.cells.values()]
         level_masks = [rows.matches([level]) for level in levels]
         has_unknown_level = ~np.any(level_masks, axis=0)
         local = [
-            [(int((mask & group).sum()), rows.count(mask & group)) for group in group_masks]
+            [(int((mask & group).sum()), rows.count_patients(mask & group)) for group in group_masks]
             for mask in (guard.mask, *level_masks, has_unknown_level)
         ]
-        has_enough_rows = rows.count(guard.mask) >= MIN_ROWS
-        totals, [owners] = yield from together(add(local), add([int(has_enough_rows)]))
+        has_enough_rows = rows.count_patients(guard.mask) >= MIN_ROWS
+        totals, [owners] = yield from run_together(add_over_owners(local), add_over_owners([int(has_enough_rows)]))
         with_value, *level_counts = (GroupCounts(rows=each[:, 0], patients=each[:, 1]) for each in totals.astype(int))
         if owners < guard.min_owners or with_value.has_small_group():
             return None
-        shown = _merge_rare_levels(dict(zip([*levels, None], level_counts, strict=True))) if levels else {}
-        if list(shown) == [None]:  # all levels are rare
+        shown = _merge_rare_levels(dict(zip([*levels, OTHERS], level_counts, strict=True))) if levels else {}
+        if list(shown) == [OTHERS]:  # all levels are rare
             return None
+        # Showing that one side of a threshold or one range is empty would help to find the column's extreme values.
         if rows.is_threshold(variable) and len(shown) < 2:
             return None
         if rows.is_cut(variable) and len(shown) < len(levels):
@@ -165,36 +185,39 @@ class BaselineChecks:
         return ShownVariable(variable, guard, with_value.rows, shown)
 
     def _described_subsets(self, shown: ShownVariable) -> Iterator[Subset]:
-        """Yield the subsets in which the counts of a variable describe its own column, and that of the groups."""
-        levels = [level for level in shown.levels if level]
-        conditions: list[Term] = [()]
-        if shown.variable.operation:
+        """Yield the subsets that a variable's counts describe, both for its own column and for the grouping column."""
+        levels = shown.named_levels
+        conditions = [ALL_ROWS]
+        if not shown.variable.is_plain_column:  # levels such as "age > 60" can nearly equal those of another answer
             conditions += [(level,) for level in levels]
         for cell in self.cells.values():
-            yield from (shown.guard.subset(shown.variable.column, cell + more) for more in conditions)
+            yield from (shown.guard.define_subset(shown.variable.column, cell + condition) for condition in conditions)
         if self._outcome:
-            yield from (shown.guard.subset(self._outcome.column, more) for more in conditions)
-            yield from (shown.guard.subset(self._outcome.column, factors=(level,)) for level in levels)
+            yield from (shown.guard.define_subset(self._outcome.column, condition) for condition in conditions)
+            yield from (shown.guard.define_subset(self._outcome.column, factors=(level,)) for level in levels)
 
-    def _choose_moments(self, candidates: Sequence[ShownVariable], with_moments: bool) -> Program[list[Subset]]:
-        """Decide which means and standard deviations are shown, and return their subsets.
+    def _mark_safe_moments(self, candidates: Sequence[ShownVariable], with_moments: bool) -> Program[list[Subset]]:
+        """Set `has_mean` and `has_std` of the numeric candidates, and return the subsets that they then describe.
 
-        The count, mean and standard deviation of a variable in each group are three totals of the groups' column.
+        The count, mean and deviation of x by group reveal the totals of group membership weighted by 1, x and x².
         """
-        if not self._outcome or not self._is_grouped:
+        if not self._outcome or not self._is_grouped:  # there is no membership to reveal
             return []
-        numeric = [each for each in candidates if not each.levels]
-        moments = [
-            [each.guard.subset(self._outcome.column, factors=(each.variable,) * power) for power in range(3)]
-            for each in numeric
-        ]
+        numeric = [each for each in candidates if each.is_numeric]
+        moments = []
         stacks = []
-        for count, total, squares in moments:
+        for shown in numeric:
+            count = shown.guard.define_subset(self._outcome.column)
+            total = shown.guard.define_subset(self._outcome.column, factors=(shown.variable,))
+            squares = shown.guard.define_subset(self._outcome.column, factors=(shown.variable, shown.variable))
+            moments.append((count, total, squares))
             stacks += [[count, total], [count, total, squares]]  # what the mean reveals, and what the deviation does
         is_withheld = [True] * len(stacks)
         if with_moments:
             guard = self._guard
-            is_withheld = yield from find_revealing(guard.answers, stacks, guard.rows.patients, _MAX_OWN_LEVERAGE)
+            is_withheld = yield from are_totals_revealing(
+                guard.answers, stacks, guard.rows.patient_of_row, _MAX_OWN_LEVERAGE
+            )
         subsets: list[Subset] = []
         for index, shown in enumerate(numeric):
             count, total, squares = moments[index]
@@ -218,26 +241,40 @@ def _find_common_rows(
     Both then use only the rows that have both values.
     """
     rows = guard.rows
-    filters: dict[Variable, Term] = {each: (Variable(each.column, "!=", ""),) for each in variables}
-    incomplete = [v for v in variables if any(rows.missing[name] for name in needed_columns([v.column], rows.derived))]
+    filters: dict[Variable, Term] = {each: (nonempty_test(each.column),) for each in variables}
+    incomplete = [
+        v for v in variables if any(rows.missing_counts[name] for name in needed_columns([v.column], rows.derived))
+    ]
     if not is_grouped or not incomplete:
         return filters
-    gaps = yield from add([rows.count(guard.mask & ~guard.select(filters[each])) for each in incomplete])
+    gaps = yield from add_over_owners(
+        [rows.count_patients(guard.mask & ~guard.used_rows_with(filters[each])) for each in incomplete]
+    )
     # The variables with only a few empty cells all omit the same rows, which together may be enough.
-    nearly_complete = [each for each, gap in zip(incomplete, gaps, strict=True) if is_small(gap)]
-    has_all_values = tuple(sorted({Variable(each.column, "!=", "") for each in nearly_complete}))
+    nearly_complete = [each for each, gap in zip(incomplete, gaps, strict=True) if is_small_nonzero(gap)]
+    has_all_values = tuple(sorted({nonempty_test(each.column) for each in nearly_complete}))
     for variable in nearly_complete:
         filters[variable] = has_all_values
     incomplete_in_table = [each for each, gap in zip(incomplete, gaps, strict=True) if gap]
+    return (yield from _join_near_filters(filters, incomplete_in_table, guard))
+
+
+def _join_near_filters(
+    filters: dict[Variable, Term], variables: Sequence[Variable], guard: DisclosureGuard
+) -> Program[dict[Variable, Term]]:
+    """Return the row filters after joining those of the `variables` until no two differ in only a few patients."""
     while True:
-        distinct = dict.fromkeys(filters[each] for each in incomplete_in_table)
+        distinct = dict.fromkeys(filters[each] for each in variables)
         pairs = list(combinations(distinct, 2))
         if not pairs:
             return filters
-        differences = yield from add(
-            [rows.count(guard.select(first) ^ guard.select(second)) for first, second in pairs]
+        differences = yield from add_over_owners(
+            [
+                guard.rows.count_patients(guard.used_rows_with(first) ^ guard.used_rows_with(second))
+                for first, second in pairs
+            ]
         )
-        near = [pair for pair, difference in zip(pairs, differences, strict=True) if is_small(difference)]
+        near = [pair for pair, difference in zip(pairs, differences, strict=True) if is_small_nonzero(difference)]
         if not near:
             return filters
         for first, second in near:
@@ -245,7 +282,7 @@ def _find_common_rows(
 
 
 def _join_filters(filters: Mapping[Variable, Term], comparisons: set[Variable]) -> dict[Variable, Term]:
-    """Replace all row filters that contain one of the `comparisons` by one filter that requires all of them."""
+    """Unite the row filters that contain one of the `comparisons`. The union replaces every filter that it contains."""
     union: set[Variable] = set()
     for term in filters.values():
         if comparisons.intersection(term):
@@ -255,12 +292,14 @@ def _join_filters(filters: Mapping[Variable, Term], comparisons: set[Variable]) 
 
 
 def _merge_rare_levels(counts: dict[Variable | None, GroupCounts]) -> dict[Variable | None, GroupCounts]:
-    """Return the rows and patients by group, with the rare levels added to the unknown ones under the key None.
+    """Return the rows and patients by group, with the rare levels added to the unknown ones as `OTHERS`.
 
     All groups merge the same levels. Otherwise, a hidden count would follow from the other groups and the total.
     """
     shown: dict[Variable | None, GroupCounts] = {
-        level: count for level, count in counts.items() if level and count.rows.any() and not count.has_small_group()
+        level: count
+        for level, count in counts.items()
+        if level is not OTHERS and count.rows.any() and not count.has_small_group()
     }
     while True:
         hidden = [count for level, count in counts.items() if level not in shown]
@@ -270,8 +309,8 @@ def _merge_rare_levels(counts: dict[Variable | None, GroupCounts]) -> dict[Varia
         )
         if not others.has_small_group():
             break
-        smallest = min(shown, key=lambda level: shown[level].rows[-1])
+        smallest = min(shown, key=lambda level: shown[level].rows[ALL_GROUPS])
         del shown[smallest]
     if others.rows.any():
-        shown[None] = others
+        shown[OTHERS] = others
     return shown

@@ -50,7 +50,7 @@ def glm(method: Method, z: Floats, y: Floats, offset: Floats, coefficients: Floa
         variance = mean * special.expit(-predictor)
         log_likelihood = y @ predictor - np.logaddexp(0, predictor).sum()
         pearson_chi2 = 0.0
-    else:
+    else:  # Poisson
         predictor = np.clip(predictor, -_MAX_LOG_RATE, _MAX_LOG_RATE)
         mean = variance = np.exp(predictor)
         log_likelihood = y @ predictor - mean.sum()
@@ -64,7 +64,10 @@ def glm(method: Method, z: Floats, y: Floats, offset: Floats, coefficients: Floa
 
 
 def _least_squares(z: Floats, y: Floats, coefficients: Floats | None) -> Derivatives:
-    """Return the derivatives of a linear model. The log-likelihood is left at 0, because no step can overshoot."""
+    """Return the derivatives of a linear model with the design matrix `z`, at `coefficients` or else at 0.
+
+    The log-likelihood only serves to detect Newton steps that are too long. A linear model has none, so it reports 0.
+    """
     if coefficients is None:
         return Derivatives(0.0, z * y[:, None], z.T @ z)
     # Subtracting the intercept first keeps the precision of outcomes that are far from 0.
@@ -92,7 +95,8 @@ def glm_with_own_intercept(
     with_intercept = np.column_stack([np.ones(len(y)), z])
     full = glm(method, with_intercept, y, offset, np.array([intercept, *coefficients]))
     # Centering each term on its weighted mean eliminates the intercept.
-    weighted_means = full.information[0, 1:] / max(full.information[0, 0], 1e-300)
+    # The intercept's row of the information has the total weight, and then each term's weighted sum.
+    weighted_means = full.information[0, 1:] / max(full.information[0, 0], 1e-300)  # avoids dividing by 0
     centering = np.vstack([-weighted_means, np.eye(size)])
     return replace(full, scores=full.scores @ centering, information=centering.T @ full.information @ centering)
 
@@ -101,9 +105,10 @@ def _has_finite_intercept(method: Method, y: Floats) -> bool:
     """Return whether the outcomes give the intercept a finite maximum likelihood estimate."""
     if method == "linear":
         return len(y) > 0
-    if method == "logistic" and y.all():
-        return False
-    return bool(y.any())
+    has_events = bool((y != 0).any())
+    if method == "logistic":
+        return has_events and bool((y == 0).any())
+    return has_events
 
 
 def _best_intercept(method: Method, y: Floats, predictor: Floats) -> float:
@@ -116,6 +121,7 @@ def _best_intercept(method: Method, y: Floats, predictor: Floats) -> float:
     def excess_events(intercept: float) -> float:
         return float(special.expit(predictor + intercept).sum() - y.sum())
 
+    # A logistic model needs a root search. All fitted means are below the event rate at `low`, and above it at `high`.
     log_odds = special.logit(y.mean())
     low = log_odds - predictor.max() - 1
     high = log_odds - predictor.min() + 1
@@ -135,11 +141,11 @@ def cox(
         if not stratum.any():
             continue
         rows = np.flatnonzero(stratum)
-        order = rows[np.argsort(-time[rows], kind="stable")]
-        part = _cox_stratum(z[order], events[order], time[order], predictor[order], ties)
+        latest_first = rows[np.argsort(-time[rows], kind="stable")]
+        part = _cox_stratum(z[latest_first], events[latest_first], time[latest_first], predictor[latest_first], ties)
         log_likelihood += part.log_likelihood
         tied_shares += part.tied_shares
-        scores[order] = part.scores
+        scores[latest_first] = part.scores
         information += part.information
     return Derivatives(log_likelihood, scores, information, tied_shares=tied_shares)
 
@@ -154,6 +160,7 @@ def _cox_stratum(z: Floats, events: Floats, time: Floats, predictor: Floats, tie
     time_index = is_new_time.cumsum() - 1  # of each row, among the distinct times
 
     def sum_by_time(values: Floats) -> Floats:
+        """Add up each run of rows with the same time. The runs start at `first_rows`."""
         return np.add.reduceat(values, first_rows)
 
     is_event = events[:, None]
@@ -174,6 +181,7 @@ def _cox_stratum(z: Floats, events: Floats, time: Floats, predictor: Floats, tie
     risk_set_sums = sum_by_time(weighted).cumsum(axis=0)[time_index] - removed
     risk_set_means = risk_set_sums / risk_set_sums[:, :1]
     hazards = risk_set_means * is_event / risk_set_sums[:, :1]
+    # A row accumulates the hazards up to its own time, so this sum runs in the opposite direction.
     cumulative_hazards = sum_by_time(hazards)[::-1].cumsum(axis=0)[::-1][time_index]
     removed_hazards = is_event * sum_by_time(hazards * removed_share)[time_index]
     expected = risk * (cumulative_hazards - removed_hazards)
@@ -183,6 +191,8 @@ def _cox_stratum(z: Floats, events: Floats, time: Floats, predictor: Floats, tie
     schoenfeld_residuals = is_event * (z - sum_by_time(event_means)[time_index] / tied_events)
     scores = schoenfeld_residuals - z * expected[:, :1] + expected[:, 1:]
     information = (z.T * expected[:, 0]) @ z - event_means.T @ event_means
+    # The rows at risk at a time are all those before the first row of the next earlier time.
     risk_set_sizes = np.append(first_rows[1:], len(z))[time_index]
-    tied_shares = float(events @ ((events_by_time[time_index, 0] - 1) / risk_set_sizes))
+    other_tied_events = events_by_time[time_index, 0] - 1
+    tied_shares = float(events @ (other_tied_events / risk_set_sizes))
     return Derivatives(log_likelihood, scores, information, tied_shares=tied_shares)

@@ -8,15 +8,17 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-from scipy import special
+from scipy.special import chdtrc as chi2_upper_tail
+from scipy.special import chdtri as chi2_critical_value
+from scipy.special import pdtrc as poisson_upper_tail
 
-from p2pfl.fits.methods.survival_curve import SurvivalCurve
+from p2pfl.fits.methods.survival_curve import Counts, SurvivalCurve
 from p2pfl.fits.pooling.columns import Mask
-from p2pfl.fits.pooling.sums import Floats, Program, add
+from p2pfl.fits.pooling.sums import Floats, Program, add_arrays, add_over_owners
 from p2pfl.fits.requests.request import Deviation, LogRankTest
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
-_LEVEL = 0.05
+_SIGNIFICANCE_LEVEL = 0.05
 _MAX_SHIFT = 0.25  # in standard deviations of a score; such a bias raises the false positives from 5% to 5.7%
 _MAX_TIED = 0.5  # the mean share of the rows at risk that have an event in the same interval; more ties cost power
 _MIN_INFORMATION = 0.9  # the share of each score's variance that stratification must keep; costs 5 points of power
@@ -35,86 +37,114 @@ def compare_groups(
     Args:
         local: For each group, the times of this owner's rows and whether they are events.
         min_owners: The number of owners that must contribute to a stratified test.
+        is_rounded: Whether to round the result, because its digits could reveal small counts.
     """
     events = np.array([curve.events for curve in curves], float)
     at_risk = np.array([curve.at_risk for curve in curves])
-    score, covariance = _score(events, at_risk)
-    rank = _rank(covariance)
-    if not rank:
+    score, covariance = _score_and_covariance(events, at_risk)
+    degrees = _degrees_of_freedom(covariance)
+    if degrees == 0:  # no two groups can be compared
         return None, []
     variances = np.diag(covariance)
     censored = np.array([curve.censored_inside for curve in curves])
     is_stratified = _is_too_coarse(events, at_risk, censored, variances)
     notes = []
     if is_stratified:
-        local_score, local_covariance = _score(*_exact_counts(local))
-        # An owner with only one group adds zeros, which do not hide the scores of the others.
-        [contributing_owners] = yield from add([int(_rank(local_covariance) > 0)])
-        if contributing_owners < min_owners:
+        stratified = yield from _stratified_score(local, min_owners)
+        if stratified is None:
             return None, [_UNEVEN_GROUPS]
-        totals = (yield from add(np.vstack([local_score, local_covariance]))).astype(float)
-        score = totals[0]
-        covariance = totals[1:]
-        if _rank(covariance) < rank or (np.diag(covariance) < _MIN_INFORMATION * variances).any():
+        score, covariance = stratified
+        loses_power = (np.diag(covariance) < _MIN_INFORMATION * variances).any()
+        if loses_power or _degrees_of_freedom(covariance) < degrees:
             return None, [_UNEVEN_GROUPS]
         notes.append(
             "The grid is too coarse for a pooled log-rank test. The stratified test adjusts for differences between "
             "owners, whereas the curves do not."
         )
     statistic = float(score @ np.linalg.pinv(covariance, rcond=1e-10, hermitian=True) @ score)
-    p_value = float(special.chdtrc(rank, statistic))
+    p_value = _chi2_p_value(statistic, degrees)
     if _may_be_selection_effect(p_value, expected_events=events.sum(axis=1) - score):
         return None, [
             Deviation(f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events.")
         ]
     if is_rounded:
         if not is_stratified:  # a stratified statistic also depends on the exact times, which hide the counts
-            statistic = _coarsen(statistic, rank)
-        p_value = float(f"{special.chdtrc(rank, statistic):.3g}")
+            statistic = _round_statistic(statistic, degrees)
+        p_value = float(f"{_chi2_p_value(statistic, degrees):.3g}")
         statistic = round(statistic, 2)
-    return LogRankTest(statistic, rank, p_value, is_stratified), notes
+    return LogRankTest(statistic, degrees, p_value, is_stratified), notes
+
+
+def _stratified_score(local: Sequence[tuple[Floats, Mask]], min_owners: int) -> Program[tuple[Floats, Floats] | None]:
+    """Add the owners' scores and covariances from their exact times, or return None if too few owners contribute."""
+    score, covariance = _score_and_covariance(*_exact_counts(local))
+    # An owner with only one group adds zeros, which do not hide the scores of the others.
+    compares_groups = _degrees_of_freedom(covariance) > 0
+    [contributing_owners] = yield from add_over_owners([int(compares_groups)])
+    if contributing_owners < min_owners:
+        return None
+    total_score, total_covariance = yield from add_arrays([score, covariance])
+    return total_score.astype(float), total_covariance.astype(float)
+
+
+def _chi2_p_value(statistic: float, degrees_of_freedom: int) -> float:
+    """Return the probability that a chi-squared variable exceeds a statistic."""
+    return float(chi2_upper_tail(degrees_of_freedom, statistic))
 
 
 def _may_be_selection_effect(p_value: float, expected_events: Floats) -> bool:
-    """Return whether a p-value may be significant only because groups with few events are refused.
+    """Return whether a p-value may be significant only because fits with few events in a group are refused.
 
-    A group that expects few events is only reported if it happens to have more.
+    If only a share of such studies is answered, all false positives may be among them. The significance level must
+    then shrink by the same factor.
     """
     if expected_events.min() >= MIN_ROWS:
         return False
-    chance_of_enough_events = special.pdtrc(MIN_ROWS - 1, expected_events).prod()
-    return bool(_LEVEL * chance_of_enough_events < p_value < _LEVEL)
+    chance_of_enough_events = poisson_upper_tail(MIN_ROWS - 1, expected_events)  # P(events >= MIN_ROWS) by group
+    answered_share = chance_of_enough_events.prod()
+    corrected_level = _SIGNIFICANCE_LEVEL * answered_share
+    is_significant = p_value < _SIGNIFICANCE_LEVEL
+    return bool(is_significant and p_value > corrected_level)
 
 
-def _coarsen(statistic: float, degrees_of_freedom: int) -> float:
-    """Return the center of the statistic's bin. One bin ends at the critical value, so significance is unchanged."""
-    critical = math.sqrt(special.chdtri(degrees_of_freedom, _LEVEL))
-    bin_index = math.floor((math.sqrt(statistic) - critical) / _ROOT_STEP)
-    return (critical + _ROOT_STEP * (bin_index + 0.5)) ** 2
+def _round_statistic(statistic: float, degrees_of_freedom: int) -> float:
+    """Round a chi-squared statistic to the center of its bin, with equal bins on the scale of its square root.
+
+    The bins start at the critical value, so rounding never changes whether the test is significant.
+    """
+    critical_root = math.sqrt(chi2_critical_value(degrees_of_freedom, _SIGNIFICANCE_LEVEL))
+    bin_index = math.floor((math.sqrt(statistic) - critical_root) / _ROOT_STEP)
+    bin_center = critical_root + _ROOT_STEP * (bin_index + 0.5)
+    return bin_center**2
 
 
-def _score(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:
+def _score_and_covariance(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:
     """Return each group's observed minus expected events and their covariance, for counts of shape [groups, times]."""
     all_events = events.sum(axis=0).astype(float)
     all_at_risk = np.maximum(at_risk.sum(axis=0), 1)
     shares = at_risk / all_at_risk
+    # Given the margins, each time's events are hypergeometric. These are the factors of their (co)variances.
     weights = all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 1)
     expected = shares @ all_events
-    covariance = np.diag(shares @ weights) - (shares * weights) @ shares.T  # of the hypergeometric distribution
+    covariance = np.diag(shares @ weights) - (shares * weights) @ shares.T
     return events.sum(axis=1) - expected, covariance
 
 
-def _rank(covariance: Floats) -> int:
+def _degrees_of_freedom(covariance: Floats) -> int:
     """Return the numerical rank of the scores' covariance, which is the test's degrees of freedom."""
     return int(np.linalg.matrix_rank(covariance, tol=1e-6, hermitian=True))
 
 
-def _is_too_coarse(events: Floats, at_risk: Floats, censored: Floats, variances: Floats) -> bool:
-    """Return whether the unknown order within the intervals could bias the test, or costs too much power."""
+def _is_too_coarse(events: Floats, at_risk: Floats, censored: Counts, variances: Floats) -> bool:
+    """Return whether the unknown order within the intervals could bias the test, or costs too much power.
+
+    The counts have the shape [groups, intervals], and `variances` are those of the groups' scores.
+    """
     all_events = events.sum(axis=0)
     all_at_risk = np.maximum(at_risk.sum(axis=0), 1)
     shares = at_risk / all_at_risk
     # In the worst case, one group is censored after all events of each interval, and the others before them.
+    # Each censored row was counted as half at risk, so it is then wrong by one half.
     censored_in_others = censored.sum(axis=0) - censored
     at_risk_errors = ((1 - shares) * censored + shares * censored_in_others) / 2
     hazards = all_events / all_at_risk
@@ -127,6 +157,11 @@ def _is_too_coarse(events: Floats, at_risk: Floats, censored: Floats, variances:
 def _exact_counts(local: Sequence[tuple[Floats, Mask]]) -> tuple[Floats, Floats]:
     """Return the events and the rows at risk of each group, at each of this owner's event times."""
     times = np.unique(np.concatenate([time[is_event] for time, is_event in local]))
-    events = [np.bincount(np.searchsorted(times, time[is_event]), minlength=len(times)) for time, is_event in local]
-    at_risk = [len(time) - np.searchsorted(np.sort(time), times) for time, _ in local]
+    events = []
+    at_risk = []
+    for follow_up, is_event in local:
+        time_index_of_event = np.searchsorted(times, follow_up[is_event])
+        events.append(np.bincount(time_index_of_event, minlength=len(times)))
+        ended_earlier = np.searchsorted(np.sort(follow_up), times)
+        at_risk.append(len(follow_up) - ended_earlier)
     return np.array(events, float), np.array(at_risk, float)

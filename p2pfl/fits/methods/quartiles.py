@@ -14,6 +14,7 @@ from p2pfl.fits.requests.request import Cell
 
 QUARTILES = {"q1": 0.25, "median": 0.5, "q3": 0.75}
 _HALF_BINS = 50  # the order statistics are within 2 standard deviations of the mean (Cantelli); a bin is at least 1/25
+_REFINED_HALF_BINS = 6  # covers one bin of the previous histogram, with a margin
 _MAX_HISTOGRAMS = 30
 _ZERO_EDGES = (0.0, float(np.finfo(float).tiny))  # no relative precision would ever be reached at 0
 
@@ -24,12 +25,13 @@ class QuartileSearch:
     def __init__(self, values: Floats, count: int, mean: float, std: float) -> None:
         self._sorted = np.sort(values)
         self._std = std
+        # Each quartile lies between two order statistics. The three lower ones come first, and then the upper ones.
         self._positions = (count - 1) * np.array(list(QUARTILES.values()))
         self._ranks = np.concatenate([np.floor(self._positions), np.ceil(self._positions)])
         self._estimates = np.full(len(self._ranks), mean)
         self._needs_refining = np.ones(len(self._ranks), dtype=bool)
-        self._width = round_step(std / 10)
-        self._bins = self._bins_around_estimates(_HALF_BINS)
+        self._bin_width = largest_round_step(std / 10)
+        self._bin_indices = self._bins_around_estimates(_HALF_BINS)
 
     @property
     def is_finished(self) -> bool:
@@ -38,17 +40,20 @@ class QuartileSearch:
 
     def local_counts(self) -> list[int]:
         """Return the numbers of local values below 0, up to 0, and below the upper edge of each bin."""
-        return list(np.searchsorted(self._sorted, [*_ZERO_EDGES, *(self._bins + 0.5) * self._width]))
+        upper_edges = (self._bin_indices + 0.5) * self._bin_width
+        return list(np.searchsorted(self._sorted, [*_ZERO_EDGES, *upper_edges]))
 
     def refine(self, totals: Sequence[int]) -> None:
         """Update the estimates from the totals of `local_counts`, and choose ten times narrower bins."""
-        negative, not_positive, *cumulative = totals
-        found = np.searchsorted(cumulative[:-1], self._ranks[self._needs_refining], side="right")
-        self._estimates[self._needs_refining] = self._bins[found] * self._width
-        is_zero = (negative <= self._ranks) & (self._ranks < not_positive)
-        self._needs_refining &= ~is_zero & (self._width > self._tolerance(self._estimates))
-        self._width /= 10
-        self._bins = self._bins_around_estimates(6)
+        below_zero, up_to_zero, *cumulative = totals
+        # Without its upper edge, the last bin also takes any higher rank.
+        bin_of_rank = np.searchsorted(cumulative[:-1], self._ranks[self._needs_refining], side="right")
+        self._estimates[self._needs_refining] = self._bin_indices[bin_of_rank] * self._bin_width
+        is_zero = (below_zero <= self._ranks) & (self._ranks < up_to_zero)
+        is_too_coarse = self._bin_width > self._max_rounding_steps(self._estimates)
+        self._needs_refining &= is_too_coarse & ~is_zero  # an order statistic of 0 is known exactly
+        self._bin_width /= 10
+        self._bin_indices = self._bins_around_estimates(_REFINED_HALF_BINS)
 
     def result(self) -> dict[str, Cell]:
         """Return the interpolated and rounded quartiles, if they were found, and their largest rounding step."""
@@ -57,20 +62,22 @@ class QuartileSearch:
         below, above = self._estimates.reshape(2, -1)
         fractions = self._positions % 1
         values = below + fractions * (above - below)
-        steps = [round_step(max(tolerance, self._width)) for tolerance in self._tolerance(values)]
+        steps = [largest_round_step(max(tolerance, self._bin_width)) for tolerance in self._max_rounding_steps(values)]
+        # Formatting removes floating-point errors. Sorting restores the order, which unequal steps can change.
         rounded = sorted(float(f"{round(value / step) * step:.15g}") for value, step in zip(values, steps, strict=True))
         return {**dict(zip(QUARTILES, rounded, strict=True)), "precision": float(f"{max(steps):.1g}")}
 
-    def _tolerance(self, values: Floats) -> Floats:
+    def _max_rounding_steps(self, values: Floats) -> Floats:
         """Return the largest rounding step for each value, which is small beside both the value and the spread."""
-        last_digit = 10.0 ** np.floor(np.log10(np.abs(values) / 25))
-        interquartile_range = np.ptp(self._estimates)
-        steps = np.clip(interquartile_range / 5, last_digit / 1e3, last_digit)  # equal quartiles have no range
+        coarsest = 10.0 ** np.floor(np.log10(np.abs(values) / 25))  # a power of ten of at most 4% of the value
+        finest = coarsest / 1e3  # keeps the step positive if all quartiles are equal
+        interquartile_range = self._estimates.max() - self._estimates.min()
+        steps = np.clip(interquartile_range / 5, finest, coarsest)
         return np.asarray(np.minimum(steps, self._std / 10))
 
     def _bins_around_estimates(self, half_bins: int) -> Floats:
-        """Return the centers of the bins, in multiples of their width."""
-        centers = np.round(self._estimates[self._needs_refining] / self._width)
+        """Return the bins within `half_bins` of each unfinished estimate. Bin i is centered at i bin widths."""
+        centers = np.round(self._estimates[self._needs_refining] / self._bin_width)
         return np.unique(np.add.outer(centers, np.arange(-half_bins, half_bins + 1)))
 
 
@@ -86,7 +93,10 @@ def find_quartiles(searches: Sequence[QuartileSearch]) -> Program[list[dict[str,
     return [search.result() for search in searches]
 
 
-def round_step(limit: float) -> float:
+def largest_round_step(limit: float) -> float:
     """Return the largest of 1, 2 or 5 times a power of ten that does not exceed a limit."""
     power = 10.0 ** math.floor(math.log10(limit))
-    return max(factor * power for factor in (1, 2, 5) if factor == 1 or factor * power <= limit)
+    for factor in (5, 2):
+        if factor * power <= limit:
+            return factor * power
+    return power

@@ -13,23 +13,27 @@ from itertools import chain, product
 from typing import TypeAlias
 
 import numpy as np
-from scipy import linalg, special
+from scipy import linalg
+from scipy.special import ndtr as normal_cdf
+from scipy.special import ndtri as normal_quantile
+from scipy.special import stdtr as t_cdf
+from scipy.special import stdtrit as t_quantile
 
 from p2pfl.fits.guards.categories import merge_small_categories
-from p2pfl.fits.guards.disclosure import DisclosureGuard, warn_of_selection
-from p2pfl.fits.guards.leverage import singles_out
+from p2pfl.fits.guards.disclosure import DisclosureGuard, warn_of_borderline_counts
+from p2pfl.fits.guards.leverage import singles_out_patients
 from p2pfl.fits.methods import likelihoods
 from p2pfl.fits.methods.survival import follow_up_times
 from p2pfl.fits.pooling.sums import (
     Floats,
     Program,
     SharedRefusal,
-    add,
+    add_over_owners,
     exact_moments,
     mean_and_scatter,
     symmetric_matrix,
 )
-from p2pfl.fits.requests.formula import COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
+from p2pfl.fits.requests.formula import ALL_ROWS, COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
 from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, FitRequest, Method, Ties, to_columns
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -40,7 +44,7 @@ _Evaluate: TypeAlias = Callable[[Floats | None], likelihoods.Derivatives]
 MAX_ITERATIONS = 30
 _TOLERANCE = 1e-9  # the largest remaining step, in units of the linear predictor
 _MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a smaller fraction of its variance
-_PERFECT_FIT = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
+_ROUNDING_ERROR_SHARE = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
 _OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
 _MILD_OVERDISPERSION = 1.15  # raises the false positives from 5% to 7%
 _FEW_CENSORED = f"A Cox model needs {MIN_ROWS} censored rows or none, also in each category of an interaction. "
@@ -90,7 +94,7 @@ def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard
     revealed = [event] if event and method == "cox" else _outcome_levels(outcome, guard)
     covariates = [*chain(*formula.terms), *formula.strata]
     formula = yield from merge_small_categories(
-        formula, covariates, [(level,) for level in revealed], guard, needs_all=event is not None
+        formula, covariates, [(level,) for level in revealed], guard, needs_each_outcome=event is not None
     )
     has_site_intercepts = request.adjust_for_site and method != "cox" and bool(formula.terms)
     counts = yield from _check_disclosure(method, formula, guard, revealed, is_centered=has_site_intercepts)
@@ -99,30 +103,26 @@ def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard
     _check_parameter_count(method, parameters, guard)
     design = yield from _build_design(parameters, guard, has_intercept=method != "cox" and not has_site_intercepts)
     evaluate = _local_likelihood(request, formula, guard, design, y)
-    # The other terms are cells, whose subsets are already recorded.
+    # Each numeric term reveals a weighted total of the outcome. `_check_disclosure` has covered the categorical ones.
     numeric = (term for term in parameters if any(each.operation not in COMPARISONS for each in term))
-    guard.add(guard.subset(outcome.column, factors=term, is_centered=has_site_intercepts) for term in numeric)
-    yield from guard.finish_checks(is_safe_alone=not has_site_intercepts)
+    guard.add_subsets(
+        guard.define_subset(outcome.column, factors=term, is_centered=has_site_intercepts) for term in numeric
+    )
+    yield from guard.finish_checks(skip_new_columns=not has_site_intercepts)
 
     solution = yield from _maximize(evaluate, design, method)
     if method == "linear":
-        yield from _refuse_perfect_fit(outcome, y, solution, design, guard.count)
-    residual_df = guard.count - len(solution.coefficients)
+        yield from _refuse_perfect_fit(outcome, y, solution, design, guard.row_count)
+    residual_df = guard.row_count - len(solution.coefficients)
     if has_site_intercepts:
-        residual_df -= guard.sites
+        residual_df -= guard.site_count
     dispersion = solution.pearson_chi2 / residual_df
-    covariance = solution.inverse_information
-    if guard.is_clustered:
-        covariance = yield from _sandwich(covariance, evaluate(solution.coefficients).scores, guard)
-        if method != "cox":  # the small-sample correction
-            covariance *= guard.patients / (guard.patients - 1) * (guard.count - 1) / residual_df
-        residual_df = guard.patients - 1
-    elif method == "linear":
-        covariance = covariance * dispersion
     coefficients = design.to_original @ solution.coefficients
+    covariance = yield from _estimate_covariance(method, solution, evaluate, guard, residual_df)
     errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
+    test_df = guard.patient_count - 1 if guard.is_clustered else residual_df
     estimates = zip(design.names, coefficients, errors, strict=True)
-    table = [_table_row(*estimate, residual_df if method == "linear" else None) for estimate in estimates]
+    table = [_table_row(*estimate, test_df if method == "linear" else None) for estimate in estimates]
 
     notes = []
     tie_bias = 0.0
@@ -133,9 +133,28 @@ def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard
         notes.append(f"Reference categories: {', '.join(map(str, references))}.")
     notes += _describe_model(request, formula, guard, design)
     notes += _caveats(method, dispersion, tie_bias, is_clustered=guard.is_clustered)
-    if method != "linear" or guard.rows.levels(outcome):  # the count of a continuous outcome is the group's size
-        notes += warn_of_selection(count for cell, count in counts.items() if cell[-1] in revealed)
+    has_discrete_outcome = method != "linear" or bool(guard.rows.levels(outcome))
+    if has_discrete_outcome:
+        notes += warn_of_borderline_counts(count for cell, count in counts.items() if cell[-1] in revealed)
     return FitReport(table=to_columns(table), notes=tuple(notes))
+
+
+def _estimate_covariance(
+    method: Method, solution: _Solution, evaluate: _Evaluate, guard: DisclosureGuard, residual_df: int
+) -> Program[Floats]:
+    """Return the covariance of a solution's coefficients, which is cluster-robust if patients have several rows."""
+    if guard.is_clustered:
+        covariance = yield from _sandwich_covariance(
+            solution.inverse_information, evaluate(solution.coefficients).scores, guard
+        )
+        if method == "cox":  # by convention, it has no small-sample correction
+            return covariance
+        small_sample_correction = guard.patient_count / (guard.patient_count - 1) * (guard.row_count - 1) / residual_df
+        return covariance * small_sample_correction
+    if method == "linear":
+        residual_variance = solution.pearson_chi2 / residual_df
+        return solution.inverse_information * residual_variance
+    return solution.inverse_information
 
 
 def _response(method: Method, outcome: Variable, event: Variable | None, guard: DisclosureGuard) -> Floats:
@@ -149,7 +168,10 @@ def _response(method: Method, outcome: Variable, event: Variable | None, guard: 
 
 
 def _outcome_levels(outcome: Variable, guard: DisclosureGuard) -> list[Variable]:
-    """Return a comparison for each value of a discrete outcome, or only `outcome != 0` for a continuous one."""
+    """Return a comparison for each value of a discrete outcome.
+
+    A continuous one gets only `outcome != 0`, because a total of mostly zeros would reveal the few other values.
+    """
     return guard.rows.levels(outcome) or [_nonzero(outcome)]
 
 
@@ -158,13 +180,14 @@ def _check_outcome_varies(method: Method, outcome: Variable, guard: DisclosureGu
     levels = _outcome_levels(outcome, guard)
     if method == "poisson":
         zero = Variable(outcome.column, "==", "0")
-        if not any(counts[level,] for level in levels if level != zero):
+        patients_above_zero = sum(counts[level,] for level in levels if level != zero)
+        if patients_above_zero == 0:
             raise FitError(f"{outcome} is 0 in all rows, so there is nothing to estimate")
     elif method in ("logistic", "cox"):
         non_event, event = levels
-        if not counts[event,]:
+        if counts[event,] == 0:
             raise FitError(f"no rows have {event}, so there is nothing to estimate")
-        if method == "logistic" and not counts[non_event,]:
+        if method == "logistic" and counts[non_event,] == 0:
             raise FitError(f"all rows have {event}, so there is nothing to estimate")
 
 
@@ -172,11 +195,13 @@ def _refuse_perfect_fit(
     outcome: Variable, y: Floats, solution: _Solution, design: _Design, row_count: int
 ) -> Program[None]:
     """Raise `SharedRefusal` if the residuals of a linear model are only rounding errors."""
-    if design.has_intercept:  # the design is orthogonal, so the coefficients give the squares of the fitted values
+    if design.has_intercept:
+        # The design has ZᵀZ = n I, so the squares of the fitted values add up to n βᵀβ, without a further sum.
         sum_of_squares = (row_count * solution.coefficients) @ solution.coefficients
     else:
-        [sum_of_squares] = (yield from add([y @ y])).astype(float)
-    if solution.pearson_chi2 <= _PERFECT_FIT * sum_of_squares:
+        [sum_of_squares] = (yield from add_over_owners([y @ y])).astype(float)
+    residual_sum_of_squares = solution.pearson_chi2
+    if residual_sum_of_squares <= _ROUNDING_ERROR_SHARE * sum_of_squares:
         raise SharedRefusal(
             f"{outcome} is constant or follows exactly from the terms, so there are no standard errors. Remove "
             "the terms from which it was calculated."
@@ -199,20 +224,20 @@ def _local_likelihood(
 ) -> _Evaluate:
     """Return the function that computes the derivatives of this owner's log-likelihood at given coefficients."""
     if request.method == "cox":
-        strata = [guard.select(cell)[guard.mask] for cell in guard.cells(formula.strata) or [()]]
+        strata = [guard.used_rows_with(cell)[guard.mask] for cell in guard.cells(formula.strata) or [ALL_ROWS]]
         return partial(likelihoods.cox, design.z, y, follow_up_times(formula, guard), strata, request.ties)
     offset = guard.rows.numbers(formula.offset, guard.mask) if formula.offset else np.zeros(len(y))
     model = likelihoods.glm if design.has_intercept else likelihoods.glm_with_own_intercept
     return partial(model, request.method, design.z, y, offset)
 
 
-def _sandwich(inverse_information: Floats, scores: Floats, guard: DisclosureGuard) -> Program[Floats]:
+def _sandwich_covariance(inverse_information: Floats, scores: Floats, guard: DisclosureGuard) -> Program[Floats]:
     """Return the cluster-robust (sandwich) covariance, which allows any correlation among the rows of a patient."""
-    patients = guard.rows.patients
+    patients = guard.rows.patient_of_row
     cluster_of_row = np.flatnonzero(guard.mask) if patients is None else patients[guard.mask]
     cluster_scores = np.zeros((len(guard.mask), scores.shape[1]))
-    np.add.at(cluster_scores, cluster_of_row, scores)
-    score_covariance = (yield from add(cluster_scores.T @ cluster_scores)).astype(float)
+    np.add.at(cluster_scores, cluster_of_row, scores)  # adds each row's scores to those of its patient
+    score_covariance = (yield from add_over_owners(cluster_scores.T @ cluster_scores)).astype(float)
     return np.asarray(inverse_information @ score_covariance @ inverse_information)
 
 
@@ -234,7 +259,10 @@ def _describe_model(request: FitRequest, formula: Formula, guard: DisclosureGuar
             "the owners. The regressions of a study plan adjust for site by default."
         )
     if guard.is_clustered:
-        yield f"The {guard.count} rows belong to {guard.patients} patients, so the standard errors are cluster-robust."
+        yield (
+            f"The {guard.row_count} rows belong to {guard.patient_count} patients, so the standard errors are "
+            "cluster-robust."
+        )
 
 
 def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered: bool) -> Iterator[str]:
@@ -279,31 +307,54 @@ def _check_disclosure(
         if variable in continuous:
             raise FitError(f"{variable} is continuous, so it does not define strata. Use a threshold or categories.")
 
-    # These cells must not be small.
+    checked = _cells_needing_minimum(formula, guard, cells, continuous, revealed)
+    is_exact = not is_centered and _gives_exact_totals(method, has_continuous_terms=bool(continuous))
     outcomes = _outcome_levels(outcome, guard)
-    followed = [_nonzero(formula.time)] if formula.time else []  # outliving all other rows is like being censored
+
+    # These subsets must not nearly equal each other, or those of other answers.
+    subsets = [guard.define_subset(outcome.column)]
+    subsets += [guard.define_subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
+    subsets += [guard.define_subset(outcome.column, cell, is_exact=is_exact, is_centered=is_centered) for cell in cells]
+    if method == "linear":  # the standard errors follow from the sums of the terms
+        subsets += [guard.define_subset(variable.column) for variable in predictors]
+    if guard.rows.is_threshold(outcome):  # two fits with close thresholds would reveal the predictors in between
+        subsets += [
+            guard.define_subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes
+        ]
+
+    censored_levels = [level for level in outcomes if level not in revealed]  # only a Cox model has one
+    hints = dict.fromkeys(censored_levels, _FEW_CENSORED)
+    return (yield from guard.check_cells(checked, [outcome, *predictors], subsets, hints))
+
+
+def _cells_needing_minimum(
+    formula: Formula,
+    guard: DisclosureGuard,
+    cells: Sequence[Term],
+    continuous: Sequence[Variable],
+    revealed: Sequence[Variable],
+) -> list[Term]:
+    """Return the sets of rows that a regression would reveal if they had only a few patients.
+
+    Args:
+        cells: The categories of the discrete predictors, and their combinations.
+        continuous: The other predictors.
+        revealed: The levels of the outcome whose count in each cell follows from the result.
+    """
+    assert formula.outcome is not None
+    outcomes = _outcome_levels(formula.outcome, guard)
+    # If only a few rows have a time above 0, they outlive all others, which exposes them like a few censored rows.
+    followed = [_nonzero(formula.time)] if formula.time else []
     checked: list[Term] = [(level,) for level in (*outcomes, *followed, *map(_nonzero, continuous))]
     checked += cells
     for term in formula.terms:
         checked += _split_cells(guard.cells(term), revealed)
-    # A Cox model can reveal the terms of its few censored rows. An interaction is such a model within each category.
+    # An interaction fits a separate model within each category, so each needs the minimums of a whole model.
     for term in formula.terms:
         for variable in term:
             other_variables = tuple(each for each in term if each != variable)
             checked += _split_cells(guard.cells(other_variables), [*outcomes, *followed])
-
-    # These subsets must not nearly equal each other, or those of other answers.
-    is_exact = not is_centered and _gives_exact_totals(method, has_continuous_terms=bool(continuous))
-    subsets = [guard.subset(outcome.column)]
-    subsets += [guard.subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
-    subsets += [guard.subset(outcome.column, cell, is_exact=is_exact, is_centered=is_centered) for cell in cells]
-    if method == "linear":  # the standard errors follow from the sums of the terms
-        subsets += [guard.subset(variable.column) for variable in predictors]
-    if guard.rows.is_threshold(outcome):  # moving it changes each predictor's counts by the rows in between
-        subsets += [guard.subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes]
-
-    hints = {level: _FEW_CENSORED for level in outcomes if level not in revealed}
-    return (yield from guard.check_cells(checked, [outcome, *predictors], subsets, hints))
+    return checked
 
 
 def _split_cells(cells: Sequence[Term], levels: Sequence[Variable]) -> list[Term]:
@@ -312,7 +363,10 @@ def _split_cells(cells: Sequence[Term], levels: Sequence[Variable]) -> list[Term
 
 
 def _gives_exact_totals(method: Method, *, has_continuous_terms: bool) -> bool:
-    """Return whether the total of the outcome in each cell follows from the result. See `Subset.is_exact`."""
+    """Return whether the total of the outcome in each category can be computed from the coefficients.
+
+    With a nonlinear link and a continuous term, that would take every row's value. A Cox model gives no totals.
+    """
     if method in ("logistic", "poisson"):
         return not has_continuous_terms
     return method == "linear"
@@ -325,7 +379,8 @@ def _expand_terms(
 
     As in R, a categorical variable loses its reference category if the model also has the term without the variable.
     """
-    present = {frozenset(term) for term in ((), *formula.terms)}
+    intercept: Term = ()
+    present = {frozenset(term) for term in (intercept, *formula.terms)}
     parameters: list[Term] = []
     references: list[Variable] = []
     for term in formula.terms:
@@ -348,42 +403,49 @@ def _check_parameter_count(method: Method, parameters: Sequence[Term], guard: Di
     needed = len(parameters)
     if method != "cox":
         needed += 1  # the intercept
-    allowed = min(MAX_PARAMETERS, guard.patients // MIN_ROWS)
+    allowed = min(MAX_PARAMETERS, guard.patient_count // MIN_ROWS)
     if needed > allowed:
         raise FitError(
-            f"the model has {needed} parameters, but {guard.patients} {guard.unit} allow at most {allowed} (one per "
-            f"{MIN_ROWS}, up to {MAX_PARAMETERS}). More parameters could reveal individual rows. Use fewer terms."
+            f"the model has {needed} parameters, but {guard.patient_count} {guard.unit} allow at most {allowed} (one "
+            f"per {MIN_ROWS}, up to {MAX_PARAMETERS}). More parameters could reveal individual rows. Use fewer terms."
         )
 
 
 def _build_design(parameters: Sequence[Term], guard: DisclosureGuard, *, has_intercept: bool) -> Program[_Design]:
-    """Build the design matrix in one sum. Raises `FitError` if terms are collinear or single out a row."""
+    """Build the centered and whitened design matrix. Raises `FitError` if terms are collinear or single out rows."""
     names = [" × ".join(map(str, factors)) for factors in parameters]
-    x = np.ones((int(guard.mask.sum()), len(parameters)))
-    for index, factors in enumerate(parameters):
-        for factor in factors:
-            x[:, index] *= guard.rows.numbers(factor, guard.mask)
+    x = _evaluate_terms(parameters, guard)
     size = len(names) + 1  # with the intercept
-    upper_triangle = yield from add(exact_moments(x)[np.triu_indices(size)])
+    upper_triangle = yield from add_over_owners(exact_moments(x)[np.triu_indices(size)])
     means, scatter = mean_and_scatter(symmetric_matrix(upper_triangle, size))
-    scales = np.sqrt(np.maximum(np.diag(scatter), 0) / guard.count)
-    covariance = scatter / guard.count
+    scales = np.sqrt(np.maximum(np.diag(scatter), 0) / guard.row_count)
+    covariance = scatter / guard.row_count
     _check_collinearity(names, means, scales, covariance)
     correlation = covariance / np.outer(scales, scales)
     whitening = np.linalg.inv(np.linalg.cholesky(correlation)).T / scales[:, None]
     z = (x - means) @ whitening
     with_intercept = np.column_stack([np.ones(len(z)), z])
-    patients = guard.rows.patients
-    if singles_out(with_intercept / math.sqrt(guard.count), None if patients is None else patients[guard.mask]):
+    patients = guard.rows.patient_of_row
+    orthonormal_basis = with_intercept / math.sqrt(guard.row_count)
+    if singles_out_patients(orthonormal_basis, None if patients is None else patients[guard.mask]):
         raise FitError(
             f"the terms together single out fewer than {MIN_ROWS} rows, whose outcomes the result would reveal. Remove "
             "terms that are nearly equal, or take the logarithm of a column with extreme values."
         )
     if not has_intercept:
         return _Design(names, z, whitening, scales, has_intercept)
-    to_original = linalg.block_diag(1.0, whitening)[:size]
-    to_original[0, 1:] = -means @ whitening
+    to_original = linalg.block_diag(1.0, whitening)[:size]  # without terms, the empty block must add no row
+    to_original[0, 1:] = -means @ whitening  # the intercept undoes the centering
     return _Design(["intercept", *names], with_intercept, to_original, np.array([0.0, *scales]), has_intercept)
+
+
+def _evaluate_terms(parameters: Sequence[Term], guard: DisclosureGuard) -> Floats:
+    """Return the product of each parameter's factors in each used local row, [rows, parameters]."""
+    x = np.ones((int(guard.mask.sum()), len(parameters)))
+    for index, factors in enumerate(parameters):
+        for factor in factors:
+            x[:, index] *= guard.rows.numbers(factor, guard.mask)
+    return x
 
 
 def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, covariance: Floats) -> None:
@@ -403,11 +465,11 @@ def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, cov
 
 
 def _pool_derivatives(local: likelihoods.Derivatives, method: Method) -> Program[_PooledDerivatives]:
-    """Add the derivatives of all owners in one sum, which has room for one diagnostic statistic."""
+    """Add the derivatives of all owners, with the tied shares of a Cox model or else the Pearson chi-squared."""
     size = len(local.information)
     diagnostic = local.tied_shares if method == "cox" else local.pearson_chi2
     values = [local.log_likelihood, diagnostic, *local.scores.sum(axis=0), *local.information[np.triu_indices(size)]]
-    totals = (yield from add(values)).astype(float)
+    totals = (yield from add_over_owners(values)).astype(float)
     log_likelihood, total_diagnostic = totals[:2]
     gradient = totals[2 : 2 + size]
     information = symmetric_matrix(totals[2 + size :], size)
@@ -423,13 +485,15 @@ def _maximize(evaluate: _Evaluate, design: _Design, method: Method) -> Program[_
     best_log_likelihood = -math.inf
     for iteration in range(MAX_ITERATIONS):
         is_first = iteration == 0
-        local = evaluate(None if is_first else estimate + step)
+        local = evaluate(None if is_first else estimate + step)  # None lets the model choose its starting point
         pooled = yield from _pool_derivatives(local, method)
-        if pooled.log_likelihood < best_log_likelihood - 1e-9 * abs(best_log_likelihood):
+        has_overshot = pooled.log_likelihood < best_log_likelihood - 1e-9 * abs(best_log_likelihood)
+        if has_overshot:
             step /= 2
             continue
         estimate = estimate + step
-        starts_from_outcomes = is_first and design.has_intercept  # this likelihood belongs to no coefficients
+        # A start from the outcomes themselves has a likelihood that no coefficients may reach, so it sets no standard.
+        starts_from_outcomes = is_first and design.has_intercept
         if not starts_from_outcomes:
             best_log_likelihood = pooled.log_likelihood
 
@@ -467,18 +531,24 @@ def _maximize(evaluate: _Evaluate, design: _Design, method: Method) -> Program[_
 
 def _dominant_term(design: _Design, direction: Floats) -> str:
     """Return the term that changes the linear predictor most along a direction in the transformed coefficients."""
-    return design.names[int(np.argmax(np.abs(design.to_original @ direction) * design.scales))]
+    coefficient_changes = design.to_original @ direction
+    predictor_changes = np.abs(coefficient_changes) * design.scales
+    return design.names[int(np.argmax(predictor_changes))]
 
 
 def _table_row(term: str, coefficient: float, error: float, residual_df: int | None) -> dict[str, Cell]:
-    """Return a coefficient with its 95% interval: by Student's t with `residual_df`, or else by Wald, with ratios."""
+    """Return a coefficient with its 95% interval and p-value.
+
+    A linear model passes `residual_df`, and uses Student's t. The others use the normal distribution, and also report
+    the exponentials, which are odds, rate or hazard ratios.
+    """
     statistic = coefficient / error
     if residual_df is None:
-        margin = special.ndtri(0.975) * error
-        tail = special.ndtr(-abs(statistic))
+        margin = normal_quantile(0.975) * error
+        tail = normal_cdf(-abs(statistic))
     else:
-        margin = special.stdtrit(residual_df, 0.975) * error
-        tail = special.stdtr(residual_df, -abs(statistic))
+        margin = t_quantile(residual_df, 0.975) * error
+        tail = t_cdf(residual_df, -abs(statistic))
     low = coefficient - margin
     high = coefficient + margin
     row = {"coefficient": coefficient, "std_error": error, "low": low, "high": high}

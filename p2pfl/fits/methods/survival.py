@@ -7,13 +7,13 @@ from itertools import chain, product
 import numpy as np
 
 from p2pfl.fits.guards.categories import merge_small_categories
-from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small, warn_of_selection
+from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small_nonzero, warn_of_borderline_counts
 from p2pfl.fits.guards.history import LOG_RANK_PREFIX, Subset
 from p2pfl.fits.methods.log_rank import compare_groups
 from p2pfl.fits.methods.survival_curve import MAX_ERROR, Counts, SurvivalCurve, select_times
 from p2pfl.fits.pooling.columns import Mask
-from p2pfl.fits.pooling.sums import CHECKED, Floats, Program, add
-from p2pfl.fits.requests.formula import Formula, Term, Variable
+from p2pfl.fits.pooling.sums import PAUSE_AFTER_CHECKS, Floats, Program, add_over_owners
+from p2pfl.fits.requests.formula import ALL_ROWS, Formula, Term, Variable
 from p2pfl.fits.requests.request import (
     MAX_INTERVALS,
     Cell,
@@ -28,11 +28,11 @@ from p2pfl.fits.requests.times import Grid, interval_ending_at, round_times
 from p2pfl.privacy.aggregation.totals import MIN_ROWS, Bins
 
 MAX_GROUPS = 12
-_COARSE_GRID = (
+_COARSE_GRID_REASON = (
     f"the grid is too coarse to estimate survival within {100 * MAX_ERROR:g} percentage points. Start the grid at 0 "
     f"and use more intervals (up to {MAX_INTERVALS}). If times are whole months or years, end an interval at each."
 )
-_EARLIER_FIT = (
+_EARLIER_FIT_REASON = (
     f"this fit and an earlier fit would differ in fewer than {MIN_ROWS} events, which a comparison could reveal."
 )
 
@@ -50,16 +50,19 @@ def follow_up_times(formula: Formula, guard: DisclosureGuard) -> Floats:
 
 
 def find_groups(guard: DisclosureGuard, term: Term, *others: Variable) -> Program[dict[str, Term]]:
-    """Return the comparisons that define each nonempty group, by its name. `others` must have no rare values either."""
+    """Return the comparisons that define each nonempty group of a term's values, by the group's name.
+
+    Raises `FitError` if the groups are too small or too many, or if the term or one of `others` has a rare value.
+    """
     for variable in term:
         if not guard.rows.levels(variable):
             raise FitError(
                 f"{variable} is continuous, so it does not define groups. Use a threshold, as in "
                 f"I({variable.column} > 60), or C({variable.column}) if its numbers are codes."
             )
-    cells = guard.cells(term) or [()]
-    singles = [cell for variable in term for cell in guard.cells((variable,))]
-    counts = yield from guard.check_cells([*singles, *cells], [*term, *others])
+    cells = guard.cells(term) or [ALL_ROWS]
+    single_variable_cells = [cell for variable in term for cell in guard.cells((variable,))]
+    counts = yield from guard.check_cells([*single_variable_cells, *cells], [*term, *others])
     ordered = product(*(guard.rows.in_declared_order(guard.rows.levels(variable)) for variable in term))
     groups = {", ".join(map(str, cell)) or "all": cell for cell in ordered if counts[cell]}
     if len(groups) > MAX_GROUPS:
@@ -95,10 +98,10 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
 
     # Pool each group's counts on the grid.
     local = _place_on_grid(time, event, groups.values(), grid, guard)
-    counts = (yield from add([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
+    counts = (yield from add_over_owners([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
     curves = {name: SurvivalCurve(*group) for name, group in zip(groups, counts, strict=True)}
     candidates = {name: _candidate_times(name, curve, grid) for name, curve in curves.items()}
-    has_small_counts = any(map(is_small, counts.ravel()))
+    has_small_counts = any(map(is_small_nonzero, counts.ravel()))
 
     time_column = formula.time.column
     divisor = float(formula.time.argument or 1)  # the time is a column, or a column divided by a number
@@ -106,7 +109,7 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
     def rows_until(group: str, interval: int, level: Variable = event, described: str = time_column) -> Subset:
         """Return the subset of a group's rows whose follow-up has ended with `level` by the end of an interval."""
         limit = Variable(time_column, "<=", f"{timeline.ends[interval] * divisor:.14g}")
-        return guard.subset(described, (*groups[group], level, limit))
+        return guard.define_subset(described, (*groups[group], level, limit))
 
     # Find the times at which an earlier fit has counted nearly the same rows.
     # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
@@ -116,7 +119,8 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
     ]
     test_subsets = []
     if len(groups) > 1:
-        test_subsets = [rows_until(name, -1, described=LOG_RANK_PREFIX + time_column) for name in groups]
+        last_interval = grid.count - 1
+        test_subsets = [rows_until(name, last_interval, described=LOG_RANK_PREFIX + time_column) for name in groups]
     withheld = yield from guard.find_near_earlier(value_subsets + test_subsets)
     is_rounded = has_small_counts or bool(withheld)
     if is_rounded:
@@ -129,30 +133,32 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
     }
     selected = select_times(curves, allowed, list(timeline.requested), list(timeline.preferred))
     if selected != select_times(curves, candidates, list(timeline.requested), list(timeline.preferred)):
-        notes.append(Deviation(f"Some times are withheld, because {_EARLIER_FIT}"))
+        notes.append(Deviation(f"Some times are withheld, because {_EARLIER_FIT_REASON}"))
     table: list[dict[str, Cell]] = []
     medians = []
     for name, curve in curves.items():
         released = selected[name]
         if not released:
-            raise FitError(f"in the group '{name}', {_EARLIER_FIT} Use the same times as in the earlier fit.")
+            raise FitError(f"in the group '{name}', {_EARLIER_FIT_REASON} Use the same times as in the earlier fit.")
         notes += _explain_omissions(name, curve, timeline.requested, released)
-        guard.add(rows_until(name, index, level) for index in released for level in revealed)
+        guard.add_subsets(rows_until(name, index, level) for index in released for level in revealed)
         values = curve.table(timeline.ends, released, is_rounded=is_rounded)
         table += [{"group": name, **row} for row in values]
         medians.append(MedianSurvival(name, *curve.median(timeline.ends, released, values)))
     notes += _describe_medians(medians, grid.low, timeline.ends[0])
     has_test = withheld.isdisjoint(test_subsets)
     if has_test:
-        guard.add(test_subsets)
-    yield CHECKED  # only now, so that the analyses of lower rank are checked against the released times
+        guard.add_subsets(test_subsets)
+    yield PAUSE_AFTER_CHECKS  # the plan's later fits are now checked against the released times
 
     test = None
     if has_test:
         test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
         notes += test_notes
     else:
-        notes.append(Deviation(f"The log-rank test is withheld, because {_EARLIER_FIT} Keep the end of the grid."))
+        notes.append(
+            Deviation(f"The log-rank test is withheld, because {_EARLIER_FIT_REASON} Keep the end of the grid.")
+        )
     return FitReport(table=to_columns(table), notes=tuple(notes), log_rank=test, medians=tuple(medians))
 
 
@@ -161,14 +167,15 @@ def _find_safe_groups(formula: Formula, event: Variable, guard: DisclosureGuard)
     outcome = formula.outcome
     assert outcome is not None  # checked by `parse_request`
     merged = yield from merge_small_categories(formula, [*chain(*formula.terms)], [(event,)], guard)
-    groups = yield from find_groups(guard, merged.terms[0] if merged.terms else (), outcome)
+    grouping_term = merged.terms[0] if merged.terms else ()  # "~ 1" has no term, and gives one curve
+    groups = yield from find_groups(guard, grouping_term, outcome)
     if guard.is_clustered:
         raise FitError(
-            f"the {guard.count} rows belong to {guard.patients} patients, but a survival curve needs independent rows. "
-            "Select one row per patient with an inclusion criterion of a study plan."
+            f"the {guard.row_count} rows belong to {guard.patient_count} patients, but a survival curve needs "
+            "independent rows. Select one row per patient with an inclusion criterion of a study plan."
         )
-    yield from guard.check_subsets(guard.subset(outcome.column, cell) for cell in ((), *groups.values()))
-    yield from guard.check_leverage(guard.subsets, is_safe_alone=True)
+    yield from guard.check_subsets(guard.define_subset(outcome.column, cell) for cell in (ALL_ROWS, *groups.values()))
+    yield from guard.check_leverage(guard.subsets, skip_new_columns=True)
     return groups
 
 
@@ -179,7 +186,7 @@ def _place_on_grid(
     # Rounding prevents floating-point errors from moving a time across a grid point.
     position = np.round((time - grid.low) / (grid.high - grid.low) * grid.count, 9)
     is_event = guard.rows.matches([event])[guard.mask] & (position <= grid.count)
-    group_masks = [guard.select(cell)[guard.mask] for cell in groups]
+    group_masks = [guard.used_rows_with(cell)[guard.mask] for cell in groups]
     return [(position[mask], is_event[mask]) for mask in group_masks]
 
 
@@ -187,7 +194,9 @@ def _describe_medians(medians: Sequence[MedianSurvival], grid_start: float, firs
     """Yield a note on the accuracy of the medians, if any curve reaches its median."""
     reached = [each.median for each in medians if each.median is not None]
     if reached:
-        width = first_end if min(reached) <= first_end else first_end - grid_start  # the first interval starts at 0
+        # The first interval reaches back to time 0, so it is wider than the others if the grid starts later.
+        regular_width = first_end - grid_start
+        width = first_end if min(reached) <= first_end else regular_width
         yield f"A median is accurate to one interval of the grid ({width:g}), unless the curve is flat there."
 
 
@@ -214,19 +223,20 @@ def _explain_omissions(
     for index, time in requested.items():
         if index in released:
             continue
-        if index not in curve.describable:
+        if index not in curve.safe_intervals:
             cause = f"fewer than {MIN_ROWS} rows are still at risk."
-        elif index not in curve.accurate:
-            cause = _COARSE_GRID
-        elif not curve.is_apart(index, reported, may_equal=True):
+        elif index not in curve.accurate_intervals:
+            cause = _COARSE_GRID_REASON
+        elif not curve.is_separated_by_events(index, reported, allow_no_events=True):
             cause = f"fewer than {MIN_ROWS} events separate it from time 0 or from another reporting time."
         else:
-            cause = _EARLIER_FIT
+            cause = _EARLIER_FIT_REASON
         yield Deviation(f"Survival at {time:g} is withheld for '{name}', because {cause}")
 
 
 def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list[Counts]:
     """Count each interval's local events, rows censored inside it, and rows censored at its end or after the grid."""
+    # A position is a time in units of intervals, so the interval with index i ends at i + 1.
     end = np.clip(np.ceil(position), 1, intervals).astype(int)
     is_censored_inside = ~is_event & (position < end)
     is_censored_at_end = ~is_event & (position >= end)
@@ -236,15 +246,15 @@ def _count_by_interval(position: Floats, is_event: Mask, intervals: int) -> list
 
 def _candidate_times(name: str, curve: SurvivalCurve, grid: Bins) -> list[int]:
     """Return the intervals at whose ends a group's values may be released, or raise `FitError` if none would be."""
-    if is_small(curve.events.sum()) or not curve.release_times(curve.describable):
+    if is_small_nonzero(curve.events.sum()) or not curve.release_times(curve.safe_intervals):
         raise FitError(
             f"at every time of the grid until {grid.high:g}, the group '{name}' has fewer than {MIN_ROWS} events or "
             f"fewer than {MIN_ROWS} rows at risk, so its curve could reveal them. Use larger groups, more intervals, "
             "or a later end."
         )
-    if not curve.release_times(curve.accurate):
-        raise FitError(f"for the group '{name}', {_COARSE_GRID}")
-    return curve.accurate
+    if not curve.release_times(curve.accurate_intervals):
+        raise FitError(f"for the group '{name}', {_COARSE_GRID_REASON}")
+    return curve.accurate_intervals
 
 
 def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bins, is_rounded: bool) -> list[str]:
@@ -258,6 +268,10 @@ def _describe_curves(curves: dict[str, SurvivalCurve], event: Variable, grid: Bi
                 f"sizes are {'; '.join(f'{curve.size} ({name})' for name, curve in curves.items())}."
             )
         )
-    if any(curve.release_times(curve.accurate) != curve.release_times(curve.describable) for curve in curves.values()):
-        notes.append(Deviation(f"Some times are omitted, because {_COARSE_GRID}"))
-    return notes + warn_of_selection(curve.events[: curve.accurate[-1] + 1].sum() for curve in curves.values())
+    if any(
+        curve.release_times(curve.accurate_intervals) != curve.release_times(curve.safe_intervals)
+        for curve in curves.values()
+    ):
+        notes.append(Deviation(f"Some times are omitted, because {_COARSE_GRID_REASON}"))
+    events_until_last_value = [curve.events[: curve.accurate_intervals[-1] + 1].sum() for curve in curves.values()]
+    return notes + warn_of_borderline_counts(events_until_last_value)

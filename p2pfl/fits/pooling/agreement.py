@@ -29,11 +29,12 @@ from p2pfl.fits.pooling.sums import (
     Exact,
     Floats,
     Program,
-    add,
     add_and_share,
+    add_over_owners,
     exact_moments,
     is_summable,
     mean_and_scatter,
+    row_count_of,
 )
 from p2pfl.fits.requests.formula import Variable, to_number
 from p2pfl.fits.requests.plan import ParsedPlan, needed_columns
@@ -48,8 +49,8 @@ _NUMERIC_TYPES = ("integer", "floating", "mixed-integer-float", "decimal", "bool
 _MAX_CODES = 10  # a numeric column with at most this many whole numbers may contain codes
 _BINARY_CODES = {"-1", "0", "1", "2"}
 _MAX_CHANCE = 1e-4  # below this probability, the absence of a value at one owner is not put down to chance
-_HAS_GROUP: Notice = ("", "group")
-_GROUP_NOTE = "Patients are not matched between sites, so a patient at two sites counts twice."
+_HAS_PATIENT_IDS: Notice = ("", "group")
+_PATIENT_IDS_NOTE = "Patients are not matched between sites, so a patient at two sites counts twice."
 _NOTICES = {
     "codes": "lacks a value of {!r} that is common at the others, and has one that they lack. The owners may code the "
     "column differently",
@@ -80,9 +81,14 @@ class LocalTable:
     stamps: Mapping[str, str] = field(default_factory=dict)
 
     def patient_ids(self) -> list[str]:
-        """Return an ID for each row's patient. A row without a group is identified by its position."""
-        ids = [None] * len(self.frame) if self.group is None else _normalize("", self.group).tolist()
+        """Return each row's patient ID from the `group` column. A row without one counts as a patient of its own."""
+        ids = [None] * len(self.frame) if self.group is None else _normalize(name="", cells=self.group).tolist()
+        # The prefix keeps a row number from colliding with a real ID.
         return [f"\0{row}" if pd.isna(id) else match_key(str(id)) for row, id in enumerate(ids)]
+
+    def content_hash(self, name: str) -> str:
+        """Return a column's stamp, which is a hash that changes when the column is amended, or "" if it has none."""
+        return self.stamps.get(match_key(name), "")
 
     def declaration(self, name: str) -> Column:
         """Return the owner's declaration of a column regardless of letter case, or an empty declaration."""
@@ -102,63 +108,96 @@ def _read_rows(table: LocalTable) -> LocalRows:
     frame = pd.DataFrame({name: _normalize(str(name), cells) for name, cells in table.frame.items()}, table.frame.index)
     patient_of_row, patients = pd.factorize(pd.Series(table.patient_ids(), dtype=object))
     has_repeated_patients = len(patients) < len(patient_of_row)
-    return LocalRows(frame, columns={}, missing={}, patients=patient_of_row if has_repeated_patients else None)
+    return LocalRows(
+        frame, columns={}, missing_counts={}, patient_of_row=patient_of_row if has_repeated_patients else None
+    )
 
 
-def agree_on_stamps(table: LocalTable, names: Sequence[str]) -> Program[LocalRows]:
-    """Combine only the owners' stamps of some columns, which is all that the checks of a statistics query need."""
+def agree_on_content_hashes(table: LocalTable, names: Sequence[str]) -> Program[LocalRows]:
+    """Return the local rows, with a joint hash of all owners' contents for each named column.
+
+    A statistics query needs only these hashes, to notice amendments, so every column is described as a number.
+    """
     rows = _read_rows(table)
-    local = {name: table.stamps.get(match_key(name), "") for name in names}
-    [revisions], shared = yield from add_and_share([REVISION], local, dict[str, str])
-    if revisions != REVISION * len(shared):
+    own_hashes = {name: table.content_hash(name) for name in names}
+    [revision_total], hashes_by_owner = yield from add_and_share([REVISION], own_hashes, dict[str, str])
+    if not _run_same_protocol(revision_total, owners=len(hashes_by_owner)):
         raise FitError("the owners run releases of p2pfl that check this query differently. All owners must upgrade.")
-    columns = {
-        name: ColumnDescription("number", stamp=_combine_stamps([owner.get(name, "") for owner in shared]))
-        for name in names
-    }
-    return LocalRows(rows.frame, columns, {}, rows.patients)
+    columns = {}
+    for name in names:
+        joint_hash = _combine_content_hashes([hashes.get(name, "") for hashes in hashes_by_owner])
+        columns[name] = ColumnDescription("number", stamp=joint_hash)
+    return LocalRows(rows.frame, columns, missing_counts={}, patient_of_row=rows.patient_of_row)
 
 
-def _combine_stamps(stamps: Sequence[str]) -> str:
-    """Hash all owners' stamps of a column regardless of their order, or return "" if there are none."""
-    joined = "".join(sorted(stamps))
+def _run_same_protocol(revision_total: int, owners: int) -> bool:
+    """Return whether the total of the owners' protocol revisions is the one expected if all have this `REVISION`."""
+    return revision_total == REVISION * owners
+
+
+def _combine_content_hashes(hashes: Sequence[str]) -> str:
+    """Combine the owners' hashes of a column regardless of their order, or return "" if all are empty."""
+    joined = "".join(sorted(hashes))
     return hashlib.blake2b(joined.encode(), digest_size=6).hexdigest() if joined else ""
 
 
 def agree_on_columns(table: LocalTable, plan: ParsedPlan) -> Program[LocalRows]:
-    """Combine the owners' descriptions of the columns of a plan, and compare their revisions, in one sum."""
+    """Return the local rows, with all owners' joint description and number of missing values for each column.
+
+    Raises `FitError` if the owners run different revisions of the protocol.
+    """
     rows = _read_rows(table)
-    factors = {variable.column for fit in plan.fits for variable in fit.formula.variables if variable.operation == "C"}
-    local = {name: _describe_column(rows, name, name in factors, table.declaration(name).unit) for name in plan.columns}
-    local = {name: replace(each, stamp=table.stamps.get(match_key(name), "")) for name, each in local.items()}
-    counted = dict.fromkeys([*local, *needed_columns((each.name for each in plan.derived), plan.derived)])
-    unusable = [int((~rows.has_values([name])).sum()) for name in counted]
-    totals, described = yield from add_and_share([*unusable, REVISION], local, dict[str, ColumnDescription])
-    *missing, revisions = totals  # release 0.2.0 sends no revision, which makes this total negative
-    if revisions != REVISION * len(described):
+    own_descriptions = _describe_plan_columns(table, rows, plan)
+    own_missing = _count_missing(rows, plan)
+    totals, descriptions_by_owner = yield from add_and_share(
+        [*own_missing.values(), REVISION], own_descriptions, dict[str, ColumnDescription]
+    )
+    *missing_totals, revision_total = totals
+    if not _run_same_protocol(revision_total, owners=len(descriptions_by_owner)):
         raise FitError("the owners run releases of p2pfl that compute this fit differently. All owners must upgrade.")
-    columns = {}
-    for name in local:
-        try:
-            columns[name] = _combine_descriptions(name, [owner[name] for owner in described if name in owner])
-        except FitError as error:
-            columns[name] = ColumnDescription("empty", problem=str(error))
-    return LocalRows(rows.frame, columns, dict(zip(counted, map(int, missing), strict=True)), rows.patients)
+    columns = {name: _joint_description(name, descriptions_by_owner) for name in plan.columns}
+    missing = dict(zip(own_missing, map(int, missing_totals), strict=True))
+    return LocalRows(rows.frame, columns, missing, rows.patient_of_row)
+
+
+def _describe_plan_columns(table: LocalTable, rows: LocalRows, plan: ParsedPlan) -> dict[str, ColumnDescription]:
+    """Return this owner's description of each column of a plan, with a hash of its contents."""
+    variables = [variable for fit in plan.fits for variable in fit.formula.variables]
+    used_as_categories = {variable.column for variable in variables if variable.operation == "C"}
+    descriptions = {}
+    for name in plan.columns:
+        description = _describe_column(rows, name, name in used_as_categories, table.declaration(name).unit)
+        descriptions[name] = replace(description, stamp=table.content_hash(name))
+    return descriptions
+
+
+def _count_missing(rows: LocalRows, plan: ParsedPlan) -> dict[str, int]:
+    """Count the local rows without a usable value, for each column of a plan and each input of a derived column."""
+    inputs = needed_columns((each.name for each in plan.derived), plan.derived)
+    return {name: int((~rows.has_values([name])).sum()) for name in (*plan.columns, *inputs)}
+
+
+def _joint_description(name: str, by_owner: Sequence[Mapping[str, ColumnDescription]]) -> ColumnDescription:
+    """Merge the owners' descriptions of a column. A conflict is stored, so that only the fits that use it fail."""
+    try:
+        return _combine_descriptions(name, [descriptions[name] for descriptions in by_owner if name in descriptions])
+    except FitError as error:
+        return ColumnDescription("empty", problem=str(error))
 
 
 def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, ColumnFindings]]:
     """Share what each owner notices about codes, units and odd values, and return the findings for each column."""
     notices = [*(yield from _compare_with_others(rows)), *_suspicious_values(rows, table)]
     if table.group is not None:
-        notices.append(_HAS_GROUP)
-    is_nonbinary = [int(find_cells(rows.frame, name).nunique() > 2) for name in rows.columns]
-    totals, notices_by_owner = yield from add_and_share(is_nonbinary, notices, list[Notice])
+        notices.append(_HAS_PATIENT_IDS)
+    has_over_two_values = [int(find_cells(rows.frame, name).nunique() > 2) for name in rows.columns]
+    totals, notices_by_owner = yield from add_and_share(has_over_two_values, notices, list[Notice])
     all_notices = set(chain(*notices_by_owner))
     findings = {}
-    for (name, column), nonbinary_owners in zip(rows.columns.items(), totals, strict=True):
+    for (name, column), owners_with_more_values in zip(rows.columns.items(), totals, strict=True):
         kinds = [kind for kind in _NOTICES if (name, kind) in all_notices]
         problem = column.problem
-        is_binary_everywhere = nonbinary_owners == 0 and _BINARY_CODES.issuperset(column.values)
+        is_binary_everywhere = owners_with_more_values == 0 and _BINARY_CODES.issuperset(column.values)
         if "codes" in kinds and is_binary_everywhere:
             problem = (
                 f"column {name!r} has two values at each owner, but the owners code them differently (the codes "
@@ -168,8 +207,8 @@ def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, Col
         notes: list[str] = [
             Deviation(f"An owner {_NOTICES[kind].format(name)}, which can bias the result.") for kind in kinds
         ]
-        if _HAS_GROUP in all_notices:
-            notes.append(_GROUP_NOTE)
+        if _HAS_PATIENT_IDS in all_notices:
+            notes.append(_PATIENT_IDS_NOTE)
         findings[name] = ColumnFindings(notes, problem)
     return findings
 
@@ -177,22 +216,23 @@ def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, Col
 def _compare_with_others(rows: LocalRows) -> Program[list[Notice]]:
     """Compare the local codes and scales of all columns with those of the other owners together, in one sum."""
     counts = {
-        name: np.array([rows.count(rows.matches([Variable(name, "==", value)])) for value in description.values])
+        name: np.array(
+            [rows.count_patients(rows.matches([Variable(name, "==", value)])) for value in description.values]
+        )
         for name, description in rows.columns.items()
     }
-    numbers = {name: rows.value(Variable(name))[rows.has_values([name])] for name in rows.columns}
-    for name, description in rows.columns.items():
-        if description.problem or not is_summable(numbers[name]):  # only the fits that use the column are refused
-            numbers[name] = np.zeros(0)
+    numbers = {name: _comparable_numbers(rows, name) for name in rows.columns}
     moments = {name: exact_moments(values[:, None]) for name, values in numbers.items()}
     local = [number for name in counts for number in (*counts[name].tolist(), *moments[name].flat)]
-    totals = iter((yield from add(local)))
+    totals = iter((yield from add_over_owners(local)))
     notices = []
     for name, own_counts in counts.items():
-        other_counts = np.array([int(next(totals)) for _ in own_counts]) - own_counts
-        other_moments = np.array([next(totals) for _ in range(4)]).reshape(2, 2) - moments[name]
-        other_rows = int(other_moments[0, 0])
-        own_patients = rows.count(rows.has_values([name]))
+        pooled_counts = np.array([int(next(totals)) for _ in own_counts])
+        pooled_moments = np.array([next(totals) for _ in moments[name].flat]).reshape(moments[name].shape)
+        other_counts = pooled_counts - own_counts
+        other_moments = pooled_moments - moments[name]
+        other_rows = row_count_of(other_moments)
+        own_patients = rows.count_patients(rows.has_values([name]))
         if min(own_patients, len(numbers[name]), other_rows) < MIN_ROWS:
             continue
         if _has_different_codes(rows, name, own_counts, other_counts, other_rows):
@@ -202,6 +242,14 @@ def _compare_with_others(rows: LocalRows) -> Program[list[Notice]]:
     return notices
 
 
+def _comparable_numbers(rows: LocalRows, name: str) -> Floats:
+    """Return the nonempty cells of a column as numbers, or none if they are unusable and could fail the whole plan."""
+    numbers = rows.values_or_zeros(Variable(name))[rows.has_values([name])]
+    if rows.columns[name].problem or not is_summable(numbers):
+        return np.zeros(0)
+    return numbers
+
+
 def _has_different_codes(
     rows: LocalRows, name: str, own_counts: npt.NDArray[np.int64], other_counts: npt.NDArray[np.int64], other_rows: int
 ) -> bool:
@@ -209,23 +257,23 @@ def _has_different_codes(
 
     The two arrays have the number of patients with each known value, here and at the other owners.
     """
-    if find_cells(rows.frame, name).nunique() <= 1:  # a constant column identifies the site
+    if find_cells(rows.frame, name).nunique() <= 1:  # such as the site's name, which is expected to differ
         return False
-    patients = rows.count(rows.has_values([name]))
-    absent_share = other_counts[own_counts == 0].sum() / other_rows
-    chance_of_absence = (1 - absent_share) ** patients
-    # Rows without a known value have one that is rare at all owners.
+    patients = rows.count_patients(rows.has_values([name]))
+    others_share_of_absent_values = other_counts[own_counts == 0].sum() / other_rows
+    chance_of_absence = (1 - others_share_of_absent_values) ** patients
+    # Patients that no known value accounts for have a value that is too rare for any owner to name it.
     has_rare_value = rows.columns[name].kind == "binary" and own_counts.sum() < patients
-    has_own_value = has_rare_value or own_counts[other_counts == 0].any()
-    return bool(has_own_value and chance_of_absence < _MAX_CHANCE)
+    has_exclusive_value = has_rare_value or own_counts[other_counts == 0].any()
+    return bool(has_exclusive_value and chance_of_absence < _MAX_CHANCE)
 
 
 def _has_different_scale(values: Floats, other_moments: Exact) -> bool:
     """Return whether the local values are much larger or smaller than those of the other owners."""
     [mean], [[scatter]] = mean_and_scatter(other_moments)
-    if scatter <= 0:
+    if scatter <= 0:  # the others' values are constant, so they have no scale
         return False
-    std = (scatter / int(other_moments[0, 0])) ** 0.5
+    std = (scatter / row_count_of(other_moments)) ** 0.5
     return bool(scale_mismatch(values, (values.mean(), values.std()), (mean, std)))
 
 
@@ -235,23 +283,29 @@ def _suspicious_values(rows: LocalRows, table: LocalTable) -> Iterator[Notice]:
     yield from ((name, "missing code") for name, _ in missing_code_notes(frame))
     for name, cells in frame.items():
         bounds = table.declaration(str(name)).range
-        if bounds and not is_text(cells) and not cells.dropna().between(*bounds).all():
+        if not bounds or is_text(cells):
+            continue
+        if not cells.dropna().between(*bounds).all():
             yield str(name), "range"
 
 
 def _normalize(name: str, cells: "pd.Series[Any]") -> "pd.Series[Any]":
-    """Convert a column to floats, or else to strings with one spelling for each value."""
-    if isinstance(cells.dtype, pd.CategoricalDtype) or not is_text(cells):
+    """Convert a column to floats, or else to strings with one spelling per value. A categorical dtype is kept."""
+    if isinstance(cells.dtype, pd.CategoricalDtype) or cells.dtype == np.float64:
         return cells
     if pd.api.types.infer_dtype(cells, skipna=True) in _NUMERIC_TYPES or cells.isna().all():
         return pd.Series(cells.to_numpy(object, na_value=np.nan).astype(np.float64), index=cells.index)
-    return merge_spellings(name, cells.astype(object).map(str, na_action="ignore"))[0]
+    texts = cells.astype(object).map(str, na_action="ignore")
+    unified, _ = merge_spellings(name, texts)
+    return unified
 
 
 def _describe_column(rows: LocalRows, name: str, is_factor: bool, unit: str) -> ColumnDescription:
     """Describe a local column for the other owners, naming only the values that are declared or common."""
     cells = find_cells(rows.frame, name)
-    once_per_patient = cells if rows.patients is None else cells[~_repeats(cells, rows.patients)]
+    once_per_patient = (
+        cells if rows.patient_of_row is None else cells[~_is_repeat_within_patient(cells, rows.patient_of_row)]
+    )
     counts = once_per_patient.value_counts()
     kind: Literal["number", "binary", "category"]
     if is_text(cells):
@@ -262,7 +316,8 @@ def _describe_column(rows: LocalRows, name: str, is_factor: bool, unit: str) -> 
     if not counts.any():
         return ColumnDescription("empty")
     if kind == "number" and not is_factor:
-        is_continuous = len(counts) > _MAX_CODES or (counts.index.to_numpy() % 1).any()
+        has_fractions = (counts.index.to_numpy() % 1).any()
+        is_continuous = len(counts) > _MAX_CODES or has_fractions
         if is_continuous:
             return ColumnDescription("number", unit=unit)
     if len(counts) > MAX_CATEGORIES:
@@ -273,15 +328,15 @@ def _describe_column(rows: LocalRows, name: str, is_factor: bool, unit: str) -> 
         return ColumnDescription("empty", problem=problem)
     spell: Callable[[Any], str] = str if is_text(cells) else format_code
     keys = {match_key(spell(value)) for value in counts.index}
-    coding = next((pair for pair in YES_NO if keys.issubset(pair)), ())
+    yes_no_spelling = next((pair for pair in YES_NO if keys.issubset(pair)), ())
     is_declared = isinstance(cells.dtype, pd.CategoricalDtype)
     shareable = counts.index if is_declared else counts.index[counts >= MIN_ROWS]
     values = tuple(sorted(map(spell, shareable)))
-    return ColumnDescription(kind, values, coding, unit, ranks=_declared_ranks(cells, values))
+    return ColumnDescription(kind, values, yes_no_spelling, unit, ranks=_declared_ranks(cells, values))
 
 
 def _declared_ranks(cells: "pd.Series[Any]", values: Sequence[str]) -> tuple[int, ...]:
-    """Return the position of each sorted value among the declared categories, unless these are merely sorted."""
+    """Return each value's position in the column's declared order, or () if that adds nothing to their own order."""
     if not isinstance(cells.dtype, pd.CategoricalDtype):
         return ()
     declared = [name for name in map(str, cells.cat.categories) if name in values]
@@ -289,7 +344,11 @@ def _declared_ranks(cells: "pd.Series[Any]", values: Sequence[str]) -> tuple[int
 
 
 def _combine_ranks(values: Sequence[str], descriptions: Sequence[ColumnDescription]) -> tuple[int, ...]:
-    """Return the positions of the values in the longest declaration, or in the most common of several."""
+    """Return each value's position in the order that the owners agree on, or () if none has declared an order.
+
+    The longest declared order wins. Ties go to the most common one, and then to the alphabetically first. Values that
+    it lacks come last.
+    """
     orders = [sorted(each.values, key=each.rank) for each in descriptions if each.ranks]
     if not orders:
         return ()
@@ -298,7 +357,7 @@ def _combine_ranks(values: Sequence[str], descriptions: Sequence[ColumnDescripti
     return tuple(ranks.get(match_key(value), len(order)) for value in values)
 
 
-def _repeats(cells: "pd.Series[Any]", patients: Any) -> Any:
+def _is_repeat_within_patient(cells: "pd.Series[Any]", patients: Any) -> Any:
     """Return which rows repeat the value of an earlier row of the same patient."""
     return pd.DataFrame({"cell": cells.to_numpy(), "patient": patients}).duplicated().to_numpy()
 
@@ -324,18 +383,18 @@ def _combine_descriptions(name: str, descriptions: Sequence[ColumnDescription]) 
         kind = "category"
     elif kinds == {"binary"} and len(values) <= 2:
         kind = "binary"
-    stamp = _combine_stamps([each.stamp for each in descriptions])
-    return ColumnDescription(kind, values, stamp=stamp, ranks=_combine_ranks(values, known))
+    joint_hash = _combine_content_hashes([each.stamp for each in descriptions])
+    return ColumnDescription(kind, values, stamp=joint_hash, ranks=_combine_ranks(values, known))
 
 
 def _combine_values(name: str, known: Sequence[ColumnDescription]) -> tuple[str, ...]:
     """Return the sorted union of the owners' values of a column. Raises `FitError` if only some have numbers."""
-    tables = [
+    one_column_schemas = [
         [Column(name=name, kind="category" if each.kind == "category" else "number", categories=each.values)]
         for each in known
     ]
     try:
-        merged = merge_column([table[0] for table in unify_columns(tables)])
+        merged = merge_column([schema[0] for schema in unify_columns(one_column_schemas)])
     except ColumnConflict:
         raise FitError(
             f"column {name!r} is numeric at some owners and categorical at others. The owners must code it in the same "
@@ -344,5 +403,8 @@ def _combine_values(name: str, known: Sequence[ColumnDescription]) -> tuple[str,
     values = set(merged.categories or ())
     codings = {description.coding for description in known}
     if len(codings) == 1:  # all owners spell "no" and "yes" alike, so both are known even if one is rare
-        values |= set(codings.pop()) - set(map(match_key, values))
+        [no_and_yes] = codings
+        listed = set(map(match_key, values))
+        values.update(value for value in no_and_yes if value not in listed)
+    # Numbers are sorted by value, and texts alphabetically.
     return tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))

@@ -25,10 +25,11 @@ Mask: TypeAlias = npt.NDArray[np.bool_]  # shape [rows]
 # A formula cannot contain these names.
 UNDECLARED = "\0undeclared"  # the category of the values that an owner has not declared
 ORIGINAL = "\0original "  # with a column's name, its cells before any became `UNDECLARED`
-DRAW = "\0draw"  # a column of secret random numbers from 0 to 1, one per patient
+RANDOM_DRAW = "\0draw"  # a column of secret random numbers from 0 to 1, one per patient
 TRAINED = "\0trained"  # a column that is 1 in the rows that training uses, to which earlier releases limited all fits
 
-_OPERATORS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_EMPTY_CODE = -1  # the category code that pandas gives an empty cell
+_INEQUALITIES = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _OPPOSITES: dict[str, Operation] = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "==": "!=", "!=": "=="}
 YES_NO = (("0", "1"), ("no", "yes"), ("false", "true"), ("n", "y"))
 
@@ -56,8 +57,9 @@ class ColumnDescription(msgspec.Struct, frozen=True, array_like=True):
     ranks: Annotated[tuple[int, ...], msgspec.Meta(max_length=MAX_CATEGORIES)] = ()
 
     def rank(self, value: str) -> int:
-        """Return the position of a value in the declared order. All other values share the last position."""
-        return dict(zip(self.values, self.ranks, strict=False)).get(value, len(self.values))
+        """Return the position of a value in the declared order. Values without a declared position come last."""
+        rank_by_value = dict(zip(self.values, self.ranks, strict=False))  # empty if no order was declared
+        return rank_by_value.get(value, len(self.values))
 
 
 @dataclass(frozen=True)
@@ -75,27 +77,31 @@ class LocalRows:
     """One owner's rows, with the descriptions of a plan's columns that all owners share.
 
     Attributes:
-        missing: The number of cells without a usable value in each column of the plan, over all owners.
-        patients: The index of each row's patient, or None if each row is another patient.
+        missing_counts: The number of cells without a usable value in each column of the plan, over all owners.
+        patient_of_row: The index of each row's patient, or None if each row is another patient.
         derived: The definitions of the columns that were added to `frame`.
     """
 
     frame: pd.DataFrame
     columns: Mapping[str, ColumnDescription]
-    missing: Mapping[str, int]
-    patients: npt.NDArray[np.intp] | None = None
+    missing_counts: Mapping[str, int]
+    patient_of_row: npt.NDArray[np.intp] | None = None
     derived: tuple[DerivedColumn, ...] = ()
-    _arrays: dict[str, _ColumnArrays] = field(default_factory=dict, init=False)
-    _masks: dict[Variable, Mask] = field(default_factory=dict, init=False)
+    _array_cache: dict[str, _ColumnArrays] = field(default_factory=dict, init=False)
+    _mask_cache: dict[Variable, Mask] = field(default_factory=dict, init=False)
 
-    def count(self, mask: Mask) -> int:
-        """Return the number of patients with a selected row. All minimums apply to this number."""
-        return int(mask.sum()) if self.patients is None else len(np.unique(self.patients[mask]))
+    def count_patients(self, mask: Mask) -> int:
+        """Return the number of distinct patients among the selected rows."""
+        if self.patient_of_row is None:  # each row is another patient
+            return int(mask.sum())
+        return len(np.unique(self.patient_of_row[mask]))
 
     def with_derived(self, definitions: Iterable[DerivedColumn]) -> "LocalRows":
         """Return the rows with further derived columns, which replace any of the same name."""
         rows = self
-        for new in (each for each in definitions if each not in self.derived):
+        for new in definitions:
+            if new in self.derived:
+                continue
             kind: Any = "number" if new.kind == "days" else "category"
             rows = replace(
                 rows,
@@ -106,22 +112,23 @@ class LocalRows:
         return rows
 
     def with_shared_categories(self) -> "LocalRows":
-        """Return the rows in which a category counts at all owners if any owner has declared it.
+        """Return these rows with categorical columns re-encoded to accept the categories that any owner declared.
 
-        Such a column is derived from itself, so the history knows which categories each answer has used.
+        Each re-encoding is defined as a derived column, because the history stores those with every answer.
         """
-        definitions = [
-            DerivedColumn(name, "merge", (name,), column.values)
-            for name, column in self.columns.items()
-            if column.kind == "category" and column.values and self.missing[name]
-        ]
-        return replace(self.with_derived(definitions), columns=self.columns)
+        definitions = []
+        for name, column in self.columns.items():
+            has_categories = column.kind == "category" and bool(column.values)
+            if has_categories and self.missing_counts[name] > 0:  # undeclared values count as missing
+                definitions.append(DerivedColumn(name, "merge", sources=(name,), labels=column.values))
+        reencoded = self.with_derived(definitions)
+        return replace(reencoded, columns=self.columns)  # only the cells change, and not the agreed descriptions
 
     def _share_categories(self, column: DerivedColumn) -> "pd.Series[Any]":
         """Encode the original cells of a column again, with the categories that any owner has declared."""
         cells = find_cells(self.frame, column.name)
         original = find_cells(self.frame, ORIGINAL + column.name)
-        if original.isna().all():
+        if original.isna().all():  # the table keeps no original cells of this column
             return cells
         return with_declared_categories(original, column.labels).where(cells.notna())
 
@@ -131,7 +138,9 @@ class LocalRows:
         source = self.columns[merged.sources[0]]
         if not source.ranks:
             return rows
-        ranks = [len(source.values)] * len(merged.labels)
+        # A merged category takes the earliest position of its values.
+        last_rank = len(source.values)
+        ranks = [last_rank] * len(merged.labels)
         for value, index in merged.targets:
             ranks[index] = min(ranks[index], source.rank(value))
         description = msgspec.structs.replace(rows.columns[merged.name], ranks=tuple(ranks))
@@ -143,38 +152,42 @@ class LocalRows:
 
     def has_values(self, columns: Iterable[str]) -> Mask:
         """Return which rows have a usable value in all of the columns."""
+        # This excludes undeclared categories, and also empty cells, which meet no comparison.
         return self.matches(Variable(column, "!=", UNDECLARED) for column in columns)
 
     def matches(self, conditions: Iterable[Variable]) -> Mask:
-        """Return which rows meet all of the comparisons. An empty cell meets none, and all others meet `!= ""`."""
+        """Return which rows meet all of the comparisons. An empty cell meets no comparison."""
         mask = np.ones(len(self.frame), dtype=bool)
         for condition in conditions:
-            if condition not in self._masks:
-                self._masks[condition] = self._compare(condition)
-            mask &= self._masks[condition]
+            if condition not in self._mask_cache:
+                self._mask_cache[condition] = self._compare(condition)
+            mask &= self._mask_cache[condition]
         return mask
 
-    def value(self, variable: Variable) -> Floats:
-        """Return a variable in all rows, with 0 where it is undefined. Its column need not be one of the plan."""
+    def values_or_zeros(self, variable: Variable) -> Floats:
+        """Return a variable in all rows, with 0 where it is undefined.
+
+        A divisor is ignored, because the disclosure checks do not depend on the scale of a variable.
+        """
         if variable.operation in COMPARISONS:
             return self.matches([variable]).astype(float)
-        values = self._column(variable.column).numbers
+        values = self._arrays_of(variable.column).numbers
         if variable.operation == "^":
             values = values ** int(variable.argument)
         elif variable.operation == "log":
             values = np.log(values)
         return np.nan_to_num(values, posinf=0, neginf=0)
 
-    def _column(self, name: str) -> _ColumnArrays:
+    def _arrays_of(self, name: str) -> _ColumnArrays:
         """Return a column as arrays. The result is cached."""
-        if name not in self._arrays:
-            self._arrays[name] = self._read_column(name)
-        return self._arrays[name]
+        if name not in self._array_cache:
+            self._array_cache[name] = self._read_column(name)
+        return self._array_cache[name]
 
     def _read_column(self, name: str) -> _ColumnArrays:
         """Convert a column to arrays. If the name lists several columns, each row takes the first value that exists."""
         if FALLBACK_SEPARATOR in name:
-            first, fallback = map(self._column, name.split(FALLBACK_SEPARATOR, 1))
+            first, fallback = map(self._arrays_of, name.split(FALLBACK_SEPARATOR, 1))
             numbers = np.where(first.is_present, first.numbers, fallback.numbers)
             return _ColumnArrays(numbers, ~np.isnan(numbers))
         cells = find_cells(self.frame, name)
@@ -184,23 +197,25 @@ class LocalRows:
         codes, values = pd.factorize(cells)
         texts = pd.Series(np.asarray(values, object))
         number_by_code = [to_number(str(text)) for text in texts]
-        number_by_code.append(None)  # for empty cells, which have the code -1
-        return _ColumnArrays(np.array(number_by_code, float)[codes], codes >= 0, codes, texts)
+        number_by_code.append(None)  # empty cells have the code -1, which selects this last element
+        numbers = np.array(number_by_code, float)[codes]
+        return _ColumnArrays(numbers, is_present=codes != _EMPTY_CODE, codes=codes, texts=texts)
 
     def _compare(self, condition: Variable) -> Mask:
         """Return which rows meet one comparison. An empty cell never does."""
-        cells = self._column(condition.column)
+        cells = self._arrays_of(condition.column)
         value = condition.argument
-        if condition.operation in _OPERATORS:
-            return np.asarray(_OPERATORS[condition.operation](cells.numbers, float(value)))
-        if cells.texts is None:
+        if condition.operation in _INEQUALITIES:
+            return np.asarray(_INEQUALITIES[condition.operation](cells.numbers, float(value)))
+        if cells.texts is None:  # a numeric column
             number = to_number(value)
-            is_equal = cells.numbers == (np.nan if number is None else number)
+            is_equal = np.zeros(len(cells.numbers), bool) if number is None else cells.numbers == number
         else:
+            # Spellings are matched loosely, so offer all known categories: a text may match another one better.
             known = self.columns[condition.column].values if condition.column in self.columns else ()
             names = known if value in known else (value,)
-            is_equal_by_code = category_indices(cells.texts, names) == names.index(value)
-            is_equal = np.append(is_equal_by_code, False)[cells.codes]  # empty cells have the code -1
+            equal_codes = np.flatnonzero(category_indices(cells.texts, names) == names.index(value))
+            is_equal = np.isin(cells.codes, equal_codes)
         is_match = is_equal if condition.operation == "==" else ~is_equal
         return np.asarray(cells.is_present & is_match)
 
@@ -210,24 +225,24 @@ class LocalRows:
             return self._share_categories(column)
         if column.kind == "days":
             start, end = column.operands
-            return self._column(end).numbers - self._column(start).numbers
+            return self._arrays_of(end).numbers - self._arrays_of(start).numbers
         return pd.Categorical.from_codes(self.categorize(column).tolist(), pd.Index(column.labels))
 
     def categorize(self, column: DerivedColumn) -> npt.NDArray[np.intp]:
         """Return the index of each row's label in a cut or merged column, or -1 if the row has no value."""
         if column.kind == "cut":
-            codes = np.searchsorted(column.points, self._column(column.sources[0]).numbers, side="right")
+            codes = np.searchsorted(column.points, self._arrays_of(column.sources[0]).numbers, side="right")
         else:
             codes = np.full(len(self.frame), column.others)
             for value, index in column.targets:
                 codes[self.matches([Variable(column.sources[0], "==", value)])] = index
-        return np.where(self.has_values(column.sources), codes, -1)
+        return np.where(self.has_values(column.sources), codes, _EMPTY_CODE)
 
     def is_factor(self, variable: Variable) -> bool:
         """Return whether a variable is encoded as one indicator per category."""
-        if variable.operation:
-            return variable.operation == "C"
-        return self.columns[variable.column].kind == "category"
+        if variable.is_plain_column:
+            return self.columns[variable.column].kind == "category"
+        return variable.operation == "C"  # written as C(column)
 
     def is_cut(self, variable: Variable) -> bool:
         """Return whether a variable's column was derived by cutting a number into ranges."""
@@ -237,7 +252,9 @@ class LocalRows:
         """Return whether a variable compares a column with an arbitrary number, rather than with a known category."""
         description = self.columns[variable.column]
         is_known = description.kind == "category" or variable.argument in description.values
-        return variable.operation in _OPERATORS or (variable.operation in COMPARISONS and not is_known)
+        if variable.operation in ("==", "!="):
+            return not is_known
+        return variable.operation in _INEQUALITIES
 
     def levels(self, variable: Variable) -> list[Variable]:
         """Return a comparison for each value of a discrete variable, or [] if it is continuous.
@@ -247,12 +264,13 @@ class LocalRows:
         column = variable.column
         description = self.columns[variable.column]
         if variable.operation in COMPARISONS:
-            value = self._spelling(variable)
+            value = self._agreed_argument(variable)
             opposite = _OPPOSITES[variable.operation]
             return [Variable(column, opposite, value), Variable(column, variable.operation, value)]
         if description.kind == "category" and not self.is_factor(variable):
             raise FitError(f"{variable} needs numbers, but column {column!r} is categorical")
-        if not self.is_factor(variable) and description.kind != "binary":
+        is_discrete = self.is_factor(variable) or description.kind == "binary"
+        if not is_discrete:
             return []
         if not description.values:
             raise FitError(
@@ -260,18 +278,22 @@ class LocalRows:
                 "individual rows. Remove the column, or group its values."
             )
         if description.kind == "binary" and len(description.values) == 1:
+            # The second value is absent, or too rare for any owner to name it.
             return [Variable(column, "==", description.values[0]), Variable(column, "!=", description.values[0])]
-        reference = self._spelling(variable) if variable.operation == "C" and variable.argument else None
-        reference_first = sorted(description.values, key=lambda value: value != reference)
+        reference = self._agreed_argument(variable) if variable.operation == "C" and variable.argument else None
+        reference_first = [value for value in description.values if value == reference]
+        reference_first += [value for value in description.values if value != reference]
         return [Variable(column, "==", value) for value in reference_first]
 
     def event(self, variable: Variable) -> Variable:
-        """Return the comparison that selects the rows in which a binary outcome occurred."""
+        """Return the comparison that selects the events of a binary outcome, or raise `FitError` if that is unclear."""
         levels = self.levels(variable)
         is_yes_no = tuple(match_key(level.argument) for level in levels) in YES_NO
         if variable.operation in COMPARISONS or is_yes_no:
-            return levels[-1]
+            _, occurred = levels
+            return occurred
         values = f" (its values are {format_names([level.argument for level in levels])})" if levels else ""
+        # The catch-all category of a merged column would be a poor example of an event.
         named = [level.argument for level in levels if level.argument != "others"]
         example = quote(variable.column) + (f" == {quote(named[-1])}" if named else " > 0")
         raise FitError(
@@ -280,12 +302,15 @@ class LocalRows:
         )
 
     def numbers(self, variable: Variable, mask: Mask) -> Floats:
-        """Return the values of a numeric variable in the selected rows. A comparison has the values 0 and 1."""
+        """Return the values of a numeric variable in the selected rows. A comparison has the values 0 and 1.
+
+        Raises `FitError` if the variable is categorical, undefined in some row, or too large for a secure sum.
+        """
         if variable.operation in COMPARISONS:
-            return self.matches(self.levels(variable)[-1:])[mask].astype(float)
+            return self.matches([self.with_agreed_spelling(variable)])[mask].astype(float)
         if self.columns[variable.column].kind == "category" or variable.operation == "C":
             raise FitError(f"column {variable.column!r} is categorical, but this place in the formula needs numbers")
-        values: Floats = self._column(variable.column).numbers[mask]
+        values: Floats = self._arrays_of(variable.column).numbers[mask]
         match variable.operation:
             case "log" if (values <= 0).any():
                 raise FitError(f"{variable} is undefined, because the column contains values that are not positive")
@@ -302,15 +327,20 @@ class LocalRows:
             )
         return values
 
-    def _spelling(self, variable: Variable) -> str:
-        """Return the argument of a comparison or of "C" as the agreed categories spell it."""
+    def with_agreed_spelling(self, comparison: Variable) -> Variable:
+        """Return a comparison with the owners' spelling of its value, or raise `FitError` if the value is invalid."""
+        return Variable(comparison.column, comparison.operation, self._agreed_argument(comparison))
+
+    def _agreed_argument(self, variable: Variable) -> str:
+        """Return the owners' spelling of the value in `column > value` or `C(column, value)`, or raise `FitError`."""
         description = self.columns[variable.column]
         number = to_number(variable.argument)
-        if description.kind != "category" and variable.operation != "C":
+        is_categorical = description.kind == "category" or variable.operation == "C"
+        if not is_categorical:
             if number is None:
                 raise FitError(f"column {variable.column!r} is numeric, so {variable.argument!r} must be a number")
             return format_code(number)
-        if variable.operation in _OPERATORS:
+        if variable.operation in _INEQUALITIES:
             raise FitError(f"column {variable.column!r} is categorical, so it can only be compared with == or !=")
         [index] = category_indices(pd.Series([variable.argument]), description.values)
         if index < 0:
@@ -323,18 +353,21 @@ class LocalRows:
 
 
 def with_declared_categories(cells: "pd.Series[Any]", declared: Sequence[str]) -> "pd.Series[Any]":
-    """Return a column with declared categories, which the other owners may learn. Others become `UNDECLARED`."""
-    names = [*(name for name in declared if name != MISSING or (cells == MISSING).any()), UNDECLARED]
+    """Convert a column to the declared categories. Markers such as "n/a" become empty, and the rest `UNDECLARED`."""
+    names = [*declared, UNDECLARED]
+    if MISSING in names and not (cells == MISSING).any():  # it is then only the category of empty cells in training
+        names = [name for name in names if name != MISSING]
     indices = category_indices(cells, names)
     is_undeclared = indices < 0
     markers = [cell for cell in cells[is_undeclared].dropna().unique() if is_missing_among(str(cell), declared)]
     is_empty = cells.isna() | cells.isin(markers)
-    codes = np.where(is_empty, -1, indices % len(names))  # the index -1 wraps around to `UNDECLARED`
+    codes = np.where(is_undeclared, names.index(UNDECLARED), indices)
+    codes = np.where(is_empty, _EMPTY_CODE, codes)
     return pd.Series(pd.Categorical.from_codes(codes.tolist(), pd.Index(names)), index=cells.index)
 
 
 def find_cells(frame: pd.DataFrame, column: str) -> "pd.Series[Any]":
-    """Return a column regardless of its letter case. A column that only an earlier fit had is empty."""
+    """Return a column regardless of its letter case, or a column of empty cells if the table lacks it."""
     name = column if column in frame else find_name(column, frame.columns)
     return pd.Series(np.nan, index=frame.index) if name is None else frame[name]
 

@@ -54,10 +54,12 @@ class SharedRefusal(FitError):
 
 Program: TypeAlias = Generator[Contribution, tuple[list[Fraction], list[object]], _T]
 
-CHECKED = Contribution(())  # is never sent; a fit yields it to wait until all fits of its plan have been checked
+PAUSE_AFTER_CHECKS = Contribution(
+    ()
+)  # is never sent; a fit yields it to wait until all fits of its plan have been checked
 
 
-def add(values: npt.ArrayLike) -> Program[Exact]:
+def add_over_owners(values: npt.ArrayLike) -> Program[Exact]:
     """Return the exact elementwise total of an array over all owners."""
     totals, _ = yield from add_and_share(values, None, type(None))
     return totals
@@ -66,26 +68,32 @@ def add(values: npt.ArrayLike) -> Program[Exact]:
 def add_arrays(arrays: Sequence[npt.ArrayLike]) -> Program[list[Exact]]:
     """Return the exact elementwise total of each of several arrays, which are sent together."""
     parts = [np.asarray(array) for array in arrays]
-    totals = yield from add(np.concatenate([part.ravel() for part in parts]))
+    totals = yield from add_over_owners(np.concatenate([part.ravel() for part in parts]))
     ends = np.cumsum([part.size for part in parts])
     return [total.reshape(part.shape) for total, part in zip(np.split(totals, ends[:-1]), parts, strict=True)]
 
 
 def add_counts(counts: Sequence[int]) -> Program[list[int]]:
-    """Return the totals of counts from 0 to 4,095. Six counts share one value, so that many fit into one sum."""
+    """Return the total of each count over all owners. Each local count must be from 0 to 4,095.
+
+    Several counts are packed into one value, in bit fields that are wide enough for their totals.
+    """
     shifts = [slot * _COUNT_BITS for slot in range(_COUNTS_PER_VALUE)]
     packed = []
     for start in range(0, len(counts), _COUNTS_PER_VALUE):
         batch = counts[start : start + _COUNTS_PER_VALUE]
         packed.append(sum(count << shift for count, shift in zip(batch, shifts, strict=False)))
-    totals = yield from add(np.array(packed, dtype=object))
+    totals = yield from add_over_owners(np.array(packed, dtype=object))
     mask = (1 << _COUNT_BITS) - 1
     unpacked = [(int(total) >> shift) & mask for total in totals for shift in shifts]
     return unpacked[: len(counts)]
 
 
 def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]) -> Program[tuple[Exact, list[_T]]]:
-    """Return the exact elementwise total of an array, and the messages of all owners."""
+    """Return the exact elementwise total of an array, and the messages of all owners.
+
+    A long array takes several sums, and the first carries the message. Raises `NetworkError` for a malformed message.
+    """
     array = np.asarray(values)
     flat = array.ravel().tolist()
     totals, messages = yield Contribution(flat[:_VALUES_PER_SUM], message)
@@ -98,10 +106,16 @@ def add_and_share(values: npt.ArrayLike, message: object, message_type: type[_T]
         raise _malformed(error) from error
 
 
-def together(*programs: Program[Any]) -> Program[list[Any]]:
+def share_message(message: object, message_type: type[_T]) -> Program[list[_T]]:
+    """Send a message to all owners, and return the message of each owner, including this one."""
+    _, messages = yield from add_and_share([], message, message_type)
+    return messages
+
+
+def run_together(*programs: Program[Any]) -> Program[list[Any]]:
     """Run independent programs in the same sums, and return their results."""
     results: list[Any] = [None] * len(programs)
-    received: dict[int, Any] = dict.fromkeys(range(len(programs)))
+    received: dict[int, Any] = dict.fromkeys(range(len(programs)))  # sending None starts a generator
     while True:
         # Advance each unfinished program to its next contribution.
         pending = {}
@@ -124,31 +138,41 @@ def together(*programs: Program[Any]) -> Program[list[Any]]:
             received[index] = (program_totals, program_messages)
 
 
-def attempt(program: Program[_T]) -> Program[_T | SharedRefusal]:
-    """Return the result of a program, or its refusal if it fails at any owner. It cannot run inside `together`."""
+def result_or_refusal(program: Program[_T]) -> Program[_T | SharedRefusal]:
+    """Return the result of a program, or its refusal if it fails at any owner. It cannot run inside `run_together`."""
     try:
-        try:
-            result = yield from program
-            yield Contribution(())  # another owner may have failed since the last sum
-        except SharedRefusal:
-            raise
-        except FitError as error:
-            yield Contribution((), refusal=str(error))  # raises `SharedRefusal` at all owners
+        return (yield from _share_failure(program))
     except SharedRefusal as refusal:
         return refusal
+
+
+def _share_failure(program: Program[_T]) -> Program[_T]:
+    """Run a program, and turn a `FitError` at any one owner into a `SharedRefusal` at all owners."""
+    try:
+        result = yield from program
+        yield Contribution(())  # this empty sum raises if another owner has failed since the last sum
+    except SharedRefusal:  # all owners already know
+        raise
+    except FitError as error:
+        yield Contribution((), refusal=str(error))  # never returns: the sum raises `SharedRefusal` at all owners
     return result
+
+
+def confirm_no_owner_failed() -> Program[None]:
+    """Compute an empty sum, through which an owner that has failed since the last sum stops all others."""
+    yield from add_over_owners([])
 
 
 def share_list(items: Sequence[_T], list_type: type[list[_T]]) -> Program[list[_T]]:
     """Return the distinct items of all owners in a common order. This takes one sum if all have the same list."""
     digest = hashlib.blake2b(msgspec.json.encode(items), digest_size=16).hexdigest()
-    _, summaries = yield from add_and_share([], (len(items), digest), tuple[int, str])
+    summaries = yield from share_message((len(items), digest), tuple[int, str])
     if len(set(summaries)) == 1:
         return list(items)
     shared: list[_T] = []
     longest = max(length for length, _ in summaries)
     for start in range(0, longest, _ITEMS_PER_MESSAGE):
-        _, lists = yield from add_and_share([], items[start : start + _ITEMS_PER_MESSAGE], list_type)
+        lists = yield from share_message(items[start : start + _ITEMS_PER_MESSAGE], list_type)
         shared += chain(*lists)
     return list(dict.fromkeys(shared))
 
@@ -170,14 +194,26 @@ def exact_moments(values: Floats) -> Exact:
     to_fractions = np.vectorize(Fraction, otypes=[object])
     moments = to_fractions(_check_range(centered.T @ centered))
     shift = to_fractions(np.array([0.0, *means]))
-    cross = np.outer(moments[0], shift)
-    return np.asarray(moments + cross + cross.T + moments[0, 0] * np.outer(shift, shift))
+    # Expand (C + shift)ᵀ(C + shift) for the centered matrix C, whose first column is 1.
+    row_count = moments[0, 0]
+    column_sums = moments[0]
+    cross = np.outer(column_sums, shift)
+    return np.asarray(moments + cross + cross.T + row_count * np.outer(shift, shift))
+
+
+def row_count_of(moments: Exact) -> int:
+    """Return the number of rows behind a matrix [1 X]ᵀ[1 X], which is its first element."""
+    return int(moments[0, 0])
 
 
 def mean_and_scatter(moments: Exact) -> tuple[Floats, Floats]:
     """Return the column means and the centered cross products, given the total of `exact_moments`."""
-    means = moments[0, 1:] / moments[0, 0]
-    return means.astype(float), (moments[1:, 1:] - np.outer(means, moments[0, 1:])).astype(float)
+    row_count = moments[0, 0]
+    column_sums = moments[0, 1:]
+    cross_products = moments[1:, 1:]
+    means = column_sums / row_count
+    scatter = cross_products - np.outer(means, column_sums)
+    return means.astype(float), scatter.astype(float)
 
 
 def symmetric_matrix(upper_triangle: npt.NDArray[Any], size: int) -> npt.NDArray[Any]:
@@ -190,8 +226,8 @@ def symmetric_matrix(upper_triangle: npt.NDArray[Any], size: int) -> npt.NDArray
 
 
 def contribution_bits(owners: int) -> int:
-    """Return the number of bits in the integers that `encode_program` yields for at least this many owners."""
-    return 8 * (_MESSAGES_START + owners * _MESSAGE_BYTES)
+    """Return the size in bits of an encoded contribution: its values, and one message slot for each owner."""
+    return 8 * (_VALUES_PER_SUM * _VALUE_BYTES + owners * _MESSAGE_BYTES)
 
 
 def encode_program(
@@ -200,7 +236,7 @@ def encode_program(
     """Run a program, yielding its contributions as integers and receiving the sums of all owners' integers.
 
     If the program raises `FitError` at any owner, that owner sends the reason and random values. The totals of that sum
-    therefore reveal nothing, and all owners return a report with the reason, unless `attempt` catches it.
+    therefore reveal nothing, and all owners return a report with the reason, unless `result_or_refusal` catches it.
 
     Args:
         position: This owner's index in an order that all owners share.
@@ -213,19 +249,20 @@ def encode_program(
         if len(text) > slot_bytes:
             raise FitError("the fit involves too many categories or subsets. Use fewer categories or intervals.")
         values = b"".join(field.to_bytes(_VALUE_BYTES, "little") for field in fields)
-        return int.from_bytes(values.ljust(_MESSAGES_START + position * slot_bytes, b"\0") + text, "little")
+        own_slot_start = _MESSAGES_START + position * slot_bytes
+        return int.from_bytes(values.ljust(own_slot_start, b"\0") + text, "little")
 
     received: Any = None
     refusal = ""
     sums = 0
     while True:
         try:
-            with np.errstate(all="ignore"):  # values that are not finite are refused below
+            with np.errstate(all="ignore"):  # `_encode_values` refuses values that are not finite
                 contribution = program.throw(SharedRefusal(refusal)) if refusal else program.send(received)
             if contribution.refusal:
                 raise FitError(contribution.refusal)
             fields = _encode_values(contribution.values)
-            packed = pack(fields, contribution.message, "")
+            packed = pack(fields, contribution.message, refusal="")
         except StopIteration as finished:
             report: StudyReport = finished.value
             return msgspec.structs.replace(report, sums=sums)
@@ -233,8 +270,8 @@ def encode_program(
             return StudyReport(refusal=str(error), sums=sums)
         except FitError as error:
             noise = [secrets.randbits(_NOISE_BITS) for _ in range(_VALUES_PER_SUM)]
-            packed = pack(noise, None, str(error)[:2000])
-        total = (yield packed).to_bytes(bits // 8 + 8, "little")
+            packed = pack(noise, message=None, refusal=str(error)[:2000])
+        total = (yield packed).to_bytes(bits // 8 + 8, "little")  # with room for the carry of the sum
         sums += 1
         slot_starts = [_MESSAGES_START + index * slot_bytes for index in range(owners)]
         slots = [_decode_slot(total[start : start + slot_bytes]) for start in slot_starts]

@@ -10,7 +10,9 @@ from p2pfl.specs.matching import match_key
 
 
 def open_history(network: str, dataset: str, version: str = "", criteria: Term = ()) -> SubsetHistory:
-    """Return the history of a dataset. Call this before a request is logged, because the request may be refused.
+    """Return the history of a dataset. The first call imports the earlier queries from the release log.
+
+    Call this before the current request is logged, or it would be imported as answered even if it is refused.
 
     Args:
         version: The `LocalTable.version` of the current rows.
@@ -29,10 +31,11 @@ def _logged_queries(network: str, dataset: str, version: str, criteria: Term) ->
     entries = [each for each in open_release_log().entries if each.what == "totals" and each.data == dataset]
     logged = set().union(*(_split_names(each.columns) for each in entries))
     for column, groups in groups_by_column.items():
-        if _split_names(column) <= logged:
-            other_versions = (each for each in map(group_version, groups) if each != version)
-            # If any query saw another version of the data, the column counts as amended. Only the grid has versions.
-            queried_version = next(other_versions, version) if version else ""
+        if logged.issuperset(_split_names(column)):  # a name with a comma has been split in `logged` too
+            queried_version = version
+            if version:  # only the grid has versions
+                # If any query saw another version of the data, record that one, so that the column counts as amended.
+                queried_version = next((each for each in map(group_version, groups) if each != version), version)
             yield query_subset(column, criteria, queried_version)
 
 

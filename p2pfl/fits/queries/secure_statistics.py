@@ -130,21 +130,28 @@ async def query_columns(
     min_peers: int,
     **options: Any,
 ) -> dict[str, Statistics]:
-    """Run `secure_statistics`. With the `table` that the columns come from, the rows of earlier fits are known."""
+    """Compute the statistics of columns over all peers, as `secure_statistics` does.
+
+    Args:
+        table: The whole table that the columns come from, if available. Only with it can the query be compared with
+            earlier fits that selected their rows by other columns.
+    """
     values = _validate_columns(columns, min_rows)
     question = _build_query(columns, bins)
     names = tuple(question.columns)
-    # Edges of histograms need no guard here, because peers also see the small counts of every fit.
     local = LocalQuery(question, question.encode(values), names, has_table=table is not None)
 
     def make_run(
-        scope: QueryScope, tracker: ParticipantTracker, record: Callable[[], None], peer_options: dict[str, Any]
+        scope: QueryScope, tracker: ParticipantTracker, log_release: Callable[[], None], peer_options: dict[str, Any]
     ) -> SumRun[Totals]:
         """Create the secure sums of the query, with the history of the dataset in `scope`."""
         sums = QuerySums(local, table or LocalTable(pd.DataFrame()), open_history(*scope), owners=min_peers)
-        return sums.make_run(tracker, record, peer_options, compares=False)
+        return sums.make_run(tracker, log_release, peer_options, always_check_history=False)
 
-    query = PeerQuery(str(question), names, ", ".join(names), max(map(len, values.values())), make_run)
+    row_count = max(map(len, values.values()))
+    query = PeerQuery(
+        name=str(question), columns=names, description=", ".join(names), rows=row_count, make_run=make_run
+    )
     totals, members = await run_query(query, min_peers=min_peers, **options)
     return {column: to_statistics(totals[column], question.columns[column], members) for column in columns}
 
@@ -156,14 +163,16 @@ def _validate_columns(columns: Columns, min_rows: int) -> dict[str, Values]:
     """Validate the columns and convert them to float64 arrays.
 
     Raises:
-        UsageError: If a column is not a one-dimensional numeric array, or has fewer than `min_rows` rows.
+        UsageError: If a column is not a one-dimensional numeric array, has fewer than `min_rows` rows, or has an
+            integer that float64 cannot represent. Also raised if there are no columns.
     """
     if not columns:
         raise UsageError("no columns were specified. Pass at least one column.")
     arrays = {}
     for name, column in columns.items():
         values = np.asarray(on_cpu(column))
-        if values.dtype.kind not in "biuf" or values.ndim != 1:
+        is_numeric = values.dtype.kind in "biuf"  # boolean, signed or unsigned integer, or float
+        if not is_numeric or values.ndim != 1:
             non_numeric = next((cell for cell in values.ravel().tolist() if not isinstance(cell, int | float)), None)
             example = "" if non_numeric is None else f" (it contains {str(non_numeric)[:32]!r})"
             raise UsageError(

@@ -10,10 +10,17 @@ from typing import Any
 
 from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection
 from p2pfl.fits.guards.history import Subset, SubsetHistory, load_answers, query_subset
-from p2pfl.fits.guards.leverage import find_revealing
-from p2pfl.fits.pooling.agreement import LocalTable, agree_on_stamps
-from p2pfl.fits.pooling.columns import DRAW, format_code
-from p2pfl.fits.pooling.sums import Program, add, contribution_bits, encode_program, share_list
+from p2pfl.fits.guards.leverage import are_totals_revealing
+from p2pfl.fits.pooling.agreement import LocalTable, agree_on_content_hashes
+from p2pfl.fits.pooling.columns import RANDOM_DRAW, format_code
+from p2pfl.fits.pooling.sums import (
+    Program,
+    add_over_owners,
+    confirm_no_owner_failed,
+    contribution_bits,
+    encode_program,
+    share_list,
+)
 from p2pfl.fits.requests.formula import Term, Variable, quote
 from p2pfl.fits.requests.request import FitError, StudyReport
 from p2pfl.live.statistics.secure_sum import ParticipantTracker, SingleSum, SumRun, decode_totals
@@ -33,7 +40,8 @@ class LocalQuery:
         sums: The totals to compute.
         contribution: This owner's values, as encoded by `sums`.
         columns: The columns of the table that the totals describe.
-        histograms: By column, the name in `sums` of a histogram whose small bins are merged before its release.
+        histograms: By column, the name in `sums` of a histogram whose small bins are merged before its release. Peers
+            outside the grid list none, because they see the small counts in the totals anyway.
         criteria: The comparisons that select the rows of the query.
         amended: The columns since whose earlier answers too few owners have changed their rows to hide each other.
         has_table: Whether this owner has the other columns too, which define the rows of earlier fits.
@@ -65,40 +73,52 @@ class QuerySums:
         on_accepted: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the query. `on_accepted` is called after its checks, and before any of its totals is sent."""
-        self._check_bits = contribution_bits(owners)
-        self.num_bits = max(self._check_bits, query.sums.num_bits)
+        # The sums of the disclosure checks and the sum of the statistics share one integer size, so take the larger.
+        self._bits_per_check_sum = contribution_bits(owners)
+        self.num_bits = max(self._bits_per_check_sum, query.sums.num_bits)
         self._query = query
         self._contribution = query.contribution
         self._table = table
         self._history = history
         self._on_accepted = on_accepted
-        self._safe_edges: dict[str, dict[float, Subset]] = {}
+        # Filled by the checks: for each column, the histogram edges that may be released, with the rows below each.
+        self._releasable_edges: dict[str, dict[float, Subset]] = {}
 
     def make_run(
-        self, tracker: ParticipantTracker, record: Callable[[], None], options: dict[str, Any], *, compares: bool
+        self,
+        tracker: ParticipantTracker,
+        log_release: Callable[[], None],
+        options: dict[str, Any],
+        *,
+        always_check_history: bool,
     ) -> SumRun[Totals]:
-        """Return the run of the query. See `SingleSum` for the arguments.
+        """Return the run of the query: a sequence of sums that checks it against earlier answers, or else one sum.
 
         Args:
-            compares: Whether all owners have agreed to compare the query with their histories. Otherwise, a query
-                that needs no comparison is a single sum, in which earlier releases can take part.
+            log_release: Called before anything is shared.
+            options: The keyword arguments of `make_sum_peer`.
+            always_check_history: Whether all owners have agreed to the checks. Otherwise they run only if the local
+                history may conflict with the query, because earlier releases support only the single sum.
         """
         query = self._query
-        earlier = [subset.upgraded(self._table) for subset in self._history.subsets]
+        earlier = [subset.in_current_format(self._table) for subset in self._history.subsets]
         asked = [query_subset(name, query.criteria, self._table.version) for name in query.columns]
         new = [subset for subset in asked if not subset.is_covered_by(earlier)]
-        described = {subset.key for subset in earlier if subset.is_total}
-        with_thresholds = {subset.key for subset in earlier if not subset.is_total and not subset.is_query}
-        has_other_rows = any(subset.key in described for subset in new)
-        edges_may_conflict = any(match_key(column) in with_thresholds for column in query.histograms)
-        if compares or has_other_rows or edges_may_conflict:
+        columns_with_totals = {subset.column_key for subset in earlier if subset.is_total}
+        columns_with_thresholds = {
+            subset.column_key for subset in earlier if not subset.is_total and not subset.is_query
+        }
+        totals_may_conflict = any(subset.column_key in columns_with_totals for subset in new)
+        edges_may_conflict = any(match_key(column) in columns_with_thresholds for column in query.histograms)
+        if always_check_history or totals_may_conflict or edges_may_conflict:
+            # Another name keeps this run from mixing with that of an owner who computes the single sum.
             name = f"{options['query_name']}, compared with earlier fits"
             renamed: dict[str, Any] = {**options, "query_name": name}
-            return SequenceRun(self, tracker, record, **renamed)
+            return SequenceRun(self, tracker, log_release, **renamed)
 
         def record_all() -> None:
             """Log the release, report that the query was accepted, and add its subsets to the history."""
-            record()
+            log_release()
             self._on_accepted()
             self._history.record(new)
 
@@ -109,42 +129,46 @@ class QuerySums:
 
         def run(program: Program[None]) -> Generator[int, int, None]:
             """Run a program as secure sums, and raise `FitError` if any owner refuses."""
-            report = yield from encode_program(_run_and_confirm(program), position, peers, self._check_bits)
+            report = yield from encode_program(_run_and_confirm(program), position, peers, self._bits_per_check_sum)
             if report.refusal:
                 raise FitError(report.refusal)
 
-        yield from run(self._check())
+        yield from run(self._check_and_record())
         totals = decode_totals(self._query.sums, (yield self._contribution), peers)
         if self._query.histograms:
-            yield from run(self._release_edges(totals))
+            yield from run(self._withhold_unsafe_edges(totals))
         return totals
 
-    def _check(self) -> Program[None]:
+    def _check_and_record(self) -> Program[None]:
         """Check each column against the earlier answers, find the safe histogram edges, and record the query."""
         query = self._query
-        frame = self._table.frame.assign(**{DRAW: self._history.draw(self._table.patient_ids())})
-        rows = yield from agree_on_stamps(replace(self._table, frame=frame), query.columns)
+        # Earlier fits have withheld rows by these secret random numbers, which are needed to reconstruct their rows.
+        frame = self._table.frame.assign(**{RANDOM_DRAW: self._history.draw(self._table.patient_ids())})
+        rows = yield from agree_on_content_hashes(replace(self._table, frame=frame), query.columns)
         answers = yield from load_answers(self._history, self._table, rows, set(map(match_key, query.columns)))
-        amendments = yield from add([int(name in query.amended) for name in query.columns])
+        amendments = yield from add_over_owners([int(name in query.amended) for name in query.columns])
         new = []
         for name, is_amended in zip(query.columns, amendments, strict=True):
-            selection = Selection((), query_subset(name, query.criteria).criteria)
+            selection = Selection(complete=(), criteria=query_subset(name, query.criteria).criteria)
             guard = DisclosureGuard(rows, selection, answers, min_owners=0, columns=[name])
-            subset = guard.subset(name, is_query=True)
-            comparable = answers.about([subset.key])
-            if is_amended:
+            subset = guard.define_subset(name, is_query=True)
+            comparable = answers.subsets_about([subset.column_key])
+            if is_amended:  # an answer about the old values does not make this query a repetition
                 comparable = [each for each in comparable if not answers.spans_amendment([each, subset])]
             if not subset.is_covered_by(comparable):
                 yield from self._check_total(subset, guard)
                 new.append(subset)
             if name in query.histograms:
-                self._safe_edges[name] = yield from _find_safe_edges(name, self._edges(name), guard)
+                self._releasable_edges[name] = yield from _find_releasable_edges(name, self._bin_edges(name), guard)
         yield from self._share_categories()
         self._on_accepted()
         self._history.record(new)
 
     def _share_categories(self) -> Program[None]:
-        """Exchange the declared categories, and recount if they differ. A scientist's list could contain guesses."""
+        """Exchange the owners' declared categories, and recompute this owner's contribution if they differ.
+
+        The lists come from the owners, because a scientist could add guessed values to test whether they occur.
+        """
         unshared = self._history.columns_of_earlier_releases()
         counted = {}
         for name, declared in self._query.categories.items():
@@ -158,7 +182,7 @@ class QuerySums:
     def _check_total(self, subset: Subset, guard: DisclosureGuard) -> Program[None]:
         """Raise `FitError` if the total of a column could be compared with earlier answers to reveal a few rows."""
         name = subset.column
-        earlier = [each for each in guard.answers.about([subset.key]) if each.is_total]
+        earlier = [each for each in guard.answers.subsets_about([subset.column_key]) if each.is_total]
         if not earlier:
             return
         fix = f'Request a baseline fit with the formula "~ {quote(name)}" instead, which can withhold further rows.'
@@ -168,7 +192,7 @@ class QuerySums:
                 f"whether a comparison would reveal a row. {fix}"
             )
         is_near = yield from guard.find_near_earlier([subset])
-        [is_revealing] = yield from find_revealing(guard.answers, [[*earlier, subset]], guard.rows.patients)
+        [is_revealing] = yield from are_totals_revealing(guard.answers, [[*earlier, subset]], guard.rows.patient_of_row)
         if is_revealing and any(guard.answers.spans_amendment([each, subset]) for each in earlier):
             raise FitError(
                 f"the values of {name!r} or their owners may have changed since an earlier answer, and a comparison "
@@ -180,19 +204,20 @@ class QuerySums:
                 f"than {MIN_ROWS} rows, which a comparison could reveal. {fix}"
             )
 
-    def _release_edges(self, totals: Totals) -> Program[None]:
+    def _withhold_unsafe_edges(self, totals: Totals) -> Program[None]:
         """Mark the edges in `totals` that must be withheld, and record those that remain after merging small bins."""
         released = []
         for name, key in self._query.histograms.items():
-            edges = self._edges(name)
-            withheld = frozenset(edges[1:-1]).difference(self._safe_edges[name])
+            edges = self._bin_edges(name)
+            inner_edges = edges[1:-1]
+            withheld = frozenset(inner_edges).difference(self._releasable_edges[name])
             totals[key] = replace(totals[key], withheld_edges=withheld)
             _, remaining = merge_small_bins(totals[key].histogram, edges, withheld)
-            released += [self._safe_edges[name][edge] for edge in remaining[1:-1]]
+            released += [self._releasable_edges[name][edge] for edge in remaining[1:-1]]
         self._history.record(released)
-        yield from ()  # as a `Program`, a failure to record stops all owners
+        yield from ()  # sends nothing, but makes this a generator, whose errors the caller shares with all owners
 
-    def _edges(self, column: str) -> tuple[float, ...]:
+    def _bin_edges(self, column: str) -> tuple[float, ...]:
         """Return the bin edges of a column's histogram."""
         bins = self._query.sums.columns[self._query.histograms[column]]
         assert bins is not None
@@ -202,14 +227,18 @@ class QuerySums:
 def _run_and_confirm(program: Program[None]) -> Program[StudyReport]:
     """Run a program, and then an empty sum that stops all owners if one of them has failed."""
     yield from program
-    yield from add([])
-    return StudyReport()
+    yield from confirm_no_owner_failed()
+    return StudyReport()  # a report without a refusal means success
 
 
-def _find_safe_edges(column: str, edges: Sequence[float], guard: DisclosureGuard) -> Program[dict[float, Subset]]:
-    """Return the rows below each inner edge of a histogram, unless an earlier answer counted nearly the same rows."""
+def _find_releasable_edges(column: str, edges: Sequence[float], guard: DisclosureGuard) -> Program[dict[float, Subset]]:
+    """Return the inner edges of a histogram that may be released, each with the subset of the rows below it.
+
+    An edge is left out if an earlier answer counted nearly, but not exactly, the same rows.
+    """
     below = {
-        edge: guard.subset(column, (Variable(column, "<", format_code(edge)),), is_query=True) for edge in edges[1:-1]
+        edge: guard.define_subset(column, (Variable(column, "<", format_code(edge)),), is_query=True)
+        for edge in edges[1:-1]
     }
     earlier = set(guard.answers.subsets)
     near = yield from guard.find_near_earlier([subset for subset in below.values() if subset not in earlier])

@@ -55,6 +55,16 @@ class Variable(msgspec.Struct, frozen=True, order=True, array_like=True):
     operation: Operation = ""
     argument: str = ""
 
+    @property
+    def is_plain_column(self) -> bool:
+        """Whether this is a column as it is, without a function or a comparison."""
+        return not self.operation
+
+    @property
+    def is_nonempty_test(self) -> bool:
+        """Whether this comparison only requires a cell to have a value. See `nonempty_test`."""
+        return not self.argument
+
     def __str__(self) -> str:
         if self.operation == "log":
             return f"log({self.column})"
@@ -66,7 +76,13 @@ class Variable(msgspec.Struct, frozen=True, order=True, array_like=True):
         return f"{self.column} {operator} {self.argument}"
 
 
+def nonempty_test(column: str) -> Variable:
+    """Return the comparison `column != ""`, which every cell with a value meets."""
+    return Variable(column, "!=", "")
+
+
 Term: TypeAlias = tuple[Variable, ...]  # one variable, or an interaction of several
+ALL_ROWS: Term = ()  # the cell without any comparison
 
 
 @dataclass(frozen=True)
@@ -104,15 +120,15 @@ class Formula:
 
 def make_request(method: str, formula: str, times: tuple[float, float, int] | None = None) -> FitRequest:
     """Validate a user's description of a fit, and return it in canonical form. Raises `FitError` if it is invalid."""
-    found = find_name(re.sub(r"[\s_–]+", "-", method.strip()), METHOD_TITLES)
-    known = next((name for name in METHOD_TITLES if name == found), None)
+    hyphenated = re.sub(r"[\s_–]+", "-", method.strip())
+    known = cast("Method | None", find_name(hyphenated, METHOD_TITLES))
     if known is None:
         refuse_unsupported_word(method)
         suggestion = did_you_mean_suffix(method, METHOD_TITLES) or "."
         raise FitError(f"unknown fit {method!r}{suggestion} The fits are: {', '.join(METHOD_TITLES)}.")
     request = FitRequest(method=known, formula=formula, times=None if times is None else _parse_grid(times))
     request = msgspec.structs.replace(request, formula=parse_request(request).text)
-    parse_request(request)  # the uniform spacing may exceed the maximum length
+    parse_request(request)  # validate again, because the spaces of the canonical formula may make it too long
     return request
 
 
@@ -179,7 +195,7 @@ def _find_formula_problem(method: Method, formula: Formula) -> str:
         return "cannot have interactions"
     if method == "kaplan-meier" and len(formula.terms) > 1:
         return "has one term after the ~: a column, a combination such as arm:sex, or 1"
-    if any(map(_is_power, formula.terms)):
+    if any(map(_multiplies_column_by_itself, formula.terms)):
         return "cannot multiply a column by itself, except as I(NAME^2) or I(NAME^3)"
     predictors = {variable.column for term in (*formula.terms, formula.strata) for variable in term}
     responses = {variable.column for variable in (formula.time, formula.outcome) if variable}
@@ -193,7 +209,9 @@ def _find_formula_problem(method: Method, formula: Formula) -> str:
 def parse_criterion(text: str, spellings: dict[str, str]) -> Variable:
     """Parse an inclusion criterion, such as "age >= 18". Raises `FitError` if it is malformed."""
     try:
-        return _Parser(text if len(text) <= MAX_FORMULA_LENGTH else "", "", spellings).parse_criterion()
+        if len(text) > MAX_FORMULA_LENGTH:
+            raise FitError("it is too long")
+        return _Parser(text, example="", spellings=spellings).parse_criterion()
     except FitError:
         raise FitError(
             f"the criterion {printable(text[:100])!r} is invalid. Each criterion compares one column with one value, "
@@ -214,12 +232,15 @@ def quote(name: str) -> str:
     """Return a name or value as it must be written in a formula."""
     if _WORD.fullmatch(name):
         return name
-    mark = next((mark for mark in "`'" if mark not in name), '"')
-    return f"{mark}{name}{mark}"
+    for mark in ("`", "'"):
+        if mark not in name:
+            return f"{mark}{name}{mark}"
+    return f'"{name}"'
 
 
-def _is_power(term: Term) -> bool:
-    """Return whether a term multiplies functions of one column, which would evade the limit on powers."""
+def _multiplies_column_by_itself(term: Term) -> bool:
+    """Return whether a term has two numeric functions of one column, which would evade the limit on powers."""
+    # Comparisons and categories are only 0 or 1, so they raise no power.
     columns = [variable.column for variable in term if variable.operation not in (*COMPARISONS, "C")]
     return len(set(columns)) < len(columns)
 
@@ -228,6 +249,12 @@ class _Parser:
     """A parser for the grammar in the module's docstring."""
 
     def __init__(self, text: str, example: str, spellings: dict[str, str]) -> None:
+        """Split a text into tokens.
+
+        Args:
+            example: A valid formula, for error messages.
+            spellings: The first spelling of each column so far, by `match_key`. Parsing adds new columns to it.
+        """
         synonyms = {"**": "^", "=": "=="}
         self._tokens = [synonyms.get(token, token) for token in _TOKEN.findall(printable(text))]
         self._position = 0
@@ -236,32 +263,28 @@ class _Parser:
 
     def parse(self) -> Formula:
         """Parse a whole formula. Repeated terms are dropped, and main effects come before interactions."""
-        time = outcome = offset = None
-        if self._accept("Surv", "("):
-            time = self._variable()
-            self._expect(",")
-            outcome = self._condition()
-            self._expect(")")
-        elif self._peek() != "~":
-            outcome = self._condition()
+        time, outcome = self._parse_left_side()
         self._expect("~")
+        offset = None
         terms: list[Term] = []
         complete = []
         strata = []
         while True:
             if offset is None and self._accept("offset", "("):
                 self._expect("log", "(")
-                offset = Variable(self._column(), "log")
+                offset = Variable(self._parse_column(), "log")
                 self._expect(")", ")")
             elif self._accept("complete", "("):
-                complete.append(Variable(self._column()))
+                complete.append(Variable(self._parse_column()))
                 self._expect(")")
             elif self._accept("strata", "("):
-                variable = self._variable()
-                strata.append(variable if variable.operation else Variable(variable.column, "C"))
+                variable = self._parse_variable()
+                strata.append(Variable(variable.column, "C") if variable.is_plain_column else variable)
                 self._expect(")")
-            elif not self._accept("1"):
-                terms += self._product()
+            elif self._accept("1"):
+                pass  # the intercept needs no term
+            else:
+                terms += self._parse_product()
             if not self._accept("+"):
                 break
         if self._peek():
@@ -269,53 +292,70 @@ class _Parser:
         unique: dict[frozenset[Variable], Term] = {}
         for term in sorted(terms, key=len):
             unique.setdefault(frozenset(term), term)
-        return Formula(outcome, time, tuple(unique.values()), offset, tuple(complete), self._text(), tuple(strata))
+        return Formula(
+            outcome, time, tuple(unique.values()), offset, tuple(complete), self._canonical_text(), tuple(strata)
+        )
+
+    def _parse_left_side(self) -> tuple[Variable | None, Variable | None]:
+        """Parse the part before the ~, and return its survival time and its outcome. Either may be absent."""
+        if self._accept("Surv", "("):
+            time = self._parse_variable()
+            self._expect(",")
+            outcome = self._parse_condition()
+            self._expect(")")
+            return time, outcome
+        if self._peek() == "~":
+            return None, None
+        return None, self._parse_condition()
 
     def parse_criterion(self) -> Variable:
         """Parse a text that consists of exactly one comparison."""
-        criterion = self._condition()
-        if criterion.operation not in COMPARISONS or self._peek():
+        criterion = self._parse_condition()
+        has_further_tokens = bool(self._peek())
+        if has_further_tokens or criterion.operation not in COMPARISONS:
             raise FitError("it is not one comparison")
         return criterion
 
-    def _product(self) -> list[Term]:
+    def _parse_product(self) -> list[Term]:
         """Parse `a * b`, and expand it to the terms `a`, `b` and `a:b`."""
-        terms = [self._crossing()]
+        terms = [self._parse_crossing()]
         while self._accept("*"):
-            factor = self._crossing()
-            terms += [factor, *(tuple(dict.fromkeys(term + factor)) for term in terms)]
+            factor = self._parse_crossing()
+            interactions = [tuple(dict.fromkeys(term + factor)) for term in terms]
+            terms += [factor, *interactions]
             if len(terms) > MAX_PARAMETERS:
                 raise FitError(f"the formula has more than {MAX_PARAMETERS} terms. Use fewer interactions.")
         return terms
 
-    def _crossing(self) -> Term:
+    def _parse_crossing(self) -> Term:
         """Parse one variable, or an interaction such as `a:b`."""
-        variables = [self._variable()]
+        variables = [self._parse_variable()]
         while self._accept(":"):
-            variables.append(self._variable())
+            variables.append(self._parse_variable())
         return tuple(dict.fromkeys(variables))
 
-    def _condition(self) -> Variable:
+    def _parse_condition(self) -> Variable:
         """Parse a variable, or a comparison without `I(…)` such as `age > 60`."""
-        variable = self._variable()
-        if not variable.operation and self._peek() in COMPARISONS:
-            return self._operation(variable.column)
+        variable = self._parse_variable()
+        if variable.is_plain_column and self._peek() in COMPARISONS:
+            return self._parse_operation(variable.column)
         return variable
 
-    def _variable(self) -> Variable:
+    def _parse_variable(self) -> Variable:
         """Parse a column name, or a call of `C`, `log` or `I`."""
         if any(self._accept(name, "(") for name in ("C", "factor", "as.factor")):
-            variable = Variable(self._column(), "C")
+            variable = Variable(self._parse_column(), "C")
             if self._accept(","):
                 if self._accept("ref", "=="):
-                    self._tokens[self._position - 1] = "="  # the usual spelling, for `_text`
-                variable = Variable(variable.column, "C", self._value())
+                    # The tokenizer turns every "=" into "==", but the canonical formula must show "ref=".
+                    self._tokens[self._position - 1] = "="
+                variable = Variable(variable.column, "C", self._parse_value())
         elif self._accept("log", "("):
-            variable = Variable(self._column(), "log")
+            variable = Variable(self._parse_column(), "log")
         elif self._accept("I", "("):
-            variable = self._operation(self._column())
+            variable = self._parse_operation(self._parse_column())
         else:
-            column = self._column()
+            column = self._parse_column()
             if self._peek() == "(":
                 raise FitError(
                     f"the formula uses the unknown function {column!r}. The functions are C, I, log, offset, complete, "
@@ -325,49 +365,53 @@ class _Parser:
         self._expect(")")
         return variable
 
-    def _operation(self, column: str) -> Variable:
+    def _parse_operation(self, column: str) -> Variable:
         """Parse the operator and the value after a column name: a comparison, a power or a division."""
         operation = self._peek()
         if operation not in (*COMPARISONS, "^", "/"):
             self._fail("a comparison, ^ or /")
         self._position += 1
-        argument = self._value()
+        argument = self._parse_value()
         if operation == "^" and argument not in ("2", "3"):  # a high power would single out the largest value
             raise FitError(f"the power of {column!r} must be 2 or 3")
-        if operation == "/" and not 1 / _MAX_SCALE <= (to_number(argument) or 0) <= _MAX_SCALE:
+        number = to_number(argument)
+        is_valid_divisor = number is not None and 1 / _MAX_SCALE <= number <= _MAX_SCALE
+        if operation == "/" and not is_valid_divisor:
             raise FitError(f"the divisor of {column!r} must be a number from {1 / _MAX_SCALE:g} to {_MAX_SCALE:g}")
-        if operation not in ("==", "!=") and to_number(argument) is None:
+        if operation not in ("==", "!=") and number is None:
             raise FitError(f"'{column} {operation} {argument}' is invalid. Compare the column with a number.")
         return Variable(column, cast("Operation", operation), argument)
 
-    def _column(self) -> str:
+    def _parse_column(self) -> str:
         """Parse a column name, and return the spelling with which it first appeared."""
         if self._peek() == "0":
             raise FitError("the intercept cannot be removed. Remove the 0 from the formula.")
         if self._peek() == ".":
             raise FitError("the formula cannot use . for all other columns. List the columns, joined by +.")
-        name = self._word("a column name")
+        name = self._parse_word("a column name")
         return self._spellings.setdefault(match_key(name), name)
 
-    def _value(self) -> str:
+    def _parse_value(self) -> str:
         """Parse a number or a category, which may start with a minus sign."""
         sign = "-" if self._accept("-") else ""
-        return sign + self._word("a value")
+        return sign + self._parse_word("a value")
 
-    def _word(self, expected: str) -> str:
+    def _parse_word(self, expected: str) -> str:
         """Consume a name or value, and return it without quotes. `expected` describes it in an error message."""
         token = self._peek()
         is_quoted = len(token) > 2 and token[0] in "`'\""
-        if not (is_quoted or _WORD.fullmatch(token) or to_number(token) is not None):
+        is_number = to_number(token) is not None
+        if not (is_quoted or is_number or _WORD.fullmatch(token)):
             self._fail(expected)
         self._position += 1
         return token[1:-1] if is_quoted else token
 
     def _peek(self) -> str:
+        """Return the next token without consuming it, or "" at the end."""
         return self._tokens[self._position] if self._position < len(self._tokens) else ""
 
     def _accept(self, *tokens: str) -> bool:
-        """Consume the given tokens if they are next, ignoring letter case."""
+        """Return whether the given tokens are next, ignoring letter case, and consume them if so."""
         following = self._tokens[self._position : self._position + len(tokens)]
         matches = list(map(str.lower, following)) == list(map(str.lower, tokens))
         if matches:
@@ -379,14 +423,15 @@ class _Parser:
             self._fail(repr("".join(tokens)))
 
     def _fail(self, expected: str) -> NoReturn:
-        place = f"after '{self._text(self._position)}'" if self._position else "at its start"
+        """Raise the `FitError` that says what was expected at the current position, and what was found."""
+        place = f"after '{self._canonical_text(self._position)}'" if self._position else "at its start"
         found = repr(self._peek()) if self._peek() else "nothing"
         raise FitError(
             f"the formula needs {expected} {place}, but has {found}. Put names with special characters in quotes, and "
             f"calculations in I(…). A valid formula is: {self._example}"
         )
 
-    def _text(self, end: int | None = None) -> str:
+    def _canonical_text(self, end: int | None = None) -> str:
         """Return the tokens before `end`, or all tokens, as text with uniform spacing."""
         spaced = {token: f" {token} " for token in ("~", "+", "*", "/", *COMPARISONS)} | {",": ", "}
         return "".join(spaced.get(token, token) for token in self._tokens[:end]).strip()

@@ -16,7 +16,8 @@ from p2pfl.printable import printable
 from p2pfl.specs.matching import match_key
 
 MAX_FITS = 40
-MAX_CRITERIA = 20  # also of derived columns, and of the categories of one
+MAX_CRITERIA = 20  # also of derived columns
+_MAX_LABELS = 20  # the categories of one derived column
 MAX_NAME_LENGTH = 64
 # Joins the ends of a duration to the name of a column that has the first of their values. No plan can contain it.
 FALLBACK_SEPARATOR = "\N{NO-BREAK SPACE}or\N{NO-BREAK SPACE}"
@@ -48,18 +49,20 @@ class DerivedColumn(msgspec.Struct, frozen=True, order=True, array_like=True):
 
     @property
     def has_several_ends(self) -> bool:
+        """Whether this is a duration whose sources are one start and two or more alternative ends."""
         return self.kind == "days" and len(self.sources) > 2
 
     @property
     def shares_categories(self) -> bool:
-        """Whether this is a column of the table with the categories of all owners. No plan can define one."""
+        """Whether this only re-encodes a table column with all owners' categories, and so is its own source."""
         return self.sources == (self.name,)
 
     @property
     def operands(self) -> tuple[str, ...]:
         """The columns in which a row needs a value. The ends of a duration count as one column."""
         if self.has_several_ends:
-            return self.sources[0], FALLBACK_SEPARATOR.join(self.sources[1:])
+            start, *ends = self.sources
+            return start, FALLBACK_SEPARATOR.join(ends)
         return self.sources
 
     def __str__(self) -> str:
@@ -99,7 +102,8 @@ class StudyPlan(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def describe(self, fit: FitRequest) -> str:
         """Describe one fit with all of its criteria, as the release log does."""
-        return printable(f"the {msgspec.structs.replace(fit, include=self.include + fit.include)}")
+        with_all_criteria = msgspec.structs.replace(fit, include=self.include + fit.include)
+        return printable(f"the {with_all_criteria}")
 
 
 @dataclass(frozen=True)
@@ -132,18 +136,25 @@ class ParsedPlan:
 
 def source_columns(names: Iterable[str], derived: Iterable[DerivedColumn]) -> tuple[str, ...]:
     """Replace the derived columns among `names` by the columns of the table from which they are computed."""
-    for column in reversed([*derived]):
-        names = [source for name in names for source in (column.sources if name == column.name else (name,))]
-    return tuple(dict.fromkeys(names))
+    resolved = list(names)
+    for column in reversed([*derived]):  # a derived column can be computed from those before it
+        replaced: list[str] = []
+        for name in resolved:
+            replaced += column.sources if name == column.name else [name]
+        resolved = replaced
+    return tuple(dict.fromkeys(resolved))
 
 
 def needed_columns(names: Iterable[str], derived: Iterable[DerivedColumn]) -> tuple[str, ...]:
-    """Return the columns whose empty cells leave one of `names` empty. See `DerivedColumn.operands`."""
+    """Return the table columns in which a row needs a value to have one in all `names`, which may be derived.
+
+    A duration needs only one of its ends, so its `operands` list them as a single column, "death or last visit".
+    """
     return source_columns(names, [msgspec.structs.replace(each, sources=each.operands) for each in derived])
 
 
 @contextmanager
-def naming(subject: str) -> Iterator[None]:
+def prefix_errors_with(subject: str) -> Iterator[None]:
     """Put the name of a fit or of a derived column, if it has one, before the message of a `FitError`."""
     try:
         yield
@@ -153,23 +164,8 @@ def naming(subject: str) -> Iterator[None]:
 
 def parse_plan(plan: StudyPlan) -> ParsedPlan:
     """Parse all formulas and criteria of a plan. Raises `FitError` if a part is invalid or exceeds a limit."""
-    if not 1 <= len(plan.fits) <= MAX_FITS:
-        raise FitError(f"a plan needs 1 to {MAX_FITS} analyses, but has {len(plan.fits)}")
-    if max(len(plan.derived), *(len(plan.include + fit.include) for fit in plan.fits)) > MAX_CRITERIA:
-        raise FitError(f"a plan can have at most {MAX_CRITERIA} derived columns, and as many criteria per analysis")
-    for names in ([fit.name for fit in plan.fits], [column.name for column in plan.derived]):
-        if _has_duplicates(names) or any(len(name) > MAX_NAME_LENGTH for name in names):
-            raise FitError(f"analyses and derived columns need distinct names of up to {MAX_NAME_LENGTH} characters")
-    spellings: dict[str, str] = {}
-    derived: list[DerivedColumn] = []
-    for column in plan.derived:
-        with naming(column.name):
-            sources = tuple(spellings.setdefault(match_key(name), name) for name in column.sources)
-            _check_derived(column, is_new=match_key(column.name) not in spellings)
-            if column.has_several_ends and any(each.name in sources[1:] for each in derived):
-                raise FitError("a duration with several ends cannot end at a derived column")
-        derived.append(msgspec.structs.replace(column, sources=sources))
-        spellings[match_key(column.name)] = column.name
+    _check_sizes_and_names(plan)
+    derived, spellings = _parse_derived(plan.derived)
 
     def parse_criteria(texts: Iterable[str]) -> Term:
         return tuple(parse_criterion(text, spellings) for text in texts)
@@ -177,7 +173,7 @@ def parse_plan(plan: StudyPlan) -> ParsedPlan:
     criteria = parse_criteria(plan.include)
     fits = []
     for fit in plan.fits:
-        with naming(fit.name):
+        with prefix_errors_with(fit.name):
             fits.append(ParsedFit(fit, parse_request(fit, spellings), criteria + parse_criteria(fit.include)))
     parsed = ParsedPlan(tuple(fits), criteria, tuple(derived))
     if len(parsed.columns) > _MAX_COLUMNS:
@@ -185,17 +181,45 @@ def parse_plan(plan: StudyPlan) -> ParsedPlan:
     return parsed
 
 
+def _check_sizes_and_names(plan: StudyPlan) -> None:
+    """Raise `FitError` if a plan has no fit or too many parts, or if their names are repeated or too long."""
+    if not 1 <= len(plan.fits) <= MAX_FITS:
+        raise FitError(f"a plan needs 1 to {MAX_FITS} analyses, but has {len(plan.fits)}")
+    most_criteria = max(len(plan.include + fit.include) for fit in plan.fits)
+    if len(plan.derived) > MAX_CRITERIA or most_criteria > MAX_CRITERIA:
+        raise FitError(f"a plan can have at most {MAX_CRITERIA} derived columns, and as many criteria per analysis")
+    for names in ([fit.name for fit in plan.fits], [column.name for column in plan.derived]):
+        if _has_duplicates(names) or any(len(name) > MAX_NAME_LENGTH for name in names):
+            raise FitError(f"analyses and derived columns need distinct names of up to {MAX_NAME_LENGTH} characters")
+
+
+def _parse_derived(columns: Iterable[DerivedColumn]) -> tuple[list[DerivedColumn], dict[str, str]]:
+    """Validate derived columns. Return them with the first spelling of each name, and those spellings by key."""
+    spellings: dict[str, str] = {}
+    derived: list[DerivedColumn] = []
+    for column in columns:
+        with prefix_errors_with(column.name):
+            sources = tuple(spellings.setdefault(match_key(name), name) for name in column.sources)
+            if match_key(column.name) in spellings:
+                raise FitError("the derived column needs a name that no column before it has or uses")
+            _check_derived(column)
+            ends = sources[1:]
+            if column.has_several_ends and any(each.name in ends for each in derived):
+                raise FitError("a duration with several ends cannot end at a derived column")
+        derived.append(msgspec.structs.replace(column, sources=sources))
+        spellings[match_key(column.name)] = column.name
+    return derived, spellings
+
+
 def _has_duplicates(names: Sequence[str]) -> bool:
     """Return whether two of the names are equal, or are only different spellings."""
     return len(set(map(match_key, names))) < len(names)
 
 
-def _check_derived(column: DerivedColumn, *, is_new: bool) -> None:
-    """Raise `FitError` if the definition of a derived column is invalid. `is_new` is whether its name is unused."""
+def _check_derived(column: DerivedColumn) -> None:
+    """Raise `FitError` if the definition of a derived column is invalid."""
     labels = column.labels
     merged_values = [value for value, _ in column.targets]
-    if not is_new:
-        raise FitError("the derived column needs a name that no column before it has or uses")
     for text in (column.name, *column.sources, *labels, *merged_values):
         if not text.strip() or printable(text) != text:
             raise FitError("the derived column has an empty or unprintable name")
@@ -204,8 +228,8 @@ def _check_derived(column: DerivedColumn, *, is_new: bool) -> None:
             raise FitError(f"the derived column needs a start and 1 to {_MAX_ENDS} ends")
     elif len(column.sources) != 1:
         raise FitError("the derived column has the wrong number of columns")
-    elif _has_duplicates(labels) or not 2 <= len(labels) <= MAX_CRITERIA:
-        raise FitError(f"the derived column needs 2 to {MAX_CRITERIA} distinct categories")
+    elif _has_duplicates(labels) or not 2 <= len(labels) <= _MAX_LABELS:
+        raise FitError(f"the derived column needs 2 to {_MAX_LABELS} distinct categories")
     if column.kind == "cut":
         ranges = list(pairwise((-math.inf, *column.points, math.inf)))
         if len(ranges) != len(labels) or not all(low < high for low, high in ranges):

@@ -23,7 +23,8 @@ METHOD_TITLES: dict[Method, str] = {
 REVISION = 4  # owners can compute a fit together only if they have the same revision of its sums
 MAX_FORMULA_LENGTH = 1000
 MAX_INTERVALS = 200
-_TOLERANCE = 1e-7  # owners with different processors round differently
+_RELATIVE_TOLERANCE = 1e-7  # owners with different processors round differently
+_ABSOLUTE_TOLERANCE = _RELATIVE_TOLERANCE**2
 
 
 class FitError(UsageError):
@@ -176,7 +177,7 @@ def to_columns(rows: list[dict[str, Cell]]) -> dict[str, tuple[Cell, ...]]:
 def _are_close(first: object, second: object) -> bool:
     """Return whether two nested values are equal, allowing for rounding errors in their floats."""
     if isinstance(first, float) and isinstance(second, float):
-        return math.isclose(first, second, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE**2)
+        return math.isclose(first, second, rel_tol=_RELATIVE_TOLERANCE, abs_tol=_ABSOLUTE_TOLERANCE)
     if isinstance(first, dict) and isinstance(second, dict):
         return _are_close(tuple(first.items()), tuple(second.items()))
     if isinstance(first, tuple) and isinstance(second, tuple):

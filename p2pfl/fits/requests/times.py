@@ -9,7 +9,7 @@ Grid: TypeAlias = tuple[float, float, int]  # the start, the end and the number 
 
 _MAX_TIMES = 12  # reporting times, or multiples of one round step
 _MIN_ROUND_TIMES = 3
-_YEARS = (365.25, 365, 12)  # in days and months
+_YEAR_LENGTHS = (365.25, 365, 12)  # in days and months
 
 
 def interval_ending_at(time: float, grid: Grid) -> int | None:
@@ -17,8 +17,10 @@ def interval_ending_at(time: float, grid: Grid) -> int | None:
     start, end, count = grid
     if not start < time <= end:
         return None
-    position = round((time - start) / (end - start) * count, 9)
-    return int(position) - 1 if position >= 1 and position.is_integer() else None
+    elapsed_intervals = round((time - start) / (end - start) * count, 9)  # rounding removes floating-point errors
+    if elapsed_intervals >= 1 and elapsed_intervals.is_integer():
+        return int(elapsed_intervals) - 1
+    return None
 
 
 def check_reporting_times(request: FitRequest) -> None:
@@ -37,16 +39,23 @@ def check_reporting_times(request: FitRequest) -> None:
             )
 
 
-def round_times(grid: Grid) -> list[float]:
-    """Return the round times at which an interval ends, the roundest first. They do not depend on any data."""
-    start, end, count = grid
-    # A grid that ends after a whole number of years gets steps in years. Any other grid gets decimal steps.
-    year = next((year for year in _YEARS if end % year == 0 and 2 <= end / year <= 25), None)
+def _round_steps(end: float) -> list[float]:
+    """Return the round step sizes that have at most `_MAX_TIMES` multiples up to a time, the largest first."""
+    # The unit of time is unknown. An end that is 2 to 25 whole years, in days or months, gets steps in years.
+    year = next((length for length in _YEAR_LENGTHS if end % length == 0 and 2 <= end / length <= 25), None)
     if year:
         steps = [year * factor for factor in (5, 2, 1, 0.5)]
     else:
-        steps = [10.0 ** math.floor(math.log10(end)) * factor for factor in (5, 2, 1, 0.5, 0.2, 0.1)]
-    steps = [step for step in steps if end < (_MAX_TIMES + 1) * step]
+        power_of_ten = 10.0 ** math.floor(math.log10(end))
+        steps = [power_of_ten * factor for factor in (5, 2, 1, 0.5, 0.2, 0.1)]
+    return [step for step in steps if (_MAX_TIMES + 1) * step > end]
+
+
+def round_times(grid: Grid) -> list[float]:
+    """Return the round times at which an interval ends, the roundest first. They do not depend on any data."""
+    start, end, count = grid
+    steps = _round_steps(end)
+    # Twelve digits remove floating-point errors, such as that of 0.1 * 3.
     multiples = (float(f"{step * factor:.12g}") for step in steps for factor in range(1, _MAX_TIMES + 1))
     times = [time for time in dict.fromkeys(multiples) if interval_ending_at(time, grid) is not None]
     if len(times) >= _MIN_ROUND_TIMES:

@@ -86,19 +86,22 @@ _FEATURES = (
 
 def refuse_unsupported_formula(formula: str) -> None:
     """Raise `FitError` if a formula that could not be parsed uses a known feature of another library."""
-    text = "".join(_QUOTED.sub("name", formula).lower().split())
-    words = {_normalize(call or keyword) for call, keyword in _CALL_OR_KEYWORD.findall(text)}
+    without_quotes = _QUOTED.sub("name", formula)  # a quoted column name must not be mistaken for syntax
+    text = "".join(without_quotes.lower().split())
+    words = {_lowercase_alphanumeric(call or keyword) for call, keyword in _CALL_OR_KEYWORD.findall(text)}
     for feature in _FEATURES:
-        if words.intersection(feature.words.split()) or (feature.syntax and re.search(feature.syntax, text)):
+        uses_word = words.intersection(feature.words.split())
+        uses_syntax = feature.syntax and re.search(feature.syntax, text)
+        if uses_word or uses_syntax:
             raise feature.refusal() from None
 
 
 def refuse_unsupported_word(word: str) -> None:
     """Raise `FitError` if the name of a method, or a key of an analysis, stands for a feature of another library."""
     for feature in _FEATURES:
-        if _normalize(word) in feature.words.split():
+        if _lowercase_alphanumeric(word) in feature.words.split():
             raise feature.refusal()
 
 
-def _normalize(word: str) -> str:
+def _lowercase_alphanumeric(word: str) -> str:
     return re.sub(r"[\W_]", "", word.lower())

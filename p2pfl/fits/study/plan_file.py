@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from p2pfl.data.tables.declarations.schema_file import toml_value
 from p2pfl.fits.requests.formula import make_request
-from p2pfl.fits.requests.plan import DerivedColumn, ParsedPlan, StudyPlan, naming, parse_plan
+from p2pfl.fits.requests.plan import DerivedColumn, ParsedPlan, StudyPlan, parse_plan, prefix_errors_with
 from p2pfl.fits.requests.request import FitError, FitRequest
 from p2pfl.fits.requests.unsupported import refuse_unsupported_word
 from p2pfl.printable import printable
@@ -86,19 +86,20 @@ def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
 def _refuse_unsupported_keys(source: Mapping[str, Any]) -> None:
     """Raise `FitError` if a key of an analysis asks for a feature that only other libraries have."""
     analyses = source.get("analysis")
-    if not isinstance(analyses, list):
+    if not isinstance(analyses, list):  # the later validation reports a malformed plan
         return
     for analysis in analyses:
         if isinstance(analysis, Mapping):
             for key in map(str, analysis):
-                with naming(key):
+                with prefix_errors_with(key):
                     refuse_unsupported_word(key)
 
 
 def _match_labels(labels: Mapping[str, str], plan: ParsedPlan) -> tuple[tuple[str, str], ...]:
-    """Return each label with its column or variable, as the results spell it."""
+    """Return (name, label) pairs, with the names as the results spell them. Raises `FitError` for an unused name."""
 
     def compact(name: str) -> str:
+        """Normalize a name, so that letter case, spaces and the choice of = or == do not matter."""
         return match_key(name).replace(" ", "").replace("==", "=")
 
     variables = (str(variable) for fit in plan.fits for variable in fit.formula.variables)
@@ -120,12 +121,13 @@ def _as_tuple(texts: str | list[str]) -> tuple[str, ...]:
 
 def _to_request(analysis: _Analysis) -> FitRequest:
     """Validate one analysis of a plan file, and convert it to a request."""
-    with naming(analysis.name):
+    with prefix_errors_with(analysis.name):
         times: Any = analysis.times.split(":") if isinstance(analysis.times, str) else analysis.times
         request = make_request(analysis.method, analysis.formula, times)
         ties = analysis.ties.strip().lower()
-        allowed_ties = ("efron", "breslow") if request.method == "cox" else ("efron",)  # "efron" is the default
-        if ties not in allowed_ties:
+        is_default = ties == "efron"
+        is_cox_alternative = ties == "breslow" and request.method == "cox"
+        if not (is_default or is_cox_alternative):
             raise FitError('only a Cox model has the key ties, which is "efron" or "breslow"')
         if not analysis.adjust_for_site and request.method == "cox":
             raise FitError("a Cox model always adjusts for site, because owners do not pool exact times")
@@ -143,7 +145,7 @@ def _to_request(analysis: _Analysis) -> FitRequest:
 
 def _to_derived(name: str, written: _Derivation) -> DerivedColumn:
     """Convert an entry of a plan's `derive` table to a duration, a cut or a merge, depending on its keys."""
-    given_keys = sorted(msgspec.to_builtins(written))
+    given_keys = sorted(msgspec.to_builtins(written))  # this omits the fields that have their default
     match given_keys:
         case ["days_from", "to"]:
             return DerivedColumn(name, "days", (written.days_from, *_as_tuple(written.to)))
@@ -151,7 +153,7 @@ def _to_derived(name: str, written: _Derivation) -> DerivedColumn:
             points = [f"{point:.15g}" for point in written.at]
             inner = (f"{low} to below {high}" for low, high in pairwise(points))
             labels = (f"below {points[0]}", *inner, f"{points[-1]} or more")
-            return DerivedColumn(name, "cut", (written.cut,), labels, tuple(written.at))
+            return DerivedColumn(name, "cut", (written.cut,), labels, points=tuple(written.at))
         case ["into", "merge"]:
             labels = tuple(dict.fromkeys((*written.into, "others")))
             targets = tuple(
@@ -159,14 +161,19 @@ def _to_derived(name: str, written: _Derivation) -> DerivedColumn:
                 for label, values in written.into.items()
                 for value in values
             )
-            return DerivedColumn(name, "merge", (written.merge,), labels, (), targets, labels.index("others"))
+            return DerivedColumn(
+                name, "merge", (written.merge,), labels, targets=targets, others=labels.index("others")
+            )
     raise FitError(f"the derived column {printable(name)!r} has the wrong keys. {_DERIVATIONS}")
 
 
-def _to_toml(content: dict[str, Any]) -> str:
+def _to_toml(content: Mapping[str, Any]) -> str:
     """Return a plan as TOML: first its general keys, and then one `[[analysis]]` table for each analysis."""
-    analyses = content.pop("analysis")
-    tables = (
-        "".join(f"{key} = {toml_value(value)}\n" for key, value in table.items()) for table in (content, *analyses)
-    )
-    return "\n[[analysis]]\n".join(tables)
+
+    def format_keys(table: Mapping[str, Any]) -> str:
+        return "".join(f"{key} = {toml_value(value)}\n" for key, value in table.items())
+
+    text = format_keys({key: value for key, value in content.items() if key != "analysis"})
+    for analysis in content["analysis"]:
+        text += "\n[[analysis]]\n" + format_keys(analysis)
+    return text

@@ -13,7 +13,7 @@ import pandas as pd
 from p2pfl.errors import DataError, NetworkError
 from p2pfl.fits.requests.plan import StudyPlan, parse_plan
 from p2pfl.fits.requests.request import METHOD_TITLES, FitError, FitReport, FitRequest, StudyReport
-from p2pfl.fits.result import FitResult, check_save_path, to_result
+from p2pfl.fits.result import FitResult, check_writable, to_result
 from p2pfl.printable import format_names, printable, without_period
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.version import installed_version
@@ -107,7 +107,8 @@ def describe_refusal(name: str, reason: str) -> str:
 
 def check_study_folder(folder: str | os.PathLike[str]) -> Path:
     """Return the path of a folder, or raise `DataError` unless it is new or empty and can be written."""
-    path = check_save_path(Path(folder).expanduser() / "flow.csv", "linear").parent
+    path = Path(folder).expanduser()
+    check_writable(path / "flow.csv")  # one of the files that every study has
     if path.is_dir() and any(path.iterdir()):
         raise DataError(f"{path} is not empty, and its files could be mistaken for results. Choose a new folder.")
     return path
@@ -121,7 +122,13 @@ def to_study_result(
     without: Mapping[str, str],
     amended: Sequence[str] = (),
 ) -> StudyResult:
-    """Convert the owners' report to a result, like `to_result`. `amended` names the owners with an amendment."""
+    """Convert the owners' report to a result. Raises `FitError` for a refusal, and `NetworkError` if it is malformed.
+
+    Args:
+        text: The plan as TOML.
+        without: The reason why each excluded owner was excluded.
+        amended: The owners that have changed their data since an earlier analysis.
+    """
     if report.refusal:
         raise FitError(f"{without_period(report.refusal)}. No result of the plan was released.")
     if len(report.fits) != len(plan.fits):
@@ -170,9 +177,9 @@ def _describe_methods(
         "pools only securely aggregated totals and no individual records."
     )
     if amended:
-        yield f"The data of {format_names(amended, 99, conjunction='and')} had been amended since an earlier analysis."
+        yield f"The data of {_join_names(amended)} had been amended since an earlier analysis."
     if plan.include:
-        yield f"Records were included if {format_names([*map(str, parse_plan(plan).criteria)], 99, conjunction='and')}."
+        yield f"Records were included if {_join_names([*map(str, parse_plan(plan).criteria)])}."
     yield from (f"The variable {column.name} was defined as {column}." for column in plan.derived)
     yield "Missing values were not imputed: each analysis omitted incomplete records, as its patient flow shows."
     for fit in plan.fits:
@@ -183,11 +190,17 @@ def _describe_methods(
         yield f'The analysis "{fit.name}" was a {METHOD_TITLES[fit.method]} ({fit.formula}; {"; ".join(details)}).'
     for note in dict.fromkeys(note for name in results for note in deviations[name]):
         names = [f'"{name}"' for name in results if note in deviations[name]]
-        listed = "all analyses" if len(names) == len(results) else format_names(names, 99, conjunction="and")
+        listed = "all analyses" if len(names) == len(results) else _join_names(names)
         yield f"In {listed}: {note}"
-    for owner, reason in next(iter(results.values())).without.items():
+    excluded_owners = next(iter(results.values())).without  # the same for all analyses
+    for owner, reason in excluded_owners.items():
         yield f"The site {owner} took no part: {without_period(reason)}."
     yield "Intervals have 95% confidence, and tests are two-sided."
+
+
+def _join_names(names: Sequence[str]) -> str:
+    """Join names as "a, b and c". The limit is high, because a methods paragraph should list them all."""
+    return format_names(names, max_names=99, conjunction="and")
 
 
 def _describe_fit(fit: FitRequest, result: FitResult) -> Iterator[str]:
@@ -195,7 +208,8 @@ def _describe_fit(fit: FitRequest, result: FitResult) -> Iterator[str]:
     if fit.include:
         yield f"restricted to {' and '.join(fit.include)}"
     if fit.times:
-        yield "on a grid of {2} intervals from {0:g} to {1:g}".format(*fit.times)
+        start, end, intervals = fit.times  # only a Kaplan-Meier estimate has a grid
+        yield f"on a grid of {intervals} intervals from {start:g} to {end:g}"
         yield "medians from the unrounded curves, with Brookmeyer-Crowley intervals"
         if result.log_rank:
             stratification = ", stratified by site" if result.log_rank.is_stratified else ""
@@ -203,6 +217,7 @@ def _describe_fit(fit: FitRequest, result: FitResult) -> Iterator[str]:
     elif fit.method == "cox":
         yield f"stratified by site, with {fit.ties.title()}'s method for ties"
     elif fit.method != "baseline":
-        yield "not adjusted for site" if "intercept" in set(result.table["term"]) else "with one intercept per site"
+        has_common_intercept = "intercept" in set(result.table["term"])  # those of single sites are never released
+        yield "not adjusted for site" if has_common_intercept else "with one intercept per site"
     if result.clusters and fit.method != "baseline":
         yield f"standard errors clustered by {result.clusters} patients"

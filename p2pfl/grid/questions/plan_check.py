@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from p2pfl.fits.requests.formula import COMPARISONS, to_number
-from p2pfl.fits.requests.plan import ParsedPlan, naming
+from p2pfl.fits.requests.plan import ParsedPlan, prefix_errors_with
 from p2pfl.fits.requests.request import FitError
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.questions.columns import build_column_query, missing_column_reason
@@ -31,12 +31,12 @@ def check_plan(schemas: Sequence[Schema], plan: ParsedPlan) -> None:
             raise FitError(f"column {name!r} contains dates. Derive a duration from it, with days_from and to.")
         categories[name] = () if is_date else build_column_query(schemas, name).values
     for column in plan.derived:
-        with naming(column.name):
+        with prefix_errors_with(column.name):
             for source in column.sources:
                 _check_use(source, categories[source], [value for value, _ in column.targets], column.kind != "merge")
         categories[column.name] = column.labels
     for fit in plan.fits:
-        with naming(fit.request.name):
+        with prefix_errors_with(fit.request.name):
             for variable in fit.variables:
                 is_equality = variable.operation in ("==", "!=", "C")
                 values = [variable.argument] if variable.argument and variable.operation in (*COMPARISONS, "C") else []

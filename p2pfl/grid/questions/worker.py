@@ -163,7 +163,7 @@ async def answer_query(
         )
         table, subsets = _load_table_and_history(order, published, columns)
         sums = QuerySums(local, table, subsets, owners=len(order.question.parts), on_accepted=history.record)
-        return sums.make_run(tracker, record, options, compares=order.question.compares)
+        return sums.make_run(tracker, record, options, always_check_history=order.question.compares)
 
     rows = len(next(iter(local_values.values())))
     # A query that the guards refuse must not count as an answer on the amended rows.
