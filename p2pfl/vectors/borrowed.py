@@ -27,7 +27,7 @@ def can_borrow(tensor: Tensor) -> bool:
     """Return whether any thread can read a tensor as a flat vector, and no other process can change it."""
     if type(tensor.detach()) is not Tensor or tensor.device.type != "cpu":
         return False
-    return tensor.is_contiguous() and not tensor.is_shared()
+    return tensor.is_contiguous() and not tensor.is_shared()  # type: ignore[no-untyped-call]
 
 
 class Loan:
