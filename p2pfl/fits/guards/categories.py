@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain, pairwise
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pfl.fits.guards.disclosure import MAX_CELLS, DisclosureGuard, is_small_nonzero
+from p2pfl.fits.pooling.columns import LocalRows
 from p2pfl.fits.pooling.sums import Program, add_arrays
 from p2pfl.fits.requests.formula import COMPARISONS, Formula, Term, Variable
 from p2pfl.fits.requests.plan import DerivedColumn
@@ -18,6 +19,35 @@ from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _MINOR_SHARE = 0.15  # of all patients
 _RARE = "rare values"  # those that no owner has declared or has in `MIN_ROWS` rows
+
+
+@dataclass(frozen=True)
+class _Levels:
+    """The levels of a discrete variable before any are merged, with their counts over all owners."""
+
+    variable: Variable
+    column: DerivedColumn  # has one label per level
+    patients: npt.NDArray[np.int64]  # [levels]
+    patients_by_outcome: npt.NDArray[np.int64]  # [levels, outcomes]
+    is_rare: npt.NDArray[np.bool_]  # which levels collect the values that are too rare to be named
+    reference: int  # the level with which all others are compared
+    are_planned_ranges: bool  # whether the plan defines the variable by cutting a number into ranges
+
+    @property
+    def nonempty_count(self) -> int:
+        """The number of levels that have patients."""
+        return int(np.count_nonzero(self.patients))
+
+    @property
+    def rare_patients(self) -> int:
+        """The number of patients whose value is too rare to be named."""
+        return int(self.patients[self.is_rare].sum())
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the levels are ranges, or more than two numeric codes."""
+        has_numeric_codes = self.column.kind == "cut"  # see `_cut_around_values`
+        return self.are_planned_ranges or (has_numeric_codes and self.nonempty_count > 2)
 
 
 def merge_small_categories(
@@ -43,36 +73,49 @@ def merge_small_categories(
     totals = yield from add_arrays([_count_levels(column, outcomes, guard) for column in unmerged.values()])
     too_few_phrase = _describe_minimum(outcomes)
     for (variable, column), total in zip(unmerged.items(), totals, strict=True):
-        counts = total.astype(int)
-        patients = counts[:, 0]
-        used_levels = np.count_nonzero(patients)
-        reference = column.labels.index(rows.levels(variable)[0].argument)
-        is_cut = rows.is_cut(variable)
-        has_numeric_codes = column.kind == "cut"
-        is_ordered = is_cut or (has_numeric_codes and used_levels > 2)
-        groups = _group_levels(
-            counts, reference, is_ordered=is_ordered, is_cut=is_cut, needs_each_outcome=needs_each_outcome
-        )
-        if len(groups) == 1 and used_levels > 1:  # all categories were merged into one
+        levels = _describe_levels(variable, column, total.astype(int), rows)
+        groups = _group_levels(levels, needs_each_outcome)
+        if len(groups) == 1 and levels.nonempty_count > 1:  # all categories were merged into one
             formula = _drop_covariate(formula, variable, guard, too_few_phrase)
-        if len(groups) <= 1 or not rows.is_factor(variable):
-            continue
-
-        is_rare = ~np.isin(column.labels, rows.columns[variable.column].values)
-        rare_patients = patients[is_rare].sum()
-        has_joined_levels = any(len(group) > 1 for group in groups)
-        if has_joined_levels or rare_patients > 0:
-            merged = _merged_column(column, groups, is_rare)
-            guard.rows = guard.rows.with_merged(merged)
-            if rare_patients >= MIN_ROWS:  # a note on fewer would reveal them
-                guard.notes += _rare_value_notes(variable)
-            if has_joined_levels:
-                labels = "; ".join(merged.labels)
-                note = f"Categories of {variable} with {too_few_phrase} are merged, as {merged.name}: {labels}."
-                guard.notes.append(Deviation(note))
-            reference_label = next((merged.labels[i] for i, group in enumerate(groups) if reference in group), "")
-            formula = _substitute(formula, variable, Variable(merged.name, "C", reference_label))
+        elif len(groups) > 1 and rows.is_factor(variable):
+            formula = _apply_groups(formula, levels, groups, guard, too_few_phrase)
     return formula
+
+
+def _describe_levels(
+    variable: Variable, column: DerivedColumn, counts: npt.NDArray[np.int64], rows: LocalRows
+) -> _Levels:
+    """Describe the levels of a variable, given its unmerged column and all owners' total of `_count_levels`."""
+    reference_value = rows.levels(variable)[0].argument
+    return _Levels(
+        variable,
+        column,
+        patients=counts[:, 0],
+        patients_by_outcome=counts[:, 1:],
+        is_rare=~np.isin(column.labels, rows.columns[variable.column].values),
+        reference=column.labels.index(reference_value),
+        are_planned_ranges=rows.is_cut(variable),
+    )
+
+
+def _apply_groups(
+    formula: Formula, levels: _Levels, groups: Sequence[Sequence[int]], guard: DisclosureGuard, too_few_phrase: str
+) -> Formula:
+    """Return the formula with one category per group of levels. The guard gets the merged column and notes on it."""
+    has_joined_levels = any(len(group) > 1 for group in groups)
+    if not has_joined_levels and levels.rare_patients == 0:
+        return formula
+    merged = _merged_column(levels.column, groups, levels.is_rare)
+    guard.rows = guard.rows.with_merged(merged)
+    if levels.rare_patients >= MIN_ROWS:  # a note on fewer would reveal them
+        guard.notes += _rare_value_notes(levels.variable)
+    if has_joined_levels:
+        labels = "; ".join(merged.labels)
+        note = f"Categories of {levels.variable} with {too_few_phrase} are merged, as {merged.name}: {labels}."
+        guard.notes.append(Deviation(note))
+    label_of_level = {level: label for label, group in zip(merged.labels, groups, strict=True) for level in group}
+    reference_label = label_of_level.get(levels.reference, "")  # an empty level may be in no group
+    return _substitute(formula, levels.variable, Variable(merged.name, "C", reference_label))
 
 
 def _mergeable_columns(variables: Sequence[Variable], guard: DisclosureGuard) -> dict[Variable, DerivedColumn]:
@@ -136,52 +179,54 @@ def _cut_around_values(name: str, source: str, values: Sequence[str]) -> Derived
     return DerivedColumn(name, "cut", (source,), tuple(labels), tuple(points))
 
 
-def _group_levels(
-    counts: npt.NDArray[np.int64], reference: int, *, is_ordered: bool, is_cut: bool, needs_each_outcome: bool
-) -> list[list[int]]:
-    """Join each small level with its smaller neighbor, or with the smallest other level if they have no order.
-
-    Args:
-        counts: The patients of each level, and then their numbers of each outcome.
-        reference: The level with which all others are compared. Without an order, it is joined only as a last resort.
-        is_cut: Whether the levels are a plan's ranges. Empty ones are merged too, or they would reveal the maximum.
-        needs_each_outcome: Whether a minor level must have each outcome at least once.
-    """
-    level_sizes = counts[:, 0]
-    rare_values_level = len(counts) - 1
-    groups = []
-    for level, size in enumerate(level_sizes):
-        is_planned_range = is_cut and level != rare_values_level
-        if size > 0 or is_planned_range:
-            groups.append([level])
-
-    def needs_merging(group: list[int]) -> bool:
-        """Return whether a group of levels has too few patients, overall or with one of the outcomes."""
-        size = level_sizes[group].sum()
-        totals = counts[group].sum(axis=0)
-        has_small_count = any(map(is_small_nonzero, totals))
-        is_minor = size < _MINOR_SHARE * level_sizes.sum()
-        if is_minor:
-            lacks_outcome = needs_each_outcome and (totals == 0).any()
-            return bool(has_small_count or lacks_outcome or size == 0)
-        # A major category without an order, such as a treatment arm, is not merged just for its few events.
-        return has_small_count if is_ordered else is_small_nonzero(size)
-
+def _group_levels(levels: _Levels, needs_each_outcome: bool) -> list[list[int]]:
+    """Return groups of levels, by repeatedly joining the smallest group that needs it with its smallest partner."""
+    groups = [[level] for level in _levels_to_group(levels)]
     while len(groups) > 1:
-        too_small = [index for index, group in enumerate(groups) if needs_merging(group)]
+        too_small = [index for index, group in enumerate(groups) if _needs_merging(group, levels, needs_each_outcome)]
         if not too_small:
             break
-        sizes = [level_sizes[group].sum() for group in groups]
+        sizes = [levels.patients[group].sum() for group in groups]
         smallest = min(too_small, key=lambda index: sizes[index])
-        partners = [index for index in range(len(groups)) if index != smallest]
-        if is_ordered:
-            partners = [index for index in partners if abs(index - smallest) == 1]
-        elif len(partners) > 1:
-            partners = [index for index in partners if reference not in groups[index]]
-        partner = min(partners, key=lambda index: sizes[index])
+        partner = min(_allowed_partners(smallest, groups, levels), key=lambda index: sizes[index])
         kept, joined = sorted((smallest, partner))
         groups[kept] += groups.pop(joined)
     return groups
+
+
+def _levels_to_group(levels: _Levels) -> list[int]:
+    """Return the levels that have patients, and also a plan's empty ranges: omitting those would reveal the maximum."""
+    included = []
+    rare_values_level = len(levels.patients) - 1
+    for level, size in enumerate(levels.patients):
+        is_planned_range = levels.are_planned_ranges and level != rare_values_level
+        if size > 0 or is_planned_range:
+            included.append(level)
+    return included
+
+
+def _needs_merging(group: list[int], levels: _Levels, needs_each_outcome: bool) -> bool:
+    """Return whether a group of levels has too few patients, overall or with one of the outcomes."""
+    size = levels.patients[group].sum()
+    if is_small_nonzero(size):
+        return True
+    outcome_counts = levels.patients_by_outcome[group].sum(axis=0)
+    has_rare_outcome = any(map(is_small_nonzero, outcome_counts))
+    is_major = size >= _MINOR_SHARE * levels.patients.sum()
+    if is_major:
+        # A major category without an order, such as a treatment arm, is not merged just for its few events.
+        return has_rare_outcome and levels.is_ordered
+    lacks_outcome = needs_each_outcome and (outcome_counts == 0).any()
+    return bool(has_rare_outcome or lacks_outcome or size == 0)
+
+
+def _allowed_partners(index: int, groups: Sequence[Sequence[int]], levels: _Levels) -> list[int]:
+    """Return the indices of the groups that a group may join: its neighbors, or any if the levels have no order."""
+    others = [other for other in range(len(groups)) if other != index]
+    if levels.is_ordered:
+        return [other for other in others if abs(other - index) == 1]
+    without_reference = [other for other in others if levels.reference not in groups[other]]
+    return without_reference or others  # the reference category is joined only as a last resort
 
 
 def _merged_column(

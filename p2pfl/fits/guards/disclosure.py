@@ -15,7 +15,7 @@ from p2pfl.fits.guards.leverage import are_totals_revealing
 from p2pfl.fits.pooling.columns import LocalRows, Mask
 from p2pfl.fits.pooling.sums import PAUSE_AFTER_CHECKS, Program, add_and_share, add_counts, share_message
 from p2pfl.fits.requests.formula import Term, Variable, quote
-from p2pfl.fits.requests.plan import FALLBACK_SEPARATOR, source_columns
+from p2pfl.fits.requests.plan import FALLBACK_SEPARATOR, DerivedColumn, source_columns
 from p2pfl.fits.requests.request import Deviation, FitError
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -105,19 +105,15 @@ class DisclosureGuard:
             flags: The boolean fields of `Subset`.
         """
         complete, criteria = self.selection
-        names = {column.removeprefix(LOG_RANK_PREFIX), *(each.column for each in conditions + criteria + factors)}
-        names.update(complete)
-        for derived in reversed(self.rows.derived):  # a derived column can be computed from those before it
-            if derived.name in names:
-                names.update(derived.sources)
-        definitions = tuple(derived for derived in self.rows.derived if derived.name in names)
+        described = column.removeprefix(LOG_RANK_PREFIX)  # a log-rank test is recorded under its prefixed time column
+        names = {described, *complete, *(each.column for each in conditions + criteria + factors)}
         return Subset(
             column,
             conditions,
             complete,
             criteria=criteria,
             factors=factors,
-            derived=definitions,
+            derived=_needed_definitions(names, self.rows.derived),
             version=self.version,
             stamps=self._content_hashes,
             **flags,
@@ -154,30 +150,44 @@ class DisclosureGuard:
         if len(unique) > MAX_CELLS:
             raise FitError(f"the formula has more than {MAX_CELLS} categories and combinations. Use fewer terms.")
         levels = {variable: found for variable in variables if (found := self.rows.levels(variable))}
+        local_unknown = [self._count_rows_outside(known) for known in levels.values()]
+        local_sizes = [self.rows.count_patients(self.used_rows_with(cell)) for cell in unique]
+        new_subsets = list(dict.fromkeys(subsets))
+        counts, near_by_owner = yield from self._pool_and_check_owners(
+            [*local_unknown, *local_sizes], self._find_locally_near(new_subsets)
+        )
+        unknown_by_variable = dict(zip(levels, counts[: len(levels)], strict=True))
+        size_by_cell = dict(zip(unique, counts[len(levels) :], strict=True))
+        self._check_known_values(unknown_by_variable)
+        self._check_cell_sizes(size_by_cell, hints or {})
+        yield from self._accept_unless_near(new_subsets, near_by_owner)
+        return size_by_cell
+
+    def _count_rows_outside(self, levels: Iterable[Variable]) -> int:
+        """Count the used local rows that have none of a variable's known levels."""
+        rows_with_level = sum(int(self.used_rows_with([level]).sum()) for level in levels)
+        return int(self.mask.sum()) - rows_with_level
+
+    def _pool_and_check_owners(
+        self, counts: Sequence[int], subsets: list[Subset]
+    ) -> Program[tuple[list[int], list[list[Subset]]]]:
+        """Set the guard's pooled counts and `min_owners`, and raise `FitError` if too few owners have usable rows.
+
+        The same sum carries the caller's `counts` and `subsets`. Returns the totals, and the subsets of each owner.
+        """
         local_rows = int(self.mask.sum())
         local_patients = self.rows.count_patients(self.mask)
-        rows_without_level = [
-            local_rows - sum(int(self.used_rows_with([level]).sum()) for level in known) for known in levels.values()
-        ]
-        sizes = [self.rows.count_patients(self.used_rows_with(cell)) for cell in unique]
-        new_subsets = list(dict.fromkeys(subsets))
         has_patients = local_patients > 0
         has_enough_patients = local_patients >= MIN_ROWS
         totals, messages = yield from add_and_share(
-            [local_rows, local_patients, int(has_patients), int(has_enough_patients), *rows_without_level, *sizes],
-            (self.min_owners, self._find_locally_near(new_subsets)),
+            [local_rows, local_patients, int(has_patients), int(has_enough_patients), *counts],
+            (self.min_owners, subsets),
             tuple[int, list[Subset]],
         )
-        self.row_count, self.patient_count, self.site_count, usable_owners, *counts = map(int, totals)
-        unknown_by_variable = dict(zip(levels, counts[: len(levels)], strict=True))
-        size_by_cell = dict(zip(unique, counts[len(levels) :], strict=True))
+        self.row_count, self.patient_count, self.site_count, usable_owners, *count_totals = map(int, totals)
         self.min_owners = max(self.min_owners, *(minimum for minimum, _ in messages))
-
         self._check_owners(usable_owners, len(messages))
-        self._check_known_values(unknown_by_variable)
-        self._check_cell_sizes(size_by_cell, hints or {})
-        yield from self._accept_unless_near(new_subsets, (locally_near for _, locally_near in messages))
-        return size_by_cell
+        return count_totals, [owner_subsets for _, owner_subsets in messages]
 
     def _check_owners(self, usable: int, total: int) -> None:
         """Raise `FitError` unless `min_owners` owners have enough usable rows. Add a note if any owner lacks them."""
@@ -254,13 +264,13 @@ class DisclosureGuard:
         columns_with_new_totals = dict.fromkeys(
             subset.column_key for subset in latest if subset.is_total and subset not in earlier
         )
-        totals_by_column = [
-            [subset for subset in totals if subset.column_key == key] for key in columns_with_new_totals
-        ]
-        if skip_new_columns:
-            totals_by_column = [
-                column_totals for column_totals in totals_by_column if earlier.intersection(column_totals)
-            ]
+        totals_by_column = []
+        for key in columns_with_new_totals:
+            column_totals = [subset for subset in totals if subset.column_key == key]
+            is_new_column = earlier.isdisjoint(column_totals)
+            if skip_new_columns and is_new_column:
+                continue
+            totals_by_column.append(column_totals)
         verdicts = yield from are_totals_revealing(self.answers, totals_by_column, self.rows.patient_of_row)
         for column_totals, is_revealing in zip(totals_by_column, verdicts, strict=True):
             if is_revealing:
@@ -320,12 +330,28 @@ class DisclosureGuard:
         At a small owner, nearly all pairs are close. Such an owner sends no list, and so rules out no pair.
         """
         close = [index for index, pair in enumerate(pairs) if self.answers.count_differing_patients(*pair) < MIN_ROWS]
-        lists_to_send = [close] if len(close) <= _MAX_SHORTLIST else []
-        lists_by_owner = yield from share_message(lists_to_send, list[list[int]])
+        shortlists = yield from _share_if_short(close)
         close_everywhere = set(range(len(pairs)))
-        for close_at_owner in chain(*lists_by_owner):
+        for close_at_owner in shortlists:
             close_everywhere.intersection_update(close_at_owner)
         return [pairs[index] for index in sorted(close_everywhere)]
+
+
+def _needed_definitions(names: Iterable[str], definitions: Sequence[DerivedColumn]) -> tuple[DerivedColumn, ...]:
+    """Return the definitions that are needed to compute some columns, directly or through other derived columns."""
+    needed = set(names)
+    for derived in reversed(definitions):  # a derived column can be computed from those before it
+        if derived.name in needed:
+            needed.update(derived.sources)
+    return tuple(derived for derived in definitions if derived.name in needed)
+
+
+def _share_if_short(indices: list[int]) -> Program[list[list[int]]]:
+    """Return the list of each owner whose list fits into a message."""
+    # The outer list distinguishes an empty list, [[]], from one that is too long to send, [].
+    message = [indices] if len(indices) <= _MAX_SHORTLIST else []
+    messages = yield from share_message(message, list[list[int]])
+    return list(chain(*messages))
 
 
 def _content_hashes(rows: LocalRows, selection: Selection, columns: Sequence[str]) -> dict[str, str]:

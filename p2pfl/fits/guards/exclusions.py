@@ -8,6 +8,7 @@ import numpy as np
 from p2pfl.fits.guards.disclosure import Selection
 from p2pfl.fits.pooling.columns import LocalRows, Mask
 from p2pfl.fits.pooling.sums import Program, add_over_owners
+from p2pfl.fits.requests.formula import Variable
 from p2pfl.fits.requests.plan import ParsedFit, needed_columns
 from p2pfl.fits.requests.request import Deviation, FitError
 from p2pfl.printable import format_names
@@ -47,6 +48,15 @@ class _Loss:
         return difference if difference > _MIN_STANDARD_ERRORS * standard_error else 0.0
 
 
+@dataclass(frozen=True)
+class _OutcomeCounts:
+    """The numbers of patients with the event, without it, and with no recorded outcome, over all owners."""
+
+    events: int
+    non_events: int
+    unknown: int
+
+
 def compare_exclusions(fit: ParsedFit, usable: Selection, rows: LocalRows) -> Program[list[str]]:
     """Return a note if empty cells depend on the event, or raise `FitError` if that would invalidate the result."""
     formula = fit.formula
@@ -57,29 +67,34 @@ def compare_exclusions(fit: ParsedFit, usable: Selection, rows: LocalRows) -> Pr
     assert formula.outcome is not None  # checked by `parse_request`
     time_columns = needed_columns([formula.time.column], rows.derived) if formula.time else ()
     eligible = _eligible_rows(usable, time_columns, rows)
-    has_outcome = rows.has_values([formula.outcome.column])
-    has_event = has_outcome & rows.matches([rows.event(formula.outcome)])
-    outcomes = [eligible & has_event, eligible & has_outcome & ~has_event, eligible & ~has_outcome]
     columns = list(dict.fromkeys(each.column for each in formula.variables))
-    column_sets = [*([name] for name in columns), columns]
-    masks = [eligible, *(~rows.has_values(names) for names in column_sets)]
-    # For each outcome, count all patients, those who lack each column, and those who lack any column.
-    totals = yield from add_over_owners([[rows.count_patients(mask & each) for each in outcomes] for mask in masks])
-    (events, non_events, unknown), *losses = totals.astype(int).tolist()
-    if non_events == 0 and min(events, unknown) >= MIN_ROWS:
+    single_columns = [[name] for name in columns]
+    column_sets = [*single_columns, columns]
+    lost_rows = [eligible & ~rows.has_values(names) for names in column_sets]
+    overall, *losses = yield from _count_outcomes([eligible, *lost_rows], formula.outcome, rows)
+    if overall.non_events == 0 and min(overall.events, overall.unknown) >= MIN_ROWS:
         raise FitError(
             f"all patients with a value for {formula.outcome.column} have the event, so omitting the others would bias "
             "the result. If an empty cell means that there was no event, the owners must fill it in."
         )
     notes: list[str] = []
-    for names, (lost_events, lost_non_events, _) in zip(column_sets, losses, strict=True):
-        pair = [_Loss("with", lost_events, events), _Loss("without", lost_non_events, non_events)]
+    for names, lost in zip(column_sets, losses, strict=True):
+        pair = [_Loss("with", lost.events, overall.events), _Loss("without", lost.non_events, overall.non_events)]
         is_time = formula.time is not None and names == [formula.time.column]
         note = _compare_losses(pair, names, is_time=is_time)
         is_redundant = len(names) > 1 and bool(notes)  # a single column already explains the loss
         if note and not is_redundant:
             notes.append(note)
     return notes
+
+
+def _count_outcomes(masks: list[Mask], outcome: Variable, rows: LocalRows) -> Program[list[_OutcomeCounts]]:
+    """Count the patients by outcome in each of several sets of rows, over all owners."""
+    has_outcome = rows.has_values([outcome.column])
+    is_event = rows.matches([rows.event(outcome)])
+    outcomes = [has_outcome & is_event, has_outcome & ~is_event, ~has_outcome]
+    totals = yield from add_over_owners([[rows.count_patients(mask & each) for each in outcomes] for mask in masks])
+    return [_OutcomeCounts(events, non_events, unknown) for events, non_events, unknown in totals.astype(int).tolist()]
 
 
 def _compare_losses(pair: list[_Loss], columns: list[str], *, is_time: bool) -> str | None:

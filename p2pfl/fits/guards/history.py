@@ -112,7 +112,7 @@ class Subset(msgspec.Struct, frozen=True, order=True, array_like=True, dict=True
 
         Earlier releases stored no data version, and their fits in the grid used only the training rows.
         """
-        is_in_grid = bool(table.version)
+        is_in_grid = bool(table.version)  # only the tables that grid nodes serve have versions
         if is_in_grid and not self.version:
             return msgspec.structs.replace(self, criteria=TRAINED_ROWS, version=table.first_version)
         return self
@@ -204,8 +204,10 @@ class SubsetHistory:
         That release counted only the categories that this owner has declared. Later answers must do the same, or their
         difference would be this owner's count of another category.
         """
+        stored = self._file.read() or {}
+        subsets_before_upgrade = stored.get(self._dataset + _MIGRATED, [])
         columns: list[str] = []
-        for subset in (self._file.read() or {}).get(self._dataset + _MIGRATED, []):
+        for subset in subsets_before_upgrade:
             variables = (*subset.conditions, *subset.criteria, *subset.factors)
             columns += source_columns([subset.column, *(each.column for each in variables)], subset.derived)
         return set(map(match_key, columns))
@@ -245,12 +247,19 @@ def _can_be_subtracted(first: Subset, second: Subset) -> bool:
     if involves_query and first.is_total != second.is_total:
         return False  # one is a count of rows, and the other a total of their values
     is_same_category = bool(first.conditions) and first.conditions == second.conditions
-    if not is_same_category:
-        return True
+    if is_same_category:
+        return _can_subtract_within_category(first, second)
+    return True
+
+
+def _can_subtract_within_category(first: Subset, second: Subset) -> bool:
+    """Return whether two answers about the same category, such as "sex == f", have a revealing difference."""
     is_count = not first.is_total
-    if is_count and first.protective_criteria != second.protective_criteria:
-        return False  # the counts differ by withheld rows, and nobody knows which rows they are
-    return first.is_exact and second.is_exact  # inexact totals are left to the leverage check
+    withhold_different_rows = first.protective_criteria != second.protective_criteria
+    if is_count and withhold_different_rows:
+        return False  # the difference counts withheld rows, and nobody knows which rows they are
+    # An inexact answer, such as an odds ratio that is adjusted for age, gives no total that could be subtracted.
+    return first.is_exact and second.is_exact
 
 
 class Answers:
@@ -286,6 +295,7 @@ class Answers:
 
     def spans_amendment(self, subsets: Sequence[Subset]) -> bool:
         """Return whether the data may have changed between the answers behind some subsets, given oldest first."""
+        # `_is_outdated` considers only the listed columns, so list the described ones even if no hash was recorded.
         latest_hashes = {subset.column_key: _UNKNOWN_HASH for subset in subsets}
         for subset in subsets:
             latest_hashes.update(subset.stamps)
@@ -328,8 +338,10 @@ class Answers:
         second_bits = self._as_bits(second)
         differing = first_bits.members ^ second_bits.members
         has_exact_totals = first.is_exact and second.is_exact
-        if first.conditions and not has_exact_totals:
-            # Rows that one fit omits for empty cells are counted when the two fits' whole sets of rows are compared.
+        is_category = bool(first.conditions)  # as opposed to all rows of its fit
+        if is_category and not has_exact_totals:
+            # Ignore the rows that either fit omits for empty cells. Each fit also has a subset of all its rows, and
+            # the comparison of those two counts them.
             differing &= first_bits.complete & second_bits.complete
         if self._rows.patient_of_row is None:  # each row is another patient
             return differing.bit_count()

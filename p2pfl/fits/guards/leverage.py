@@ -5,7 +5,8 @@ has a leverage of 1 in the matrix that has one column of weights for each total.
 subsets that define these totals for one column.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -23,6 +24,25 @@ _MAX_SECRET_LEVERAGE = 0.9  # of a row that is withheld at random, or that only 
 _RIDGE = 1e-12  # hides the rounding errors of collinear weights
 
 Patients = npt.NDArray[np.intp] | None  # see `LocalRows.patient_of_row`
+
+
+@dataclass(frozen=True)
+class _Weights:
+    """The weights of the rows in several totals of one column."""
+
+    local: Floats  # [local rows, totals]
+    gram: Floats  # the cross products over the rows of all owners, [totals, totals]
+
+    def normalized(self) -> "_Weights":
+        """Scale the weights of each total to a Euclidean norm of 1 over all owners."""
+        norms = _ones_for_zeros(np.sqrt(np.diag(self.gram)))
+        return _Weights(self.local / norms, self.gram / np.outer(norms, norms))
+
+    def basis(self, chosen: Mask) -> Floats:
+        """Return the local rows in the basis in which the chosen totals' weights are orthonormal over all owners."""
+        chosen_gram = self.gram[np.ix_(chosen, chosen)]
+        root = np.linalg.cholesky(chosen_gram + _RIDGE * np.eye(chosen.sum()))
+        return np.asarray(linalg.solve_triangular(root, self.local[:, chosen].T, lower=True).T)
 
 
 def singles_out_patients(
@@ -50,17 +70,21 @@ def singles_out_patients(
     is_withheld = np.bincount(patients, weights=withheld) > 0
     was_exposed = earlier_leverages > np.where(is_withheld, _MAX_SECRET_LEVERAGE, MAX_LEVERAGE)
 
-    # Check single patients. A leverage that was already too high may rise halfway to 1, plus a rounding margin.
-    limits = np.where(is_withheld, _MAX_SECRET_LEVERAGE, limit)
-    limits = np.where(was_exposed, (1.001 + earlier_leverages) / 2, limits)
-    if (leverages > np.maximum(limits, limit)).any():
+    usual_limits = np.where(is_withheld, _MAX_SECRET_LEVERAGE, limit)
+    # A leverage that was already too high may rise halfway to 1, plus a rounding margin.
+    patient_limits = np.where(was_exposed, (1.001 + earlier_leverages) / 2, usual_limits)
+    if (leverages > np.maximum(patient_limits, limit)).any():  # the two exceptions never lower the limit
         return True
 
-    # Check the few patients with the highest leverages together.
-    relevant_leverages = np.where(was_exposed | is_withheld, 0.0, leverages)
-    top_patients = np.argsort(-relevant_leverages, kind="stable")[: MIN_ROWS - 1]
-    top_rows = np.isin(patients, top_patients)
+    # No single patient stands out, but a few may do so together.
+    top_rows = _rows_of_top_patients(leverages, patients, ignored=was_exposed | is_withheld)
     return _count_concentrated_directions(basis[top_rows]) > _count_concentrated_directions(earlier_basis[top_rows])
+
+
+def _rows_of_top_patients(leverages: Floats, patients: npt.NDArray[np.intp], ignored: Mask) -> Mask:
+    """Return the rows of the `MIN_ROWS - 1` patients with the highest leverages. Those of `ignored` ones count as 0."""
+    highest_first = np.argsort(-np.where(ignored, 0.0, leverages), kind="stable")
+    return np.isin(patients, highest_first[: MIN_ROWS - 1])
 
 
 def _patient_leverages(basis: Floats, patients: npt.NDArray[np.intp]) -> Floats:
@@ -84,21 +108,27 @@ def are_totals_revealing(
     """
     if not stacks:
         return []
-    weights = [np.column_stack([answers.weights(subset) for subset in stack]) for stack in stacks]
-    # Scaling each column of weights keeps their cross products within the range of the sums.
-    totals = yield from add_arrays([np.abs(matrix).sum(axis=0) for matrix in weights])
-    weights = [matrix / _ones_for_zeros(total.astype(float)) for matrix, total in zip(weights, totals, strict=True)]
-    triangles = yield from add_arrays([(matrix.T @ matrix)[np.triu_indices(matrix.shape[1])] for matrix in weights])
-    earlier = set(answers.subsets)
+    weights_by_stack = yield from _pool_weights(answers, stacks)
     local_verdicts = []
-    for stack, matrix, triangle in zip(stacks, weights, triangles, strict=True):
-        gram = symmetric_matrix(triangle.astype(float), len(stack))
-        is_earlier = np.array([subset in earlier for subset in stack])
-        check = partial(singles_out_patients, patients=patients, withheld=answers.withheld_rows(stack), limit=limit)
-        is_revealing = any(_check_stack(stack, matrix, gram, is_earlier, check, answers.spans_amendment(stack)))
+    for stack, weights in zip(stacks, weights_by_stack, strict=True):
+        is_revealing = any(_check_stack(stack, weights, answers, patients, limit))
         local_verdicts.append(int(is_revealing))
     objecting_owners = yield from add_over_owners(local_verdicts)
     return [bool(count) for count in objecting_owners]
+
+
+def _pool_weights(answers: Answers, stacks: Sequence[Sequence[Subset]]) -> Program[list[_Weights]]:
+    """Return for each list of totals the normalized weights of the rows, with their cross products over all owners."""
+    unscaled = [np.column_stack([answers.weights(subset) for subset in stack]) for stack in stacks]
+    # Scaling each column of weights keeps their cross products within the range of the sums.
+    l1_norms = yield from add_arrays([np.abs(matrix).sum(axis=0) for matrix in unscaled])
+    scaled = [matrix / _ones_for_zeros(norms.astype(float)) for matrix, norms in zip(unscaled, l1_norms, strict=True)]
+    triangles = yield from add_arrays([(matrix.T @ matrix)[np.triu_indices(matrix.shape[1])] for matrix in scaled])
+    weights = []
+    for matrix, triangle in zip(scaled, triangles, strict=True):
+        gram = symmetric_matrix(triangle.astype(float), size=matrix.shape[1])
+        weights.append(_Weights(matrix, gram).normalized())
+    return weights
 
 
 def _ones_for_zeros(divisors: Floats) -> Floats:
@@ -107,48 +137,35 @@ def _ones_for_zeros(divisors: Floats) -> Floats:
 
 
 def _check_stack(
-    stack: Sequence[Subset],
-    weights: Floats,
-    gram: Floats,
-    is_earlier: Mask,
-    check: Callable[..., bool],
-    is_amended: bool,
+    stack: Sequence[Subset], weights: _Weights, answers: Answers, patients: Patients, limit: float
 ) -> Iterator[bool]:
-    """Yield the result of each leverage check on the totals of one column. True means that rows are singled out.
-
-    Args:
-        weights: The weight of each local row in each total, [rows, totals].
-        gram: The cross products of the weights over all owners, [totals, totals].
-        is_earlier: Which totals belong to earlier answers.
-        check: `singles_out_patients` for this owner's patients.
-        is_amended: Whether the data may have changed between the answers.
-    """
-    norms = _ones_for_zeros(np.sqrt(np.diag(gram)))
-    weights = weights / norms
-    gram = gram / np.outer(norms, norms)
-
-    def basis(chosen: Mask, rows: Floats = weights) -> Floats:
-        """Transform local rows to the basis in which the chosen totals' weights are orthonormal over all owners."""
-        chosen_gram = gram[np.ix_(chosen, chosen)]
-        root = np.linalg.cholesky(chosen_gram + _RIDGE * np.eye(chosen.sum()))
-        return np.asarray(linalg.solve_triangular(root, rows[:, chosen].T, lower=True).T)
-
+    """Yield the result of each leverage check on the totals of one column. True means that rows are singled out."""
+    singles_out = partial(singles_out_patients, patients=patients, withheld=answers.withheld_rows(stack))
+    earlier = set(answers.subsets)
+    is_earlier = np.array([subset in earlier for subset in stack])
     is_square = np.array([subset.has_squared_factor for subset in stack])
     is_linear = ~is_square
-    is_new = ~is_earlier
-    yield check(basis(is_linear), earlier_basis=basis(is_linear & is_earlier))
+    yield singles_out(weights.basis(is_linear), earlier_basis=weights.basis(is_linear & is_earlier), limit=limit)
     # The new totals must also be safe alone, because an old history can list fits that were never answered.
-    yield check(basis(is_linear & is_new))
+    yield singles_out(weights.basis(is_linear & ~is_earlier), limit=limit)
     if is_square.any():  # the squares behind a standard deviation often have a high leverage, so their limit is higher
-        yield check(basis(is_linear | is_square), earlier_basis=basis(is_earlier), limit=_MAX_CONCENTRATION)
-    if not is_amended:
-        return
-    # The rows that an amendment has changed or deleted are unknown, so any row may be in only the answers before it.
+        full_basis = weights.basis(is_linear | is_square)
+        yield singles_out(full_basis, earlier_basis=weights.basis(is_earlier), limit=_MAX_CONCENTRATION)
+    if answers.spans_amendment(stack):
+        yield from _check_amendments(stack, weights, is_linear)
+
+
+def _check_amendments(stack: Sequence[Subset], weights: _Weights, chosen: Mask) -> Iterator[bool]:
+    """Yield for each change of the data whether the chosen totals could single out a row that it changed or deleted.
+
+    Those rows are unknown, so each current row stands in for one that is only in the totals before the change.
+    """
     versions = list(dict.fromkeys(subset.version for subset in stack))
     version_of_total = np.array([versions.index(subset.version) for subset in stack])
-    for last_version in range(len(versions) - 1):
-        weights_before = weights * (version_of_total <= last_version)
+    for new_version in range(1, len(versions)):
+        is_before_change = version_of_total < new_version
+        deleted_rows = _Weights(weights.local * is_before_change, weights.gram)
         # A row with the squared norm d in the basis gets the leverage d / (1 + d) when it is added (Sherman-Morrison).
-        squared_norm = np.square(basis(is_linear, weights_before)).sum(axis=1).max(initial=0)
+        squared_norm = np.square(deleted_rows.basis(chosen)).sum(axis=1).max(initial=0)
         leverage_if_added = squared_norm / (1 + squared_norm)
         yield bool(leverage_if_added > _MAX_SECRET_LEVERAGE)

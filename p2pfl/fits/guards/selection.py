@@ -100,27 +100,14 @@ def find_alternatives(
         earlier: The subsets of the other answers about the columns of the fit.
         columns: Further columns whose empty cells may be omitted.
     """
-
-    def restrict(complete: Iterable[str], criteria: Iterable[Variable] = ()) -> Selection:
-        """Return the fit's own selection with further complete columns and criteria."""
-        names = {find_name(name, rows.columns) or name for name in (*own.complete, *complete)}
-        added = (each for each in criteria if each not in own.criteria)
-        return Selection(tuple(sorted(names)), (*own.criteria, *added))
-
-    # A common selection omits the rows that another answer omits, or the rows with an empty cell in some columns.
-    common = [restrict(each.complete, each.protective_criteria) for each in earlier]
-    gaps = yield from add_over_owners(
-        [rows.count_patients(own.mask(rows) & ~rows.has_values([name])) for name in columns]
-    )
-    nearly_complete = [name for name, gap in zip(columns, gaps, strict=True) if is_small_nonzero(gap)]
-    common.append(restrict(nearly_complete))
-    common += [restrict([name]) for name in columns]
-    complete_cases = restrict(name for each in common for name in each.complete)
-    # A base selection omits rows only for their empty cells.
-    bases = dict.fromkeys(restrict(each.complete) for each in (own, *common, complete_cases))
-    common += bases
-    # The other selections withhold a random share of the patients of a base selection.
-    base_of = {restrict(base.complete, [share]): base for base in bases for share in _RANDOM_WITHHOLDING_CRITERIA}
+    omissions = yield from _propose_omissions(own, earlier, columns, rows)
+    complete_cases = _restrict(own, rows, [name for each in omissions for name in each.complete])
+    # A base selection omits rows only for their empty cells. Random shares of its patients are then withheld.
+    bases = dict.fromkeys(_restrict(own, rows, each.complete) for each in (own, *omissions, complete_cases))
+    base_of = {
+        _restrict(own, rows, base.complete, [share]): base for base in bases for share in _RANDOM_WITHHOLDING_CRITERIA
+    }
+    common = [*omissions, *bases]  # the selections that withhold no new random share
 
     candidates = list(dict.fromkeys((own, *common, *base_of)))
     totals = yield from add_over_owners([rows.count_patients(each.mask(rows)) for each in candidates])
@@ -130,6 +117,26 @@ def find_alternatives(
     if complete_cases in ranked[_MAX_ALTERNATIVES:]:  # the last resort
         tried.append(complete_cases)
     return tried
+
+
+def _propose_omissions(
+    own: Selection, earlier: Iterable[Subset], columns: Sequence[str], rows: LocalRows
+) -> Program[list[Selection]]:
+    """Return variants of a fit's selection that omit what an earlier answer omits, or the empty cells of `columns`."""
+    like_earlier = [_restrict(own, rows, each.complete, each.protective_criteria) for each in earlier]
+    missing_counts = yield from add_over_owners(
+        [rows.count_patients(own.mask(rows) & ~rows.has_values([name])) for name in columns]
+    )
+    nearly_complete = [name for name, count in zip(columns, missing_counts, strict=True) if is_small_nonzero(count)]
+    by_single_column = [_restrict(own, rows, [name]) for name in columns]
+    return [*like_earlier, _restrict(own, rows, nearly_complete), *by_single_column]
+
+
+def _restrict(own: Selection, rows: LocalRows, complete: Iterable[str], criteria: Iterable[Variable] = ()) -> Selection:
+    """Return a selection that also requires values in the `complete` columns, and further criteria."""
+    names = {find_name(name, rows.columns) or name for name in (*own.complete, *complete)}
+    added = (each for each in criteria if each not in own.criteria)
+    return Selection(tuple(sorted(names)), (*own.criteria, *added))
 
 
 def _rank_alternatives(
@@ -217,7 +224,7 @@ def _exclusion_steps(fit: ParsedFit, guard: DisclosureGuard) -> Iterator[_Exclus
         yield from without_value(needed_columns([criterion.column], guard.rows.derived))
         yield _ExclusionStep(f"not {criterion}", criterion)
     yield from without_value(required_columns(fit, guard.rows))
-    # A column may be listed again here. Its repeated step finds no rows left to exclude.
+    # The guards may require further columns, to match other answers. The columns above exclude no more rows here.
     yield from without_value(complete, " (common set of rows)", _COMMON_ROWS_NOTE)
     for criterion in added_criteria:
         note = _WITHHELD_NOTE if criterion.column == RANDOM_DRAW else _COMMON_ROWS_NOTE

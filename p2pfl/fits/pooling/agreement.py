@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
@@ -185,6 +185,14 @@ def _joint_description(name: str, by_owner: Sequence[Mapping[str, ColumnDescript
         return ColumnDescription("empty", problem=str(error))
 
 
+@dataclass(frozen=True)
+class _ColumnSummary:
+    """The statistics by which one owner's column is compared with that of the others."""
+
+    counts: npt.NDArray[np.int64]  # the patients with each known value
+    moments: Exact  # see `exact_moments`
+
+
 def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, ColumnFindings]]:
     """Share what each owner notices about codes, units and odd values, and return the findings for each column."""
     notices = [*(yield from _compare_with_others(rows)), *_suspicious_values(rows, table)]
@@ -195,51 +203,68 @@ def compare_columns(table: LocalTable, rows: LocalRows) -> Program[dict[str, Col
     all_notices = set(chain(*notices_by_owner))
     findings = {}
     for (name, column), owners_with_more_values in zip(rows.columns.items(), totals, strict=True):
-        kinds = [kind for kind in _NOTICES if (name, kind) in all_notices]
-        problem = column.problem
-        is_binary_everywhere = owners_with_more_values == 0 and _BINARY_CODES.issuperset(column.values)
-        if "codes" in kinds and is_binary_everywhere:
-            problem = (
-                f"column {name!r} has two values at each owner, but the owners code them differently (the codes "
-                f"include {format_names(column.values, conjunction='and')}). They must use the same codes, for "
-                f"example with --recode {shell_quote(f'{name}:1=0,2=1')}."
-            )
-        notes: list[str] = [
-            Deviation(f"An owner {_NOTICES[kind].format(name)}, which can bias the result.") for kind in kinds
-        ]
-        if _HAS_PATIENT_IDS in all_notices:
-            notes.append(_PATIENT_IDS_NOTE)
-        findings[name] = ColumnFindings(notes, problem)
+        is_binary = owners_with_more_values == 0 and _BINARY_CODES.issuperset(column.values)
+        has_conflicting_codes = is_binary and (name, "codes") in all_notices
+        problem = _conflicting_codes_message(name, column.values) if has_conflicting_codes else column.problem
+        findings[name] = ColumnFindings(_column_notes(name, all_notices), problem)
     return findings
+
+
+def _conflicting_codes_message(name: str, codes: Sequence[str]) -> str:
+    """Explain that the owners code a binary column differently, and how to fix that."""
+    return (
+        f"column {name!r} has two values at each owner, but the owners code them differently (the codes "
+        f"include {format_names(codes, conjunction='and')}). They must use the same codes, for "
+        f"example with --recode {shell_quote(f'{name}:1=0,2=1')}."
+    )
+
+
+def _column_notes(name: str, notices: set[Notice]) -> list[str]:
+    """Return the notes for the results that use a column, given what all owners have noticed."""
+    notes: list[str] = []
+    for kind, template in _NOTICES.items():
+        if (name, kind) in notices:
+            notes.append(Deviation(f"An owner {template.format(name)}, which can bias the result."))
+    if _HAS_PATIENT_IDS in notices:
+        notes.append(_PATIENT_IDS_NOTE)
+    return notes
 
 
 def _compare_with_others(rows: LocalRows) -> Program[list[Notice]]:
     """Compare the local codes and scales of all columns with those of the other owners together, in one sum."""
-    counts = {
-        name: np.array(
-            [rows.count_patients(rows.matches([Variable(name, "==", value)])) for value in description.values]
-        )
-        for name, description in rows.columns.items()
-    }
     numbers = {name: _comparable_numbers(rows, name) for name in rows.columns}
-    moments = {name: exact_moments(values[:, None]) for name, values in numbers.items()}
-    local = [number for name in counts for number in (*counts[name].tolist(), *moments[name].flat)]
-    totals = iter((yield from add_over_owners(local)))
+    own = {name: _summarize_column(rows, name, numbers[name]) for name in rows.columns}
+    others = yield from _add_over_other_owners(own)
     notices = []
-    for name, own_counts in counts.items():
-        pooled_counts = np.array([int(next(totals)) for _ in own_counts])
-        pooled_moments = np.array([next(totals) for _ in moments[name].flat]).reshape(moments[name].shape)
-        other_counts = pooled_counts - own_counts
-        other_moments = pooled_moments - moments[name]
-        other_rows = row_count_of(other_moments)
+    for name, column in rows.columns.items():
+        other_rows = row_count_of(others[name].moments)
         own_patients = rows.count_patients(rows.has_values([name]))
         if min(own_patients, len(numbers[name]), other_rows) < MIN_ROWS:
             continue
-        if _has_different_codes(rows, name, own_counts, other_counts, other_rows):
+        if _has_different_codes(rows, name, own[name].counts, others[name].counts, other_rows):
             notices.append((name, "codes"))
-        if rows.columns[name].kind == "number" and _has_different_scale(numbers[name], other_moments):
+        if column.kind == "number" and _has_different_scale(numbers[name], others[name].moments):
             notices.append((name, "unit"))
     return notices
+
+
+def _summarize_column(rows: LocalRows, name: str, numbers: Floats) -> _ColumnSummary:
+    """Count the local patients with each known value of a column, and compute the moments of its `numbers`."""
+    counts = [rows.count_patients(rows.matches([Variable(name, "==", value)])) for value in rows.columns[name].values]
+    return _ColumnSummary(np.array(counts), exact_moments(numbers[:, None]))
+
+
+def _add_over_other_owners(own: Mapping[str, _ColumnSummary]) -> Program[dict[str, _ColumnSummary]]:
+    """Return the summary of each column at all other owners together: the total, minus this owner's part."""
+    flattened = [number for summary in own.values() for number in (*summary.counts.tolist(), *summary.moments.flat)]
+    totals = yield from add_over_owners(flattened)
+    unread = iter(totals)
+    others = {}
+    for name, summary in own.items():
+        counts = np.array([int(count) for count in islice(unread, summary.counts.size)])
+        moments = np.array(list(islice(unread, summary.moments.size))).reshape(summary.moments.shape)
+        others[name] = _ColumnSummary(counts - summary.counts, moments - summary.moments)
+    return others
 
 
 def _comparable_numbers(rows: LocalRows, name: str) -> Floats:
@@ -303,23 +328,12 @@ def _normalize(name: str, cells: "pd.Series[Any]") -> "pd.Series[Any]":
 def _describe_column(rows: LocalRows, name: str, is_factor: bool, unit: str) -> ColumnDescription:
     """Describe a local column for the other owners, naming only the values that are declared or common."""
     cells = find_cells(rows.frame, name)
-    once_per_patient = (
-        cells if rows.patient_of_row is None else cells[~_is_repeat_within_patient(cells, rows.patient_of_row)]
-    )
-    counts = once_per_patient.value_counts()
-    kind: Literal["number", "binary", "category"]
-    if is_text(cells):
-        kind = "category"
-        counts = counts.drop(UNDECLARED, errors="ignore")
-    else:
-        kind = "number" if len(counts) > 2 else "binary"
+    counts = _count_patients_by_value(cells, rows)
     if not counts.any():
         return ColumnDescription("empty")
-    if kind == "number" and not is_factor:
-        has_fractions = (counts.index.to_numpy() % 1).any()
-        is_continuous = len(counts) > _MAX_CODES or has_fractions
-        if is_continuous:
-            return ColumnDescription("number", unit=unit)
+    kind = _column_kind(cells, distinct_values=len(counts))
+    if kind == "number" and not is_factor and _is_continuous(counts.index.to_numpy()):
+        return ColumnDescription("number", unit=unit)
     if len(counts) > MAX_CATEGORIES:
         problem = (
             f"column {name!r} has more than {MAX_CATEGORIES} different values, so it cannot be used as a category. If "
@@ -327,12 +341,41 @@ def _describe_column(rows: LocalRows, name: str, is_factor: bool, unit: str) -> 
         )
         return ColumnDescription("empty", problem=problem)
     spell: Callable[[Any], str] = str if is_text(cells) else format_code
-    keys = {match_key(spell(value)) for value in counts.index}
-    yes_no_spelling = next((pair for pair in YES_NO if keys.issubset(pair)), ())
     is_declared = isinstance(cells.dtype, pd.CategoricalDtype)
     shareable = counts.index if is_declared else counts.index[counts >= MIN_ROWS]
     values = tuple(sorted(map(spell, shareable)))
-    return ColumnDescription(kind, values, yes_no_spelling, unit, ranks=_declared_ranks(cells, values))
+    coding = _yes_no_spelling([spell(value) for value in counts.index])
+    return ColumnDescription(kind, values, coding, unit, ranks=_declared_ranks(cells, values))
+
+
+def _count_patients_by_value(cells: "pd.Series[Any]", rows: LocalRows) -> "pd.Series[int]":
+    """Count the patients with each value of a column."""
+    if rows.patient_of_row is None:  # each row is another patient
+        counts = cells.value_counts()
+    else:
+        counts = cells[~_is_repeat_within_patient(cells, rows.patient_of_row)].value_counts()
+    if is_text(cells):  # the placeholder for texts outside the owner's declared categories is not a value
+        return counts.drop(UNDECLARED, errors="ignore")
+    return counts
+
+
+def _column_kind(cells: "pd.Series[Any]", distinct_values: int) -> Literal["number", "binary", "category"]:
+    """Return the `ColumnDescription.kind` of a column that has values."""
+    if is_text(cells):
+        return "category"
+    return "number" if distinct_values > 2 else "binary"
+
+
+def _is_continuous(distinct_values: npt.NDArray[Any]) -> bool:
+    """Return whether numbers are measurements, rather than a few whole numbers that may be codes of categories."""
+    has_fractions = bool((distinct_values % 1).any())
+    return has_fractions or len(distinct_values) > _MAX_CODES
+
+
+def _yes_no_spelling(values: Sequence[str]) -> tuple[str, ...]:
+    """Return the pair, such as ("no", "yes"), that covers all values, or () if there is none."""
+    keys = set(map(match_key, values))
+    return next((pair for pair in YES_NO if keys.issubset(pair)), ())
 
 
 def _declared_ranks(cells: "pd.Series[Any]", values: Sequence[str]) -> tuple[int, ...]:
@@ -341,6 +384,12 @@ def _declared_ranks(cells: "pd.Series[Any]", values: Sequence[str]) -> tuple[int
         return ()
     declared = [name for name in map(str, cells.cat.categories) if name in values]
     return () if declared == list(values) else tuple(map(declared.index, values))
+
+
+def _common_yes_no_spelling(descriptions: Sequence[ColumnDescription]) -> tuple[str, ...]:
+    """Return "no" and "yes" if all owners spell them alike, or else (). Both are then known, even if one is rare."""
+    spellings = {description.coding for description in descriptions}
+    return spellings.pop() if len(spellings) == 1 else ()
 
 
 def _combine_ranks(values: Sequence[str], descriptions: Sequence[ColumnDescription]) -> tuple[int, ...]:
@@ -370,6 +419,7 @@ def _combine_descriptions(name: str, descriptions: Sequence[ColumnDescription]) 
     kinds = {description.kind for description in descriptions} - {"empty"}
     if not kinds:
         raise FitError(f"column {name!r} is empty at all owners")
+    # The first spelling of a category wins, so sorting makes it independent of the order of the owners.
     known = sorted((each for each in descriptions if each.kind != "empty"), key=lambda each: each.values)
     units = {match_key(each.unit): each.unit for each in known if each.unit}
     if len(units) > 1:
@@ -401,10 +451,7 @@ def _combine_values(name: str, known: Sequence[ColumnDescription]) -> tuple[str,
             "way, for example with --recode."
         ) from None
     values = set(merged.categories or ())
-    codings = {description.coding for description in known}
-    if len(codings) == 1:  # all owners spell "no" and "yes" alike, so both are known even if one is rare
-        [no_and_yes] = codings
-        listed = set(map(match_key, values))
-        values.update(value for value in no_and_yes if value not in listed)
+    listed = set(map(match_key, values))
+    values.update(value for value in _common_yes_no_spelling(known) if value not in listed)
     # Numbers are sorted by value, and texts alphabetically.
     return tuple(sorted(values, key=lambda value: (to_number(value) or 0.0, match_key(value), value)))

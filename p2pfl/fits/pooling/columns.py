@@ -124,13 +124,14 @@ class LocalRows:
         reencoded = self.with_derived(definitions)
         return replace(reencoded, columns=self.columns)  # only the cells change, and not the agreed descriptions
 
-    def _share_categories(self, column: DerivedColumn) -> "pd.Series[Any]":
+    def _reencode_categories(self, column: DerivedColumn) -> "pd.Series[Any]":
         """Encode the original cells of a column again, with the categories that any owner has declared."""
         cells = find_cells(self.frame, column.name)
-        original = find_cells(self.frame, ORIGINAL + column.name)
+        original = find_cells(self.frame, ORIGINAL + column.name)  # still has the values that are undeclared here
         if original.isna().all():  # the table keeps no original cells of this column
             return cells
-        return with_declared_categories(original, column.labels).where(cells.notna())
+        reencoded = with_declared_categories(original, column.labels)
+        return reencoded.where(cells.notna())  # a cell that this owner reads as empty stays empty
 
     def with_merged(self, merged: DerivedColumn) -> "LocalRows":
         """Return the rows with a column of merged categories, which keep the declared order of its source."""
@@ -207,22 +208,25 @@ class LocalRows:
         value = condition.argument
         if condition.operation in _INEQUALITIES:
             return np.asarray(_INEQUALITIES[condition.operation](cells.numbers, float(value)))
-        if cells.texts is None:  # a numeric column
-            number = to_number(value)
-            is_equal = np.zeros(len(cells.numbers), bool) if number is None else cells.numbers == number
-        else:
-            # Spellings are matched loosely, so offer all known categories: a text may match another one better.
-            known = self.columns[condition.column].values if condition.column in self.columns else ()
-            names = known if value in known else (value,)
-            equal_codes = np.flatnonzero(category_indices(cells.texts, names) == names.index(value))
-            is_equal = np.isin(cells.codes, equal_codes)
+        is_equal = self._equals(condition.column, value)
         is_match = is_equal if condition.operation == "==" else ~is_equal
         return np.asarray(cells.is_present & is_match)
+
+    def _equals(self, column: str, value: str) -> Mask:
+        """Return which cells of a column have a value, in any spelling."""
+        cells = self._arrays_of(column)
+        if cells.texts is not None:
+            categories = self.columns[column].values if column in self.columns else ()
+            return np.isin(cells.codes, _find_spellings(value, cells.texts, categories))
+        number = to_number(value)
+        if number is None:  # a text equals no cell of a numeric column
+            return np.zeros(len(cells.numbers), bool)
+        return np.asarray(cells.numbers == number)
 
     def _derive(self, column: DerivedColumn) -> Any:
         """Compute the cells of a derived column: a duration in days, or categories."""
         if column.shares_categories:
-            return self._share_categories(column)
+            return self._reencode_categories(column)
         if column.kind == "days":
             start, end = column.operands
             return self._arrays_of(end).numbers - self._arrays_of(start).numbers
@@ -352,10 +356,21 @@ class LocalRows:
         return str(description.values[index])
 
 
+def _find_spellings(value: str, texts: "pd.Series[Any]", categories: Sequence[str]) -> npt.NDArray[np.intp]:
+    """Return the indices of the texts that are spellings of a value.
+
+    "AA" is a spelling of "Aa" unless both are `categories` of the column, so each text is matched against all of those.
+    """
+    candidates = categories if value in categories else (value,)
+    best_matches = category_indices(texts, candidates)
+    return np.flatnonzero(best_matches == candidates.index(value))
+
+
 def with_declared_categories(cells: "pd.Series[Any]", declared: Sequence[str]) -> "pd.Series[Any]":
     """Convert a column to the declared categories. Markers such as "n/a" become empty, and the rest `UNDECLARED`."""
     names = [*declared, UNDECLARED]
-    if MISSING in names and not (cells == MISSING).any():  # it is then only the category of empty cells in training
+    # Training puts empty cells in the category `MISSING`. Fits keep that category only if a cell has this very text.
+    if MISSING in names and not (cells == MISSING).any():
         names = [name for name in names if name != MISSING]
     indices = category_indices(cells, names)
     is_undeclared = indices < 0

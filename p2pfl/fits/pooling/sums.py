@@ -32,6 +32,7 @@ _MAX_MAGNITUDE = 2.0**150
 _OFFSET = 1 << 326  # makes every encoded value nonnegative
 _NOISE_BITS = 370  # hides any total, and leaves room for the sum over 4,096 owners
 _MESSAGE_BYTES = 4096  # per owner
+_MAX_REFUSAL_LENGTH = 2000  # in characters
 _ITEMS_PER_MESSAGE = 60
 _MAX_DECOMPRESSED_BYTES = 1 << 20
 _MESSAGES_START = _VALUES_PER_SUM * _VALUE_BYTES  # in bytes; after the values, each owner has a slot for its message
@@ -54,9 +55,8 @@ class SharedRefusal(FitError):
 
 Program: TypeAlias = Generator[Contribution, tuple[list[Fraction], list[object]], _T]
 
-PAUSE_AFTER_CHECKS = Contribution(
-    ()
-)  # is never sent; a fit yields it to wait until all fits of its plan have been checked
+# This is never sent. A fit yields it to wait until all fits of its plan have been checked.
+PAUSE_AFTER_CHECKS = Contribution(())
 
 
 def add_over_owners(values: npt.ArrayLike) -> Program[Exact]:
@@ -230,6 +230,57 @@ def contribution_bits(owners: int) -> int:
     return 8 * (_VALUES_PER_SUM * _VALUE_BYTES + owners * _MESSAGE_BYTES)
 
 
+@dataclass(frozen=True)
+class _SumLayout:
+    """The layout of the integer that an owner adds to a sum: fixed-point values, and then a message slot per owner.
+
+    Each owner fills only its own slot, so the sum contains all messages unchanged.
+    """
+
+    position: int  # of this owner's slot
+    owners: int
+    bits: int
+
+    @property
+    def _slot_bytes(self) -> int:
+        return (self.bits // 8 - _MESSAGES_START) // self.owners
+
+    def pack(self, contribution: Contribution) -> int:
+        """Encode a contribution. Raises `FitError` if a value or the message is too large."""
+        return self._pack(_encode_values(contribution.values), contribution.message, refusal="")
+
+    def pack_refusal(self, reason: str) -> int:
+        """Encode a refusal, with random values that hide the totals of the other owners."""
+        noise = [secrets.randbits(_NOISE_BITS) for _ in range(_VALUES_PER_SUM)]
+        return self._pack(noise, message=None, refusal=reason[:_MAX_REFUSAL_LENGTH])
+
+    def read_messages(self, total: int) -> tuple[str, list[object]]:
+        """Return the first refusal in a sum, or "" if no owner has refused, and the message of each owner."""
+        data = self._to_bytes(total)
+        starts = [self._slot_start(position) for position in range(self.owners)]
+        slots = [_decode_slot(data[start : start + self._slot_bytes]) for start in starts]
+        refusal = next((reason for reason, _ in slots if reason), "")
+        return refusal, [message for _, message in slots]
+
+    def read_totals(self, total: int, count: int) -> list[Fraction]:
+        """Return the totals of the first `count` values in a sum."""
+        return _decode_totals(self._to_bytes(total), count, self.owners)
+
+    def _pack(self, fields: Sequence[int], message: object, refusal: str) -> int:
+        """Return one integer that has the encoded values, and then the compressed message in this owner's slot."""
+        text = zlib.compress(msgspec.json.encode((refusal, message)))
+        if len(text) > self._slot_bytes:
+            raise FitError("the fit involves too many categories or subsets. Use fewer categories or intervals.")
+        values = b"".join(field.to_bytes(_VALUE_BYTES, "little") for field in fields)
+        return int.from_bytes(values.ljust(self._slot_start(self.position), b"\0") + text, "little")
+
+    def _slot_start(self, position: int) -> int:
+        return _MESSAGES_START + position * self._slot_bytes
+
+    def _to_bytes(self, total: int) -> bytes:
+        return total.to_bytes(self.bits // 8 + 8, "little")  # with room for the carry of the sum
+
+
 def encode_program(
     program: Program[StudyReport], position: int, owners: int, bits: int
 ) -> Generator[int, int, StudyReport]:
@@ -241,17 +292,7 @@ def encode_program(
     Args:
         position: This owner's index in an order that all owners share.
     """
-    slot_bytes = (bits // 8 - _MESSAGES_START) // owners
-
-    def pack(fields: Sequence[int], message: object, refusal: str) -> int:
-        """Return one integer that has the encoded values, and then the compressed message in this owner's slot."""
-        text = zlib.compress(msgspec.json.encode((refusal, message)))
-        if len(text) > slot_bytes:
-            raise FitError("the fit involves too many categories or subsets. Use fewer categories or intervals.")
-        values = b"".join(field.to_bytes(_VALUE_BYTES, "little") for field in fields)
-        own_slot_start = _MESSAGES_START + position * slot_bytes
-        return int.from_bytes(values.ljust(own_slot_start, b"\0") + text, "little")
-
+    layout = _SumLayout(position, owners, bits)
     received: Any = None
     refusal = ""
     sums = 0
@@ -261,24 +302,19 @@ def encode_program(
                 contribution = program.throw(SharedRefusal(refusal)) if refusal else program.send(received)
             if contribution.refusal:
                 raise FitError(contribution.refusal)
-            fields = _encode_values(contribution.values)
-            packed = pack(fields, contribution.message, refusal="")
+            packed = layout.pack(contribution)
         except StopIteration as finished:
             report: StudyReport = finished.value
             return msgspec.structs.replace(report, sums=sums)
         except SharedRefusal as error:
             return StudyReport(refusal=str(error), sums=sums)
         except FitError as error:
-            noise = [secrets.randbits(_NOISE_BITS) for _ in range(_VALUES_PER_SUM)]
-            packed = pack(noise, message=None, refusal=str(error)[:2000])
-        total = (yield packed).to_bytes(bits // 8 + 8, "little")  # with room for the carry of the sum
+            packed = layout.pack_refusal(str(error))
+        total = yield packed
         sums += 1
-        slot_starts = [_MESSAGES_START + index * slot_bytes for index in range(owners)]
-        slots = [_decode_slot(total[start : start + slot_bytes]) for start in slot_starts]
-        refusal = next((reason for reason, _ in slots if reason), "")
+        refusal, messages = layout.read_messages(total)
         if not refusal:
-            messages = [message for _, message in slots]
-            received = (_decode_totals(total, len(fields), owners), messages)
+            received = (layout.read_totals(total, len(contribution.values)), messages)
 
 
 def _encode_values(values: Sequence[float | Fraction]) -> list[int]:

@@ -1,6 +1,6 @@
 """Adds the statistics queries of earlier releases, which only the release log lists, to the history of answers."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from p2pfl.budget.log import open_release_log
 from p2pfl.budget.queried_groups import group_version, load_groups_by_column
@@ -32,11 +32,17 @@ def _logged_queries(network: str, dataset: str, version: str, criteria: Term) ->
     logged = set().union(*(_split_names(each.columns) for each in entries))
     for column, groups in groups_by_column.items():
         if logged.issuperset(_split_names(column)):  # a name with a comma has been split in `logged` too
-            queried_version = version
-            if version:  # only the grid has versions
-                # If any query saw another version of the data, record that one, so that the column counts as amended.
-                queried_version = next((each for each in map(group_version, groups) if each != version), version)
-            yield query_subset(column, criteria, queried_version)
+            yield query_subset(column, criteria, _queried_version(groups, version))
+
+
+def _queried_version(groups: Iterable[Iterable[str]], current: str) -> str:
+    """Return the data version to record for a column, given the groups of peers that were queried about it.
+
+    If any query saw another version than the current one, that is returned, so that the column counts as amended.
+    """
+    if not current:  # only the grid has versions
+        return ""
+    return next((version for version in map(group_version, groups) if version != current), current)
 
 
 def _split_names(names: str) -> set[str]:

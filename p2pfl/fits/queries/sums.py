@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Any
 
 from p2pfl.fits.guards.disclosure import DisclosureGuard, Selection
-from p2pfl.fits.guards.history import Subset, SubsetHistory, load_answers, query_subset
+from p2pfl.fits.guards.history import Answers, Subset, SubsetHistory, load_answers, query_subset
 from p2pfl.fits.guards.leverage import are_totals_revealing
 from p2pfl.fits.pooling.agreement import LocalTable, agree_on_content_hashes
 from p2pfl.fits.pooling.columns import RANDOM_DRAW, format_code
@@ -104,13 +104,7 @@ class QuerySums:
         earlier = [subset.in_current_format(self._table) for subset in self._history.subsets]
         asked = [query_subset(name, query.criteria, self._table.version) for name in query.columns]
         new = [subset for subset in asked if not subset.is_covered_by(earlier)]
-        columns_with_totals = {subset.column_key for subset in earlier if subset.is_total}
-        columns_with_thresholds = {
-            subset.column_key for subset in earlier if not subset.is_total and not subset.is_query
-        }
-        totals_may_conflict = any(subset.column_key in columns_with_totals for subset in new)
-        edges_may_conflict = any(match_key(column) in columns_with_thresholds for column in query.histograms)
-        if always_check_history or totals_may_conflict or edges_may_conflict:
+        if always_check_history or _may_conflict(new, query.histograms, earlier):
             # Another name keeps this run from mixing with that of an owner who computes the single sum.
             name = f"{options['query_name']}, compared with earlier fits"
             renamed: dict[str, Any] = {**options, "query_name": name}
@@ -134,7 +128,8 @@ class QuerySums:
                 raise FitError(report.refusal)
 
         yield from run(self._check_and_record())
-        totals = decode_totals(self._query.sums, (yield self._contribution), peers)
+        encoded_totals = yield self._contribution
+        totals = decode_totals(self._query.sums, encoded_totals, peers)
         if self._query.histograms:
             yield from run(self._withhold_unsafe_edges(totals))
         return totals
@@ -148,14 +143,11 @@ class QuerySums:
         answers = yield from load_answers(self._history, self._table, rows, set(map(match_key, query.columns)))
         amendments = yield from add_over_owners([int(name in query.amended) for name in query.columns])
         new = []
-        for name, is_amended in zip(query.columns, amendments, strict=True):
+        for name, amending_owners in zip(query.columns, amendments, strict=True):
             selection = Selection(complete=(), criteria=query_subset(name, query.criteria).criteria)
             guard = DisclosureGuard(rows, selection, answers, min_owners=0, columns=[name])
             subset = guard.define_subset(name, is_query=True)
-            comparable = answers.subsets_about([subset.column_key])
-            if is_amended:  # an answer about the old values does not make this query a repetition
-                comparable = [each for each in comparable if not answers.spans_amendment([each, subset])]
-            if not subset.is_covered_by(comparable):
+            if not _is_repetition(subset, answers, is_amended=amending_owners > 0):
                 yield from self._check_total(subset, guard)
                 new.append(subset)
             if name in query.histograms:
@@ -169,13 +161,17 @@ class QuerySums:
 
         The lists come from the owners, because a scientist could add guessed values to test whether they occur.
         """
-        unshared = self._history.columns_of_earlier_releases()
+        counted_before_upgrade = self._history.columns_of_earlier_releases()
         counted = {}
         for name, declared in self._query.categories.items():
             lists = yield from share_list([declared], list[tuple[str, ...]])
             # With a spelling of its own, an owner's count would be released separately.
-            *shared, own = unify_spellings([*lists, declared])
-            counted[name] = own if match_key(name) in unshared else tuple(dict.fromkeys(chain(*shared)))
+            *respelled_lists, own = unify_spellings([*lists, declared])
+            if match_key(name) in counted_before_upgrade:
+                # The old answer counted only this owner's categories, so a difference would reveal its other counts.
+                counted[name] = own
+            else:
+                counted[name] = tuple(dict.fromkeys(chain(*respelled_lists)))
         if self._query.recount and counted != self._query.categories:
             self._contribution = self._query.recount(counted)
 
@@ -229,6 +225,23 @@ def _run_and_confirm(program: Program[None]) -> Program[StudyReport]:
     yield from program
     yield from confirm_no_owner_failed()
     return StudyReport()  # a report without a refusal means success
+
+
+def _may_conflict(new_totals: Sequence[Subset], histogram_columns: Collection[str], earlier: Sequence[Subset]) -> bool:
+    """Return whether a query's totals can be compared with earlier totals, or its histograms with a fit's counts."""
+    summed_columns = {subset.column_key for subset in earlier if subset.is_total}
+    if any(subset.column_key in summed_columns for subset in new_totals):
+        return True
+    counted_by_fits = {subset.column_key for subset in earlier if not subset.is_total and not subset.is_query}
+    return any(match_key(column) in counted_by_fits for column in histogram_columns)
+
+
+def _is_repetition(subset: Subset, answers: Answers, *, is_amended: bool) -> bool:
+    """Return whether an earlier answer already gives a total. If its column was amended, older values do not count."""
+    earlier = answers.subsets_about([subset.column_key])
+    if is_amended:
+        return subset.is_covered_by(each for each in earlier if not answers.spans_amendment([each, subset]))
+    return subset.is_covered_by(earlier)
 
 
 def _find_releasable_edges(column: str, edges: Sequence[float], guard: DisclosureGuard) -> Program[dict[float, Subset]]:
