@@ -37,12 +37,14 @@ def time_label(formula: Formula, labels: Mapping[str, str]) -> str:
     assert time is not None  # checked by `parse_request`
     if key := find_name(str(time), labels):
         return labels[key]
-    label = labels.get(find_name(time.column, labels) or "", time.column)
+    column_key = find_name(time.column, labels) or ""
+    label = labels.get(column_key, time.column)
     if time.is_plain_column:
         return label
     divisor = float(time.argument)
     unit = _UNITS_BY_DAYS.get(divisor)
     if unit:
+        # The column is in days, so a label that mentions days would be wrong for the divided time.
         label_has_unit = unit in label.lower() and "day" not in label.lower()
         return label if label_has_unit else f"Time ({unit}s)"
     return f"{label} / {time.argument}"

@@ -82,22 +82,29 @@ class FitSums:
         table_rows = yield from agree_on_columns(self._table, self._plan)
         rows = table_rows.with_shared_categories()
         findings, answers = yield from run_together(compare_columns(self._table, rows), self._load_answers(table_rows))
-        rows = rows.with_derived(self._plan.derived)
+        reports = yield from self._answer_fits(rows.with_derived(self._plan.derived), answers, findings)
+        if all(report.refusal for report in reports.values()):
+            return StudyReport(refusal=" ".join(_name_refusal(fit, reports[fit].refusal) for fit in fits))
+        return StudyReport(tuple(reports[fit] for fit in fits))
+
+    def _answer_fits(
+        self, rows: LocalRows, answers: Answers, findings: Mapping[str, ColumnFindings]
+    ) -> Program[dict[ParsedFit, FitReport]]:
+        """Check all fits, and then compute those that have passed. Return the result or the refusal of each."""
         checked: list[_CheckedFit] = []
         reports: dict[ParsedFit, FitReport] = {}
-        baseline_tables_last = sorted(fits, key=lambda fit: fit.request.method == "baseline")
+        # A fit can lose rows to the fits before it, and models and curves have priority over baseline tables.
+        baseline_tables_last = sorted(self._plan.fits, key=lambda fit: fit.request.method == "baseline")
         for fit in baseline_tables_last:
             verdict = yield from result_or_refusal(self._check(fit, rows, answers, findings))
             if isinstance(verdict, SharedRefusal):
                 reports[fit] = FitReport(refusal=str(verdict))
             else:
                 checked.append(verdict)
-                answers.subsets += verdict.guard.subsets
+                answers.subsets += verdict.guard.subsets  # the following fits treat this one as an earlier answer
         if checked:
             reports |= yield from self._compute(checked)
-        if all(report.refusal for report in reports.values()):
-            return StudyReport(refusal=" ".join(_name_refusal(fit, reports[fit].refusal) for fit in fits))
-        return StudyReport(tuple(reports[fit] for fit in fits))
+        return reports
 
     def _compute(self, checked: list[_CheckedFit]) -> Program[dict[ParsedFit, FitReport]]:
         """Record the subsets of the checked fits, and compute their results."""
@@ -129,31 +136,44 @@ class FitSums:
         self, fit: ParsedFit, own: Selection, rows: LocalRows, answers: Answers
     ) -> Program[_CheckedFit]:
         """Check a fit on its own rows, and then on fewer until it is safe. If it never is, raise the first conflict."""
-        outcome = source_columns([fit.formula.outcome.column], rows.derived) if fit.formula.outcome else ()
-        # Filling in a column changes the rows of earlier answers, so the guard watches such columns for changes too.
-        filled = find_filled_columns(own, answers.subsets_about(_history_keys(outcome)), rows)
-        used = (*required_columns(fit, rows), *filled)
-        make_guard = partial(DisclosureGuard, rows, answers=answers, min_owners=self._min_owners, columns=used)
+        columns = _guarded_columns(fit, own, rows, answers)
+        make_guard = partial(DisclosureGuard, rows, answers=answers, min_owners=self._min_owners, columns=columns)
         own_guard = make_guard(own)
         try:
             return (yield from _run_checks(fit, own_guard))
         except RowConflict as conflict:
-            columns = source_columns((variable.column for variable in fit.formula.variables), rows.derived)
-            earlier = answers.subsets_about(_history_keys(columns))
-            needed = needed_columns((variable.column for variable in fit.formula.variables), rows.derived)
-            incomplete = [name for name in needed if rows.missing_counts[name] and name not in own.complete]
-            shares_categories = any(each.shares_categories for each in rows.derived)
-            rows_may_differ = shares_categories or not all(_has_same_rows(subset, own_guard) for subset in earlier)
-            fewer_rows_may_help = rows_may_differ or bool(incomplete) or len(self._plan.fits) > 1
-            if not fewer_rows_may_help:  # the terms are at fault
-                raise
-            alternatives = yield from find_alternatives(own, earlier, incomplete, rows)
+            alternatives = yield from self._find_smaller_selections(fit, own_guard, rows, answers)
             for selection in alternatives:
                 try:
                     return (yield from _run_checks(fit, make_guard(selection)))
                 except RowConflict:
                     continue
             raise conflict from None
+
+    def _find_smaller_selections(
+        self, fit: ParsedFit, guard: DisclosureGuard, rows: LocalRows, answers: Answers
+    ) -> Program[list[Selection]]:
+        """Return the selections of rows to try after `guard` has found a conflict, or [] if fewer rows cannot help."""
+        own = guard.selection
+        names = [variable.column for variable in fit.formula.variables]
+        earlier = answers.subsets_about(_history_keys(source_columns(names, rows.derived)))
+        needed = needed_columns(names, rows.derived)
+        columns_with_gaps = [name for name in needed if rows.missing_counts[name] and name not in own.complete]
+        has_reencoded_column = any(column.shares_categories for column in rows.derived)
+        earlier_rows_may_differ = has_reencoded_column or not all(_has_same_rows(subset, guard) for subset in earlier)
+        has_other_fits = len(self._plan.fits) > 1
+        if earlier_rows_may_differ or columns_with_gaps or has_other_fits:
+            return (yield from find_alternatives(own, earlier, columns_with_gaps, rows))
+        return []  # the conflict comes from the terms of the formula, and not from the choice of rows
+
+
+def _guarded_columns(fit: ParsedFit, own: Selection, rows: LocalRows, answers: Answers) -> tuple[str, ...]:
+    """Return the columns that the guard of a fit watches for changes since earlier answers."""
+    outcome_columns = source_columns([fit.formula.outcome.column], rows.derived) if fit.formula.outcome else ()
+    earlier = answers.subsets_about(_history_keys(outcome_columns))
+    # An earlier answer has omitted the rows with empty cells, so filling in those cells changes its rows too.
+    filled = find_filled_columns(own, earlier, rows)
+    return (*required_columns(fit, rows), *filled)
 
 
 def _has_same_rows(subset: Subset, guard: DisclosureGuard) -> bool:

@@ -117,19 +117,29 @@ class FitResult:
         lines += [f"Without {owner}: {without_period(reason)}." for owner, reason in self.without.items()]
         lines += self.notes
         for time in sorted(self.report_at):
-            for row in to_records(label_table(self.table[self.table["time"] == time], self.labels)):
-                survival, limits = format_survival(row)
-                interval = f" (95% CI {limits})" if limits else ""
-                lines.append(f"Survival at {time:g}, {row['group']}: {survival}{interval}.")
-        for each in self.medians:
-            last = self.table["time"][self.table["group"] == each.group].max()
-            times = (each.median, each.low, each.high)
-            median, low, high = (f"over {last:g}" if time is None else f"{time:g}" for time in times)
-            lines.append(f"Median survival, {label_name(each.group, self.labels)}: {median} (95% CI {low} to {high}).")
+            lines += self._describe_survival_at(time)
+        lines += map(self._describe_median, self.medians)
         if test := self.log_rank:
             degrees = f"{pluralize(test.degrees_of_freedom, 'degree')} of freedom"
             lines.append(f"{_test_name(test)} test: chi-squared = {test.statistic:.2f}, {degrees}, {_format_p(test)}.")
         return [printable(line) for line in lines]
+
+    def _describe_survival_at(self, time: float) -> list[str]:
+        """Return a sentence for each group that has a survival estimate at a time."""
+        rows = self.table[self.table["time"] == time]
+        lines = []
+        for row in to_records(label_table(rows, self.labels)):
+            survival, limits = format_survival(row)
+            interval = f" (95% CI {limits})" if limits else ""
+            lines.append(f"Survival at {time:g}, {row['group']}: {survival}{interval}.")
+        return lines
+
+    def _describe_median(self, estimate: MedianSurvival) -> str:
+        """Return the sentence about a group's median survival. A time of None lies beyond the end of its curve."""
+        curve_end = self.table["time"][self.table["group"] == estimate.group].max()
+        times = (estimate.median, estimate.low, estimate.high)
+        median, low, high = (f"over {curve_end:g}" if time is None else f"{time:g}" for time in times)
+        return f"Median survival, {label_name(estimate.group, self.labels)}: {median} (95% CI {low} to {high})."
 
     def formatted(self) -> pd.DataFrame:
         """Return the table as rounded strings, arranged as a medical journal prints it."""
@@ -283,11 +293,7 @@ def to_result(
 def _find_problem(method: Method, report: FitReport) -> str:
     """Return why a report cannot be shown, or an empty string."""
     table = report.table
-    regression_types: dict[str, Any] = {
-        "term": str,
-        **dict.fromkeys((*estimate_columns(method), "p_value"), _OPTIONAL_FLOAT),
-    }
-    for column, types in _COLUMN_TYPES.get(method, regression_types).items():
+    for column, types in _required_column_types(method).items():
         if not table.get(column) or not all(isinstance(cell, types) for cell in table[column]):
             return f"the column '{column}' is missing or has values of the wrong type"
     values = [cell for cells in table.values() for cell in cells]
@@ -296,10 +302,24 @@ def _find_problem(method: Method, report: FitReport) -> str:
     if not all(math.isfinite(value) for value in values if isinstance(value, float)):
         return "a number is not finite"
     if method == "baseline":
-        groups = tuple(dict.fromkeys(table["group"]))
-        block_count = len(table["group"]) // len(groups)
-        if table["group"] != groups * block_count:
-            return "a variable does not have one row for each group"
+        return _find_group_problem(table["group"])
+    return ""
+
+
+def _required_column_types(method: Method) -> Mapping[str, Any]:
+    """Return the columns that a method's table must have, each with the allowed types of its cells."""
+    if method in _COLUMN_TYPES:
+        return _COLUMN_TYPES[method]
+    regression_numbers = (*estimate_columns(method), "p_value")
+    return {"term": str, **dict.fromkeys(regression_numbers, _OPTIONAL_FLOAT)}
+
+
+def _find_group_problem(group_column: Sequence[object]) -> str:
+    """Return a problem unless a baseline table repeats its groups in a fixed order, such as A, B, A, B."""
+    groups = tuple(dict.fromkeys(group_column))
+    repetitions = len(group_column) // len(groups)
+    if group_column != groups * repetitions:
+        return "a variable does not have one row for each group"
     return ""
 
 

@@ -46,10 +46,11 @@ def format_count(row: dict[str, Any], column: str) -> str:
 
 def format_survival(row: dict[str, Any]) -> tuple[str, str]:
     """Return the survival in a row of a table, and its interval or else ""."""
-    precision = row.get("precision")
-    decimals = 3
-    if isinstance(precision, float) and 0 < precision < 1:
-        decimals = -math.floor(math.log10(precision))
+    rounding_step = row.get("precision")  # such as 0.01; only rounded values have one
+    if isinstance(rounding_step, float) and 0 < rounding_step < 1:
+        decimals = -math.floor(math.log10(rounding_step))
+    else:
+        decimals = 3
     survival, low, high = (_format_number(row[column], decimals) for column in ("survival", "low", "high"))
     return survival, "" if row["low"] is None else f"{low} to {high}"
 
@@ -104,24 +105,35 @@ def _survival_lines(table: pd.DataFrame) -> list[list[str]]:
 
 
 def _baseline_lines(table: pd.DataFrame) -> list[list[str]]:
-    """Convert blocks with one row per group to lines with one cell per group. The first block has the group sizes."""
+    """Return the headings and the lines of a baseline table, with one column per group."""
     rows = to_records(table)
     group_count = table["group"].nunique()
-    lines = [["Characteristic", *(f"{row['group']} (n = {row['count']})" for row in rows[:group_count])]]
-    for start in range(group_count, len(rows), group_count):
-        block = rows[start : start + group_count]
-        variable = block[0]["variable"]
-        level = block[0]["level"]
-        if level is not None:
-            cells = [f"{row['count']} ({_format_number(row['percent'], 1)})" for row in block]
-            lines.append([f"{variable}: {level}, n (%)", *cells])
-            continue
-        std = min((abs(row["std"]) for row in block if row["std"]), default=1)
-        decimals = max(1, 1 - math.floor(math.log10(std)))  # two significant digits of the deviation
-        means = [f"{_format_number(row['mean'], decimals)} ({_format_number(row['std'], decimals)})" for row in block]
-        lines.append([f"{variable}, mean (SD)", *means])
-        lines.append([f"{variable}, median [Q1, Q3]", *map(_format_quartiles, block)])
+    # The table consists of blocks with one row per group: first the group sizes, and then each characteristic.
+    sizes, *characteristics = (rows[start : start + group_count] for start in range(0, len(rows), group_count))
+    lines = [["Characteristic", *(f"{row['group']} (n = {row['count']})" for row in sizes)]]
+    for block in characteristics:
+        is_category = block[0]["level"] is not None
+        if is_category:
+            lines.append(_category_line(block))
+        else:
+            lines += _numeric_lines(block)
     return lines
+
+
+def _category_line(groups: list[dict[str, Any]]) -> list[str]:
+    """Return the line with each group's count and percentage of one category."""
+    cells = [f"{row['count']} ({_format_number(row['percent'], 1)})" for row in groups]
+    return [f"{groups[0]['variable']}: {groups[0]['level']}, n (%)", *cells]
+
+
+def _numeric_lines(groups: list[dict[str, Any]]) -> list[list[str]]:
+    """Return a line with each group's mean of a numeric variable, and a line with its quartiles."""
+    variable = groups[0]["variable"]
+    smallest_std = min((abs(row["std"]) for row in groups if row["std"]), default=1)
+    decimals = max(1, 1 - math.floor(math.log10(smallest_std)))  # shows two of its significant digits
+    means = [f"{_format_number(row['mean'], decimals)} ({_format_number(row['std'], decimals)})" for row in groups]
+    quartiles = [_format_quartiles(row) for row in groups]
+    return [[f"{variable}, mean (SD)", *means], [f"{variable}, median [Q1, Q3]", *quartiles]]
 
 
 def _format_quartiles(row: dict[str, Any]) -> str:

@@ -174,6 +174,14 @@ def _is_valid_grid(grid: Grid) -> bool:
     return 0 <= start < end < math.inf and 1 <= intervals <= MAX_INTERVALS
 
 
+def _distinct_terms(terms: list[Term]) -> tuple[Term, ...]:
+    """Return each term once, with main effects before interactions. `b:a` counts as a repetition of `a:b`."""
+    first_by_variables: dict[frozenset[Variable], Term] = {}
+    for term in sorted(terms, key=len):
+        first_by_variables.setdefault(frozenset(term), term)
+    return tuple(first_by_variables.values())
+
+
 def _find_formula_problem(method: Method, formula: Formula) -> str:
     """Return why a formula does not suit a method, as a phrase that follows the method's title, or else ""."""
     is_survival = method in ("cox", "kaplan-meier")
@@ -267,7 +275,7 @@ class _Parser:
         self._expect("~")
         offset = None
         terms: list[Term] = []
-        complete = []
+        complete = []  # columns that are not in the model, but in which a row needs a value
         strata = []
         while True:
             if offset is None and self._accept("offset", "("):
@@ -278,8 +286,7 @@ class _Parser:
                 complete.append(Variable(self._parse_column()))
                 self._expect(")")
             elif self._accept("strata", "("):
-                variable = self._parse_variable()
-                strata.append(Variable(variable.column, "C") if variable.is_plain_column else variable)
+                strata.append(self._parse_stratum())
                 self._expect(")")
             elif self._accept("1"):
                 pass  # the intercept needs no term
@@ -289,12 +296,14 @@ class _Parser:
                 break
         if self._peek():
             self._fail("+, * or :")
-        unique: dict[frozenset[Variable], Term] = {}
-        for term in sorted(terms, key=len):
-            unique.setdefault(frozenset(term), term)
         return Formula(
-            outcome, time, tuple(unique.values()), offset, tuple(complete), self._canonical_text(), tuple(strata)
+            outcome, time, _distinct_terms(terms), offset, tuple(complete), self._canonical_text(), tuple(strata)
         )
+
+    def _parse_stratum(self) -> Variable:
+        """Parse the variable in `strata(…)`. A plain column is categorical there, as if it were written `C(NAME)`."""
+        variable = self._parse_variable()
+        return Variable(variable.column, "C") if variable.is_plain_column else variable
 
     def _parse_left_side(self) -> tuple[Variable | None, Variable | None]:
         """Parse the part before the ~, and return its survival time and its outcome. Either may be absent."""

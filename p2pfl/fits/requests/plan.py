@@ -194,7 +194,11 @@ def _check_sizes_and_names(plan: StudyPlan) -> None:
 
 
 def _parse_derived(columns: Iterable[DerivedColumn]) -> tuple[list[DerivedColumn], dict[str, str]]:
-    """Validate derived columns. Return them with the first spelling of each name, and those spellings by key."""
+    """Validate derived columns, and spell each name as it first appears, so that "Age" and "age" are one column.
+
+    Returns:
+        The columns, and the spelling of each name by its `match_key`.
+    """
     spellings: dict[str, str] = {}
     derived: list[DerivedColumn] = []
     for column in columns:
@@ -224,19 +228,41 @@ def _check_derived(column: DerivedColumn) -> None:
         if not text.strip() or printable(text) != text:
             raise FitError("the derived column has an empty or unprintable name")
     if column.kind == "days":
-        if not 1 <= len(column.sources[1:]) <= _MAX_ENDS:
-            raise FitError(f"the derived column needs a start and 1 to {_MAX_ENDS} ends")
-    elif len(column.sources) != 1:
-        raise FitError("the derived column has the wrong number of columns")
-    elif _has_duplicates(labels) or not 2 <= len(labels) <= _MAX_LABELS:
-        raise FitError(f"the derived column needs 2 to {_MAX_LABELS} distinct categories")
+        _check_duration(column)
+    else:
+        _check_categorical(column)
     if column.kind == "cut":
-        ranges = list(pairwise((-math.inf, *column.points, math.inf)))
-        if len(ranges) != len(labels) or not all(low < high for low, high in ranges):
-            raise FitError("the derived column needs cut points in ascending order")
+        _check_cut_points(column)
     if _has_duplicates(merged_values):
         raise FitError("the derived column lists a value twice")
     if column.kind == "merge":
-        indices = [column.others, *(index for _, index in column.targets)]
-        if not all(0 <= index < len(labels) for index in indices):
-            raise FitError("the derived column refers to an unknown category")
+        _check_merge_targets(column)
+
+
+def _check_duration(column: DerivedColumn) -> None:
+    """Raise `FitError` unless the sources of a duration are a start and an allowed number of ends."""
+    ends = column.sources[1:]
+    if not 1 <= len(ends) <= _MAX_ENDS:
+        raise FitError(f"the derived column needs a start and 1 to {_MAX_ENDS} ends")
+
+
+def _check_categorical(column: DerivedColumn) -> None:
+    """Raise `FitError` unless a cut or a merge turns one column into an allowed number of distinct categories."""
+    if len(column.sources) != 1:
+        raise FitError("the derived column has the wrong number of columns")
+    if _has_duplicates(column.labels) or not 2 <= len(column.labels) <= _MAX_LABELS:
+        raise FitError(f"the derived column needs 2 to {_MAX_LABELS} distinct categories")
+
+
+def _check_cut_points(column: DerivedColumn) -> None:
+    """Raise `FitError` unless the points of a cut give one nonempty range for each category."""
+    ranges = list(pairwise((-math.inf, *column.points, math.inf)))
+    if len(ranges) != len(column.labels) or not all(low < high for low, high in ranges):
+        raise FitError("the derived column needs cut points in ascending order")
+
+
+def _check_merge_targets(column: DerivedColumn) -> None:
+    """Raise `FitError` unless a merge maps its listed values, and all others, to existing categories."""
+    label_indices = [column.others, *(index for _, index in column.targets)]
+    if not all(0 <= index < len(column.labels) for index in label_indices):
+        raise FitError("the derived column refers to an unknown category")

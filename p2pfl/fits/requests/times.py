@@ -41,14 +41,21 @@ def check_reporting_times(request: FitRequest) -> None:
 
 def _round_steps(end: float) -> list[float]:
     """Return the round step sizes that have at most `_MAX_TIMES` multiples up to a time, the largest first."""
-    # The unit of time is unknown. An end that is 2 to 25 whole years, in days or months, gets steps in years.
-    year = next((length for length in _YEAR_LENGTHS if end % length == 0 and 2 <= end / length <= 25), None)
+    year = _guess_year_length(end)
     if year:
         steps = [year * factor for factor in (5, 2, 1, 0.5)]
     else:
         power_of_ten = 10.0 ** math.floor(math.log10(end))
         steps = [power_of_ten * factor for factor in (5, 2, 1, 0.5, 0.2, 0.1)]
     return [step for step in steps if (_MAX_TIMES + 1) * step > end]
+
+
+def _guess_year_length(end: float) -> float | None:
+    """Return the length of a year in a grid's unknown unit, if its end is 2 to 25 whole years in days or months."""
+    for length in _YEAR_LENGTHS:
+        if end % length == 0 and 2 <= end / length <= 25:
+            return length
+    return None
 
 
 def round_times(grid: Grid) -> list[float]:

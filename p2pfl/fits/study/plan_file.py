@@ -67,9 +67,7 @@ def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
             source = parse_toml(text)
         _refuse_unsupported_keys(source)
         written = msgspec.convert(source, _PlanFile)
-        derived = tuple(_to_derived(*item) for item in written.derive.items())
-        plan = StudyPlan(tuple(map(_to_request, written.analysis)), written.title, _as_tuple(written.include), derived)
-        plan = msgspec.structs.replace(plan, labels=_match_labels(written.labels, parse_plan(plan)))
+        plan = _to_plan(written)
     except OSError as error:
         raise FitError(f"cannot read {name}: {error.strerror}") from error
     except InvalidTomlError as error:
@@ -81,6 +79,14 @@ def load_plan(source: PlanSource) -> tuple[StudyPlan, str]:
     except (TextDecodeError, FitError) as error:
         raise FitError(f"{name}: {error}") from error
     return plan, text or _to_toml(msgspec.to_builtins(written))
+
+
+def _to_plan(written: _PlanFile) -> StudyPlan:
+    """Validate the content of a plan file, and convert it to a plan."""
+    derived = tuple(_to_derived(name, derivation) for name, derivation in written.derive.items())
+    fits = tuple(map(_to_request, written.analysis))
+    plan = StudyPlan(fits, written.title, _as_tuple(written.include), derived)
+    return msgspec.structs.replace(plan, labels=_match_labels(written.labels, parse_plan(plan)))
 
 
 def _refuse_unsupported_keys(source: Mapping[str, Any]) -> None:
@@ -150,21 +156,29 @@ def _to_derived(name: str, written: _Derivation) -> DerivedColumn:
         case ["days_from", "to"]:
             return DerivedColumn(name, "days", (written.days_from, *_as_tuple(written.to)))
         case ["at", "cut"]:
-            points = [f"{point:.15g}" for point in written.at]
-            inner = (f"{low} to below {high}" for low, high in pairwise(points))
-            labels = (f"below {points[0]}", *inner, f"{points[-1]} or more")
-            return DerivedColumn(name, "cut", (written.cut,), labels, points=tuple(written.at))
+            return _to_cut(name, written)
         case ["into", "merge"]:
-            labels = tuple(dict.fromkeys((*written.into, "others")))
-            targets = tuple(
-                (value if isinstance(value, str) else f"{value:.15g}", labels.index(label))
-                for label, values in written.into.items()
-                for value in values
-            )
-            return DerivedColumn(
-                name, "merge", (written.merge,), labels, targets=targets, others=labels.index("others")
-            )
+            return _to_merge(name, written)
     raise FitError(f"the derived column {printable(name)!r} has the wrong keys. {_DERIVATIONS}")
+
+
+def _to_cut(name: str, written: _Derivation) -> DerivedColumn:
+    """Return the column that divides the numbers of the column `written.cut` into ranges at `written.at`."""
+    points = [f"{point:.15g}" for point in written.at]
+    inner_labels = (f"{low} to below {high}" for low, high in pairwise(points))
+    labels = (f"below {points[0]}", *inner_labels, f"{points[-1]} or more")
+    return DerivedColumn(name, "cut", (written.cut,), labels, points=tuple(written.at))
+
+
+def _to_merge(name: str, written: _Derivation) -> DerivedColumn:
+    """Return the column that merges values into the categories of `written.into`, and the rest into "others"."""
+    labels = tuple(dict.fromkeys((*written.into, "others")))
+    targets = []
+    for label, values in written.into.items():
+        for value in values:
+            text = value if isinstance(value, str) else f"{value:.15g}"
+            targets.append((text, labels.index(label)))
+    return DerivedColumn(name, "merge", (written.merge,), labels, targets=tuple(targets), others=labels.index("others"))
 
 
 def _to_toml(content: Mapping[str, Any]) -> str:

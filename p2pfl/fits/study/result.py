@@ -18,6 +18,8 @@ from p2pfl.printable import format_names, printable, without_period
 from p2pfl.telemetry.csv_text import dataframe_to_csv
 from p2pfl.telemetry.version import installed_version
 
+_MAX_STEM_LENGTH = 60
+
 
 @dataclass(frozen=True, eq=False, repr=False)
 class StudyResult:
@@ -59,18 +61,19 @@ class StudyResult:
         folder = check_study_folder(folder)
         sections = [ReportSection("Methods", [self.methods])]
         if self.refused:
-            sections.append(
-                ReportSection("Refused analyses", [describe_refusal(*each) for each in self.refused.items()])
-            )
+            refusals = [describe_refusal(name, reason) for name, reason in self.refused.items()]
+            sections.append(ReportSection("Refused analyses", refusals))
         figures: dict[Path, Any] = {}
         for number, (name, result) in enumerate(self.results.items(), start=1):
-            stem = "-".join([f"{number:02}", *re.findall(r"\w+", name.lower())])[:60]
-            for suffix in ("csv", "tex"):
-                result.save(folder / "tables" / f"{stem}.{suffix}")
-            plots = [CaptionedFigure(stem, result.title, result.plot())] if result.has_plot else []
-            for plot in plots:
-                for suffix in ("pdf", "png"):
-                    figures[folder / "figures" / f"{stem}.{suffix}"] = plot.figure
+            stem = _file_stem(number, name)
+            result.save(folder / "tables" / f"{stem}.csv")
+            result.save(folder / "tables" / f"{stem}.tex")
+            plots = []
+            if result.has_plot:
+                figure = result.plot()
+                plots.append(CaptionedFigure(stem, result.title, figure))
+                figures[folder / "figures" / f"{stem}.pdf"] = figure
+                figures[folder / "figures" / f"{stem}.png"] = figure
             text = [result.title, *result.summary_lines()]
             tables = [result.flow_table(), result.formatted()]
             sections.append(ReportSection(printable(name), text, tables, plots))
@@ -105,6 +108,12 @@ def describe_refusal(name: str, reason: str) -> str:
     return printable(f'The analysis "{name}" was refused: {without_period(reason)}.')
 
 
+def _file_stem(number: int, name: str) -> str:
+    """Return the file name of an analysis without its extension, such as "01-overall-survival"."""
+    words = re.findall(r"\w+", name.lower())
+    return "-".join([f"{number:02}", *words])[:_MAX_STEM_LENGTH]
+
+
 def check_study_folder(folder: str | os.PathLike[str]) -> Path:
     """Return the path of a folder, or raise `DataError` unless it is new or empty and can be written."""
     path = Path(folder).expanduser()
@@ -133,18 +142,21 @@ def to_study_result(
         raise FitError(f"{without_period(report.refusal)}. No result of the plan was released.")
     if len(report.fits) != len(plan.fits):
         raise NetworkError("the owners sent an invalid result: it does not have one table for each analysis")
-    results = {
-        fit.name: to_result(fit, msgspec.structs.replace(each, sums=report.sums), owners, without, plan.labels)
-        for fit, each in zip(plan.fits, report.fits, strict=True)
-        if not each.refusal
-    }
+    results: dict[str, FitResult] = {}
+    deviations: dict[str, Sequence[str]] = {}
+    refused: dict[str, str] = {}
+    for fit, fit_report in zip(plan.fits, report.fits, strict=True):
+        if fit_report.refusal:
+            refused[fit.name] = fit_report.refusal
+        else:
+            with_sum_count = msgspec.structs.replace(fit_report, sums=report.sums)  # counted for the whole plan
+            results[fit.name] = to_result(fit, with_sum_count, owners, without, plan.labels)
+            deviations[fit.name] = _deviations(fit_report)
     if not results:
         raise NetworkError("the owners sent an invalid result: it has no table")
-    refused = {fit.name: each.refusal for fit, each in zip(plan.fits, report.fits, strict=True) if each.refusal}
-    deviations = {fit.name: _deviations(each) for fit, each in zip(plan.fits, report.fits, strict=True)}
     sentences = [
         *_describe_methods(plan, results, deviations, owners, amended),
-        *(describe_refusal(*each) for each in refused.items()),
+        *(describe_refusal(name, reason) for name, reason in refused.items()),
     ]
     return StudyResult(plan.title, text, results, printable(" ".join(sentences)), refused)
 
@@ -188,14 +200,20 @@ def _describe_methods(
         result = results[fit.name]
         details = [f"{result.rows} of {result.rows + result.dropped} records", *_describe_fit(fit, result)]
         yield f'The analysis "{fit.name}" was a {METHOD_TITLES[fit.method]} ({fit.formula}; {"; ".join(details)}).'
-    for note in dict.fromkeys(note for name in results for note in deviations[name]):
-        names = [f'"{name}"' for name in results if note in deviations[name]]
-        listed = "all analyses" if len(names) == len(results) else _join_names(names)
-        yield f"In {listed}: {note}"
+    yield from _describe_deviations(deviations)
     excluded_owners = next(iter(results.values())).without  # the same for all analyses
     for owner, reason in excluded_owners.items():
         yield f"The site {owner} took no part: {without_period(reason)}."
     yield "Intervals have 95% confidence, and tests are two-sided."
+
+
+def _describe_deviations(notes_by_analysis: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Yield each deviation from the plan once, with the analyses to which it applies."""
+    distinct_notes = dict.fromkeys(note for notes in notes_by_analysis.values() for note in notes)
+    for note in distinct_notes:
+        names = [f'"{name}"' for name, notes in notes_by_analysis.items() if note in notes]
+        listed = "all analyses" if len(names) == len(notes_by_analysis) else _join_names(names)
+        yield f"In {listed}: {note}"
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -21,7 +21,6 @@ from p2pfl.extensions.agreement.runs.config import AgreementConfig
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.privacy.provenance import UNKNOWN_ORIGIN, Provenance
 from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN, TransferStep
-from p2pfl.protocol.membership.run_separation import RunContact
 from p2pfl.protocol.messages import MAX_EXTENSION_BYTES, Extension
 from p2pfl.protocol.messages.fields import ShortText
 from p2pfl.protocol.participant import Compute, Drop, Effect, Emit, Fetch, Fetched, FetchFailed, LinkId, Send, Serve
@@ -149,8 +148,11 @@ class ResultSender:
         """Announce ends and new signatures, and return all effects since the last call."""
         self._forget_closed_links()
         for link, contact in self._contacts.items():
-            if contact.is_bridge or contact.standing.phase == "serving":
-                self._announce(link, contact)
+            if contact.standing.phase == "serving":
+                # That peer also offers the result of a finished run, which it calls its predecessor.
+                self._announce(link, contact.standing.predecessor)
+            elif contact.is_bridge:  # that peer is outside this peer's run, and may have missed the end of its own
+                self._announce(link, contact.standing.id)
         effects = self._effects
         self._effects = []
         return effects
@@ -167,20 +169,24 @@ class ResultSender:
                 if reply is not None:
                     self._effects.append(Drop(reply.token))
 
-    def _announce(self, link: LinkId, contact: RunContact) -> None:
-        """Send a peer the end of each run that concerns it, and send it again whenever it has gained signatures."""
-        standing = contact.standing
-        named_run = standing.predecessor if standing.phase == "serving" else standing.id
+    def _announce(self, link: LinkId, peer_run: str) -> None:
+        """Subscribe a peer to the end of its run, `peer_run`, and update it on all ends that it is subscribed to."""
         for run, end in self.ends.items():
-            if end.lineage.includes(named_run):
+            if end.lineage.includes(peer_run):
                 self._subscriptions.add((link, run))
-            if (link, run) in self._subscriptions and self._sent_signature_counts.get((link, run)) != len(
-                end.signatures
-            ):
-                self._sent_signature_counts[link, run] = len(end.signatures)
-                body = msgspec.msgpack.encode(_fit_into_message(end))
-                if len(body) <= MAX_EXTENSION_BYTES:  # only forged names are longer
-                    self._effects.append(Send(link, Extension(END, body)))
+            if (link, run) in self._subscriptions:
+                self._send_end_if_changed(link, run)
+
+    def _send_end_if_changed(self, link: LinkId, run: str) -> None:
+        """Send the end of a run, unless it was sent on this link before and has gained no signature since."""
+        end = self.ends[run]
+        if self._sent_signature_counts.get((link, run)) == len(end.signatures):
+            return
+        self._sent_signature_counts[link, run] = len(end.signatures)
+        body = msgspec.msgpack.encode(_fit_into_message(end))
+        # The end includes member names from other peers. It is too large only if a dishonest peer has inflated them.
+        if len(body) <= MAX_EXTENSION_BYTES:
+            self._effects.append(Send(link, Extension(END, body)))
 
 
 def _fit_into_message(end: RunEnd) -> RunEnd:
@@ -200,7 +206,8 @@ class ResultReceiver:
     def __init__(self, components: PeerComponents) -> None:
         self._components = components
         self._contacts = components.separation.contacts
-        self._asked_at: dict[LinkId, float] = {}  # for each bridge on which the end was announced
+        # The time of the last request to each peer that has announced the end, or `LONG_AGO` before the first.
+        self._asked_at: dict[LinkId, float] = {}
         self._is_downloading = False
         self._effects: list[Effect] = []
         self.end: RunEnd | None = None
@@ -230,18 +237,23 @@ class ResultReceiver:
             self.end = replace(end, signatures={})  # `combined_with` below adds those that are valid
             text = f"{self._contacts[link].member.name} reports that this peer's run has ended"
             self._effects.append(Emit(Told(peer=self._components.table.me.peer, text=text)))
-        if self.end.record == end.record:
+        is_same_result = self.end.record == end.record
+        if is_same_result:
             self.end = self.end.combined_with(end)
-            self._asked_at.setdefault(link, LONG_AGO)
-            was_never_asked = self._asked_at[link] == LONG_AGO
-            if was_never_asked:
-                peer = self._contacts[link].member.peer
-                self.refusing.discard(peer)  # it may have restarted with the folder that has the model
+            self._add_source(link)
+
+    def _add_source(self, link: LinkId) -> None:
+        """Let `request` ask a peer for the result, unless it has already done so on this link."""
+        was_asked = self._asked_at.get(link, LONG_AGO) != LONG_AGO
+        if was_asked:
+            return
+        self._asked_at[link] = LONG_AGO  # `request` prefers the link that it has asked least recently
+        # A peer that has refused on an earlier link may have restarted with the folder that has the model.
+        self.refusing.discard(self._contacts[link].member.peer)
 
     def request(self, now: float) -> None:
         """Ask a holder for the result. Call this until the model is received, so that others are asked in turn."""
-        if self._asked_at and now >= max(self._asked_at.values()) + _REFUSAL_S:
-            self.refusing.clear()  # the reasons for old refusals may have passed
+        self._forget_old_refusals(now)
         sources = self.sources
         if self.end is None or not sources or self.is_busy:
             return
@@ -251,6 +263,11 @@ class ResultReceiver:
             self._asked_at[link] = now
             body = msgspec.msgpack.encode(_Transfer(self.end.lineage.id))
             self._effects.append(Send(link, Extension(RESULT_REQUEST, body)))
+
+    def _forget_old_refusals(self, now: float) -> None:
+        """Forget all refusals `_REFUSAL_S` after the last request, because their reasons may have passed."""
+        if self._asked_at and now >= max(self._asked_at.values()) + _REFUSAL_S:
+            self.refusing.clear()
 
     def on_reply(self, link: LinkId, body: bytes) -> None:
         """Start to download the result with the token in a holder's reply, or record the holder's refusal."""

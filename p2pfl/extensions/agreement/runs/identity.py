@@ -63,10 +63,12 @@ class RunIdentity:
         self.resumption: Resumption | None = None
         self.next_update_at = LONG_AGO  # the first update is due at once
         lineage = folder.run.lineage
-        has_agreement = folder.run.state is not None or folder.legacy_voters > 0
-        if folder.end is not None or (has_agreement and config.requested):
+        is_finished = folder.end is not None
+        had_common_model = folder.run.state is not None or folder.legacy_voters > 0
+        wants_common_model = bool(config.requested)
+        if is_finished or (had_common_model and wants_common_model):
             self.resumption = Resumption(config, folder, components, self.result_sender, self.result_receiver)
-        elif has_agreement:  # the user has turned the common model off, which makes this a new run
+        elif had_common_model:  # the user has turned it off, which makes this a new run
             lineage = Lineage(predecessor=lineage.id)
         self.tracker = StandingTracker(components, config.memory, lineage)
         self._separation.on_change = self._on_contacts_changed
@@ -90,10 +92,11 @@ class RunIdentity:
 
     def participants(self) -> dict[Tag, str]:
         """Return the name of every peer that has taken part in the run, including before it was resumed."""
-        if self.tracker.lineage.includes(self._folder.run.lineage.id):
+        is_resumed_run = self.tracker.lineage.includes(self._folder.run.lineage.id)
+        if is_resumed_run:
             self._names = self._folder.run.names | self._names
-        members = [member for member in self._components.table if member.since is not None]
-        self._names |= {tag_of(peer): name for peer, name in display_names(members).items()}
+        joined_members = [member for member in self._components.table if member.since is not None]
+        self._names |= {tag_of(peer): name for peer, name in display_names(joined_members).items()}
         return dict(self._names)
 
     def _publish(self, standing: RunStanding) -> None:
@@ -138,12 +141,14 @@ class RunIdentity:
 
     def _refuses_earlier_release(self, hello: Hello) -> bool:
         """Return whether a peer of an earlier release would take this one back into a run that has ended."""
-        run = "" if hello.running is None else run_id(hello.running)
-        if run != self.tracker.lineage.id and self.tracker.has_ended(run):
+        other_run = "" if hello.running is None else run_id(hello.running)
+        if other_run != self.tracker.lineage.id and self.tracker.has_ended(other_run):
             return True
-        if not self._is_serving or hello.me.state == "observer":
+        if not self._is_serving:
             return False
-        return not self._asks_for_successor(hello)
+        # This peer only offers the result of its finished run, so it accepts nobody who would train in that run.
+        is_acceptable = hello.me.state == "observer" or self._asks_for_successor(hello)
+        return not is_acceptable
 
     def _asks_for_successor(self, hello: Hello) -> bool:
         """Return whether a peer resumes with another number of rounds than this one, and so asks for a new run."""
@@ -177,8 +182,10 @@ class RunIdentity:
             return None
         if self.resumption.end is not None:
             return self.resumption.end.state
-        saved = self._config.memory.votes.get(state.run)
-        return saved.state if saved is not None and saved.state.slot > state.slot else state
+        last_vote = self._config.memory.votes.get(state.run)
+        if last_vote is not None and last_vote.state.slot > state.slot:  # the vote is newer than the checkpoint
+            return last_vote.state
+        return state
 
     def resumed_state(self) -> State | None:
         """Return the latest state of the run to resume that this peer or another waiting member knows."""
@@ -191,14 +198,18 @@ class RunIdentity:
         """Return this peer's lobby announcement with what it knows about the run that it resumes."""
         lineage = self.tracker.lineage
         state = self._own_resumed_state
+        required_member_count = self._legacy_quorum_size()
+        # The other peers must distinguish the settings chosen by the user from those that come from the checkpoint.
+        has_checkpoint = self._config.resumed is not None
+        settings_chosen_by_user = self._components.lobby.stated_names if has_checkpoint else None
         return replace(
             ready,
-            awaits=self._legacy_quorum_size(),
+            awaits=required_member_count,
             run=lineage.id,
             predecessor=lineage.predecessor,
             has_ended=lineage.id in self._config.memory.ends,
             is_serving=self._is_serving,
-            stated=None if self._config.resumed is None else self._components.lobby.stated_names,
+            stated=settings_chosen_by_user,
             agreement=b"" if state is None else msgspec.msgpack.encode(state),
         )
 
@@ -234,10 +245,11 @@ class RunIdentity:
         """
         if self.resumption is None or self.resumption.has_obtained_result:
             return 0
-        run = self._folder.legacy_run
-        voter_count = self._folder.legacy_voters
         state = self._own_resumed_state
-        if state is not None:
+        if state is None:  # a checkpoint of an earlier release has no state
+            run = self._folder.legacy_run
+            voter_count = self._folder.legacy_voters
+        else:
             run = state.run
             voter_count = len(split_tags(state.voters))
         if voter_count == 0:
@@ -251,7 +263,8 @@ class RunIdentity:
         ready: Mapping[PeerId, ModelReady] = self._components.lobby.ready_messages
         state = self.resumed_state()
         if state is None:  # the voters are unknown, so members can only be counted
-            needed = max([self._legacy_quorum_size(), *(message.awaits for message in ready.values())])
+            quorums_of_others = [message.awaits for message in ready.values()]
+            needed = max([self._legacy_quorum_size(), *quorums_of_others])
             return f"{needed} of the run's members" if self._components.table.active_count < needed else ""
         absent = voters_missing_for_majority(state, [self._components.table.me.peer, *ready])
         if not absent:
@@ -268,7 +281,7 @@ class RunIdentity:
         if self.tracker.invitation is not None and not has_resuming_member:
             return True  # the inviting peer is not linked yet
         if self._is_serving and not any(map(self._components.starter.asks_to_continue, lobby.ready_messages)):
-            return True
+            return True  # this peer only offers the result of its finished run, and nobody asks for more rounds
         if self.is_loading_result:
             return True
         state = self.resumed_state()
@@ -282,9 +295,7 @@ class RunIdentity:
         if resumption is not None and resumption.end is not None and resumption.has_obtained_result:
             self.tracker.lineage = Lineage(predecessor=resumption.end.lineage.id)
             if resumption.stage == "serving":
-                # A bound peer takes part in no other run, not even in one that continues this one.
-                declines_more = self._folder.is_round_limit_reached(resumption.end)
-                return RunStanding("serving", predecessor=resumption.end.lineage.id, is_bound=declines_more)
+                return self._describe_serving_peer(resumption.end)
         lineage = self.tracker.lineage
         if not (lineage.id or lineage.predecessor):
             return RunStanding("waiting", settings=settings)
@@ -293,15 +304,23 @@ class RunIdentity:
         )
         return self._with_invitations(standing)
 
+    def _describe_serving_peer(self, end: RunEnd) -> RunStanding:
+        """Return the standing of a peer that only offers the result of its finished run to the other members."""
+        declines_more_rounds = self._folder.is_round_limit_reached(end)
+        # A bound peer takes part in no other run, not even in one that continues this one.
+        return RunStanding("serving", predecessor=end.lineage.id, is_bound=declines_more_rounds)
+
     def _with_invitations(self, standing: RunStanding) -> RunStanding:
         """Add to a resuming peer's standing who may join its run without a checkpoint."""
         state = self._own_resumed_state
         if state is None:  # there are no voters to wait for
-            has_missed_end = self.tracker.has_ended(standing.id) and standing.id not in self._config.memory.ends
+            has_witnessed_end = standing.id in self._config.memory.ends
+            has_missed_end = self.tracker.has_ended(standing.id) and not has_witnessed_end
             return replace(standing, invites_all=self._has_rounds_left() and not has_missed_end)
         if state.record is not None:  # the result is agreed, so nobody may join
             return standing
-        is_initialized = self._separation.own is not None  # members can be counted only after the first standing
+        # Voters may always return. Other peers may join once a majority of the voters is present.
+        is_initialized = self._separation.own is not None  # false during `__init__`, when nobody can be counted yet
         has_majority = is_initialized and self._describe_missing_members() == ""
         return replace(standing, invited=state.voters, invites_all=has_majority)
 
@@ -318,7 +337,8 @@ class RunIdentity:
         missing = self._describe_missing_members()
         has_too_few_peers = prepared is not None and self._components.table.active_count < prepared.rules.min_peers
         if has_too_few_peers and missing == "":
-            missing = "a majority of the run's voters"  # the resumption's message adds "and at least --min-peers"
+            # Only --min-peers is unmet. The user reads "resuming needs {missing}, and at least --min-peers".
+            missing = "a majority of the run's voters"
         return resumption.update(self.resumed_state(), missing, now)
 
     def _update_in_lobby(self, now: float) -> list[Effect]:
@@ -333,11 +353,14 @@ class RunIdentity:
             effects += self._replace_outdated_checkpoint(self.resumption)
         if self.tracker.invitation is not None and not was_invited:
             effects.append(Emit(Told(peer=components.table.me.peer, text=_INVITED)))
-        was_delaying = self._was_delaying
-        self._was_delaying = self.delays_start
-        if was_delaying and not self._was_delaying:
-            effects += components.starter.update_lobby(now)
-        return effects
+        return effects + self._notify_lobby_if_delay_ended(now)
+
+    def _notify_lobby_if_delay_ended(self, now: float) -> list[Effect]:
+        """Let the lobby try to start the run if `delays_start` has turned false since the last call."""
+        is_delaying = self.delays_start
+        has_delay_ended = self._was_delaying and not is_delaying
+        self._was_delaying = is_delaying
+        return self._components.starter.update_lobby(now) if has_delay_ended else []
 
     # In every state
 

@@ -20,17 +20,14 @@ class OtherRuns:
 
     def __init__(self, components: PeerComponents) -> None:
         self._components = components
-        self._opened_at: dict[LinkId, float] = {}
+        self._bridge_opened_at: dict[LinkId, float] = {}
         self._reported: set[tuple[str, str]] = set()
 
     def update(self, own: RunStanding, now: float) -> list[Effect]:
         """Report lasting connections to other runs, and drop their peers as members. Fail if this run is superseded."""
         components = self._components
-        contacts = components.separation.contacts
-        bridges = {
-            link: contact for link, contact in contacts.items() if contact.is_bridge and not contact.has_other_name
-        }
-        self._opened_at = {link: self._opened_at.get(link, now) for link in bridges}
+        bridges = self._find_bridges()
+        self._bridge_opened_at = {link: self._bridge_opened_at.get(link, now) for link in bridges}
         effects: list[Effect] = []
         for link, contact in bridges.items():
             if self._is_superseded(own, contact.standing):
@@ -40,9 +37,14 @@ class OtherRuns:
             if _can_never_merge(own, contact.standing) and not components.links.is_connected(contact.member.peer):
                 # The peer may be in the member table all the same, because a third peer has passed its record on.
                 effects += components.declare_dead(contact.member.peer, now)
-            if now >= self._opened_at[link] + _REPORT_AFTER_S:
+            if now >= self._bridge_opened_at[link] + _REPORT_AFTER_S:
                 effects += self._report_once(own, contact)
         return effects
+
+    def _find_bridges(self) -> dict[LinkId, RunContact]:
+        """Return the connections to peers of other runs, except those that stay apart on purpose with `--run`."""
+        contacts = self._components.separation.contacts
+        return {link: contact for link, contact in contacts.items() if contact.is_bridge and not contact.has_other_name}
 
     def _is_superseded(self, own: RunStanding, other: RunStanding) -> bool:
         """Return whether a larger run was started with the same settings, but cannot merge with this peer's."""
@@ -86,7 +88,7 @@ class OtherRuns:
     def describe_wait(self) -> str:
         """Return why a waiting peer has no company although it has found peers, or else an empty string."""
         separation = self._components.separation
-        bridges = [contact for link, contact in separation.contacts.items() if link in self._opened_at]
+        bridges = [contact for link, contact in separation.contacts.items() if link in self._bridge_opened_at]
         if separation.own is None or not bridges:
             return ""
         is_in_run = bool(separation.own.recipe)

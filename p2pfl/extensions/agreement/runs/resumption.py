@@ -56,7 +56,7 @@ class Resumption:
         self.wait_message = ""
         self.has_read_disk = False
         self._is_computing = False
-        self._joins_successor = False
+        self._has_reported_successor = False
         self.stage: ResumeStage = "gathering"
         self.end: RunEnd | None = None
         self.result: RoundModel | None = None
@@ -85,15 +85,21 @@ class Resumption:
         self._wait_timer.start_if_stopped(now)
         if self.stage == "gathering":
             return self._wait_for_missing_members(missing, now)
-        if self._is_computing or self._components.lobby.prepared is None:
+        is_model_built = self._components.lobby.prepared is not None
+        if self._is_computing or not is_model_built:
             return []
         assert self.end is not None  # every other stage follows the end
+        return self._update_after_end(self.end, now)
+
+    def _update_after_end(self, end: RunEnd, now: float) -> list[Effect]:
+        """Take the next step for a finished run: look for its result on disk, download it, or offer it to others."""
         if not self.has_read_disk:
             self._is_computing = True
-            return [Compute(partial(self._read_disk, self.end.record), self._on_loaded)]
+            return [Compute(partial(self._read_disk, end.record), self._on_loaded)]
         if self.stage == "fetching":
-            return self._fetch(self.end, now)
-        self.end = self._result_sender.add(self.end, None if self.result is None else self.result.vector)
+            return self._fetch(end, now)
+        model = None if self.result is None else self.result.vector
+        self.end = self._result_sender.add(end, model)  # returns the end with the signatures collected so far
         return self._serve(self.end, now) if self.stage == "serving" else []
 
     def _enter_stage(self, stage: ResumeStage) -> None:
@@ -189,7 +195,8 @@ class Resumption:
         model = receiver.take_model()
         if model is not None:
             self._is_computing = True
-            near = prepared.vector if prepared.rules.is_robust else None  # the sender may be dishonest
+            # In a robust run the sender may be dishonest, so the result must also be near this peer's own model.
+            near = prepared.vector if prepared.rules.is_robust else None
             return [Compute(partial(self._verify, end.record, model, near), self._on_downloaded)]
         if prepared.rules.secure and self._would_reveal_one_model(end.record):
             self._give_up(REVEALING_RESULT)
@@ -238,40 +245,50 @@ class Resumption:
 
     def _serve(self, end: RunEnd, now: float) -> list[Effect]:
         """Stay for the members that lack the result, and for one that may ask for more rounds."""
-        was_reported = self._joins_successor
-        self._joins_successor = self.is_successor_requested
-        if self._joins_successor:
-            self._restart_wait()  # this peer must not time out before the new run starts
-            text = (
-                "a member asks for more rounds, so this peer takes part in a new run. The common model of the "
-                f"finished run will be kept in the folder models/round-{end.rounds}."
-            )
-            return [] if was_reported else [Emit(Told(peer=self._components.table.me.peer, text=text))]
-        if self._folder.end is None:  # this peer came only for the result
+        if self.is_successor_requested:
+            return self._wait_for_successor(end)
+        self._has_reported_successor = False
+        came_only_for_result = self._folder.end is None  # its folder lacked the result when it was resumed
+        if came_only_for_result:
             may_leave = self._wait_timer.has_run_for(_STAY_S, now)
             self.is_over = (may_leave and not self._result_sender.is_busy) or self._has_timed_out(now)
             return []
         return self._wait_for_members(end, now)
 
+    def _wait_for_successor(self, end: RunEnd) -> list[Effect]:
+        """Wait without a timeout for the new run that a member has asked for, and report that once."""
+        self._restart_wait()
+        if self._has_reported_successor:
+            return []
+        self._has_reported_successor = True
+        text = (
+            "a member asks for more rounds, so this peer takes part in a new run. The common model of the "
+            f"finished run will be kept in the folder models/round-{end.rounds}."
+        )
+        return [Emit(Told(peer=self._components.table.me.peer, text=text))]
+
     def _wait_for_members(self, end: RunEnd, now: float) -> list[Effect]:
         """Report whom this serving peer waits for, and set `is_over` once nobody needs it or its time is up."""
         lobby = self._components.lobby
         assert lobby.prepared is not None  # only called once the model is built
-        if self._had_all_signatures:
+        if self._had_all_signatures:  # every member had already saved the result when this process started
             is_needed = self._components.table.active_count < lobby.prepared.rules.min_peers
             purpose = "a member that asks for more rounds"
         else:
             is_needed = bool(end.unsigned)
             purpose = f"{list_members(end.unsigned, end.names)}, which may lack the model"
         must_stay = is_needed or self._result_sender.is_busy or now < self._wait_timer.deadline(_STAY_S)
-        # Leave shortly before the lobby's own deadline, at which the peer would fail with an error.
-        is_out_of_time = lobby.wait_until is not None and now + _LOBBY_MARGIN_S >= lobby.wait_until
-        self.is_over = not must_stay or is_out_of_time or self._has_timed_out(now)
+        self.is_over = not must_stay or self._is_near_lobby_deadline(now) or self._has_timed_out(now)
         return self._report_once(
             f"the run has ended, and its common model stays as it is. Waiting up to {self._config.quorum_wait_s:g} s "
             f"for {purpose}. Press Ctrl-C to exit. To train further, add --rounds "
             f"with more than {max(end.rounds, end.planned_rounds)}."
         )
+
+    def _is_near_lobby_deadline(self, now: float) -> bool:
+        """Return whether the lobby is about to time out, which would make this peer fail with an error."""
+        deadline = self._components.lobby.wait_until
+        return deadline is not None and now + _LOBBY_MARGIN_S >= deadline
 
 
 def list_members(tags: list[Tag], names: dict[Tag, str]) -> str:

@@ -50,23 +50,26 @@ class RunSetup:
         `common_model` is removed from the settings, because earlier releases would reject it.
         """
         settings = {name: value for name, value in running.settings.items() if name != SETTING}
-        instance = self._components.config.member.instance
-        prepared = self._components.lobby.prepared
-        assert prepared is not None  # the lobby starts a run only once the model is built
+        process_id = self._components.config.member.instance
         resumed = self._identity.resumed_state()
-        state = resumed or self._create_first_state(running, members, instance)
+        state = resumed or self._create_first_state(running, members, salt=process_id)
         agreement = b"" if state is None else msgspec.msgpack.encode(state)
-        running = msgspec.structs.replace(running, settings=settings, agreement=agreement)
+        described = msgspec.structs.replace(running, settings=settings, agreement=agreement)
         if resumed is not None:
             predecessors = (ready.predecessor for ready in members.values() if ready.run == resumed.run)
-            lineage = Lineage(resumed.run, next(predecessors, ""))
+            lineage = Lineage(resumed.run, predecessor=next(predecessors, ""))
         else:
-            new_id = short_digest(self._components.table.me.peer, instance) if state is None else state.run
-            is_unlimited = prepared.rules.rounds <= 0
-            has_rounds_left = is_unlimited or running.start < prepared.rules.rounds
-            lineage = choose_lineage(running, members, new_id, has_rounds_left=has_rounds_left)
-        self._identity.tracker.is_known_alive = True
-        return msgspec.structs.replace(running, id=lineage.id, predecessor=lineage.predecessor)
+            new_id = short_digest(self._components.table.me.peer, process_id) if state is None else state.run
+            lineage = choose_lineage(described, members, new_id, has_rounds_left=self._has_rounds_left(running))
+        self._identity.tracker.is_known_alive = True  # this peer starts the run itself
+        return msgspec.structs.replace(described, id=lineage.id, predecessor=lineage.predecessor)
+
+    def _has_rounds_left(self, running: RunDescriptor) -> bool:
+        """Return whether a starting run has at least one round to train."""
+        prepared = self._components.lobby.prepared
+        assert prepared is not None  # the lobby starts a run only once the model is built
+        is_unlimited = prepared.rules.rounds <= 0
+        return is_unlimited or running.start < prepared.rules.rounds
 
     def _create_first_state(
         self, running: RunDescriptor, members: Mapping[PeerId, ModelReady], salt: object

@@ -127,10 +127,8 @@ class StandingTracker:
             return False
         if self.has_ended(inviter.id) and not _trains_after_end(inviter):
             return False
-        if own.phase == "resuming":  # it only joins the successor of its checkpoint's run
-            is_successor = inviter.predecessor == (own.id or own.predecessor)
-            needs_invitation = inviter.is_bound or inviter.phase == "stalled"
-            return is_successor and needs_invitation
+        if own.phase == "resuming":
+            return _may_join_from_checkpoint(own, inviter)
         companions = [contact.standing for contact in self._contacts.values() if contact.standing.phase == "waiting"]
         return not any(settings_conflict(waiting, inviter) for waiting in (own, *companions))
 
@@ -148,7 +146,7 @@ class StandingTracker:
         state = decode(running.agreement, State)
         self.size = running.size if state is None else state.size
         run = run_id(running)
-        is_resumed_by_earlier_release = not running.id and running.start > 0
+        is_resumed_by_earlier_release = not running.id and running.start > 0  # those releases omit `running.id`
         if run and is_resumed_by_earlier_release:  # such a release gives the same run a new ID
             self.merge_into(run, self.size)
         elif run != self.lineage.id:
@@ -165,18 +163,20 @@ class StandingTracker:
 
         The higher ID breaks a tie in size. A run without an ID merges into a run of any size.
         """
-        separation = self._components.separation
-        own = separation.own
+        own = self._components.separation.own
         if own is None:
             return None
-        linked = [contact for contact in self._contacts.values() if not contact.is_bridge]
-        standings = [contact.standing for contact in linked if not separation.is_outdated(contact)]
-        others = [standing for standing in standings if standing.id and standing.recipe == own.recipe]
-        largest = max(others, key=lambda standing: (standing.size, standing.id), default=None)
+        mergeable = [standing for standing in self._member_standings() if standing.id and standing.recipe == own.recipe]
+        largest = max(mergeable, key=lambda standing: (standing.size, standing.id), default=None)
         if largest is None or largest.id == self.lineage.id or self.has_ended(largest.id):
             return None
         is_larger = (largest.size, largest.id) > (self.size, self.lineage.id)
         return largest if is_larger or not self.lineage.id else None
+
+    def _member_standings(self) -> list[RunStanding]:
+        """Return the up-to-date standings of the peers that are linked as members, and not kept apart by a bridge."""
+        members = [contact for contact in self._contacts.values() if not contact.is_bridge]
+        return [contact.standing for contact in members if not self._components.separation.is_outdated(contact)]
 
     def describe_member(self, state: State | None, has_majority: bool, now: float) -> RunStanding:
         """Return this peer's standing in its run. `state` is None if the run has no common model."""
@@ -184,11 +184,8 @@ class StandingTracker:
         assert running is not None  # see `adopt`
         self._learn_merged_runs()
         phase = self._update_phase(state, has_majority, now)
-        invited = ""
-        if phase == "stalled" and not self.has_ended(self.lineage.id):
-            # The run's own members may return to it even without a checkpoint.
-            members = (tag_of(member.peer) for member in self._components.table if member.since is not None)
-            invited = join_tags(members) if state is None else state.voters
+        awaits_members = phase == "stalled" and not self.has_ended(self.lineage.id)
+        invited = self._member_tags(state) if awaits_members else ""  # they may return even without a checkpoint
         has_common_model = bool(running.agreement) or state is not None
         # The settings are only sent when a peer outside the run may compare them with its own.
         includes_settings = phase in ("alone", "stalled", "ending") or bool(self._components.links.bridges)
@@ -202,6 +199,12 @@ class StandingTracker:
             settings={**running.settings, "common_model": bool(running.agreement)} if includes_settings else {},
             invited=invited,
         )
+
+    def _member_tags(self, state: State | None) -> str:
+        """Return the joined tags of the run's voters or, without a common model, of all peers that have joined it."""
+        if state is not None:
+            return state.voters
+        return join_tags(tag_of(member.peer) for member in self._components.table if member.since is not None)
 
     def _learn_merged_runs(self) -> None:
         """Add the merged runs that other members of this run report to this peer's lineage."""
@@ -220,18 +223,28 @@ class StandingTracker:
         if state is not None and state.record is not None:
             return "ended"
         self.is_known_alive = self.is_known_alive or lifecycle.state == "running" or self._has_active_member()
-        needs_majority = state is not None and prepared is not None and not prepared.rules.is_open_ended
+        members_finish_together = prepared is not None and not prepared.rules.is_open_ended
+        needs_majority = state is not None and members_finish_together
         has_company = has_majority if needs_majority else self._has_company()
         self._alone_timer.run_while(not has_company, now)
-        if self._woken_at is not None and has_company and now >= self._woken_at + _WAKING_S:
-            self._woken_at = None  # the links have survived this peer's suspension
-        self._has_missed_end |= self._has_member_moved_on()
-        has_just_woken = self._woken_at is not None
-        if has_just_woken or self._has_missed_end or not self.is_known_alive:
-            return "stalled"  # the run may have ended without this peer
+        self._update_signs_of_missed_end(has_company, now)
+        if self._may_have_missed_end():
+            return "stalled"
         if self._alone_timer.has_run_for(_LOSS_S, now):
             return "stalled" if needs_majority else "alone"
         return "ending" if lifecycle.state == "finished" else "training"
+
+    def _update_signs_of_missed_end(self, has_company: bool, now: float) -> None:
+        """Forget a suspension of this process that its links have survived, and note if a member reports the end."""
+        if self._woken_at is not None and has_company and now >= self._woken_at + _WAKING_S:
+            self._woken_at = None
+        if self._has_member_moved_on():
+            self._has_missed_end = True
+
+    def _may_have_missed_end(self) -> bool:
+        """Return whether the run may have ended without this peer."""
+        was_just_suspended = self._woken_at is not None
+        return was_just_suspended or self._has_missed_end or not self.is_known_alive
 
     def _has_member_moved_on(self) -> bool:
         """Return whether a former member, which is now outside this run, reports that the run has ended."""
@@ -258,6 +271,15 @@ class StandingTracker:
         }
         without_standing = linked - with_standing
         return bool(linked & active or without_standing)
+
+
+def _may_join_from_checkpoint(own: RunStanding, inviter: RunStanding) -> bool:
+    """Return whether the inviter's run continues the run of this peer's checkpoint, and waits for members."""
+    checkpoint_run = own.id or own.predecessor  # a peer that has left that run lists it as its predecessor
+    if inviter.predecessor != checkpoint_run:
+        return False
+    awaits_common_model = inviter.is_bound
+    return awaits_common_model or inviter.phase == "stalled"
 
 
 def _trains_after_end(standing: RunStanding) -> bool:
