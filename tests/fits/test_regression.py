@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from p2pfl.fits.methods import regression
+from p2pfl.fits.methods import newton
 from p2pfl.fits.requests.request import FitError
 from tests.support.fits import by_hospital, heart_table, run_fit, survival_table
 from tests.support.messages import mentions, naming
@@ -180,6 +180,6 @@ def test_impossible_fit_names_its_cause(method, formula, facts):
 
 
 def test_non_convergence_names_the_changing_term(monkeypatch):
-    monkeypatch.setattr(regression, "MAX_ITERATIONS", 2)
+    monkeypatch.setattr(newton, "MAX_ITERATIONS", 2)
     with pytest.raises(FitError, match=naming("did not converge", "2 iterations", "'age'")):
         run_fit(survival_table(400), "logistic", "died ~ age")

@@ -4,7 +4,8 @@ Each variable is summarized over the rows in which it has a value.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from p2pfl.fits.guards.categories import merge_small_categories
 from p2pfl.fits.guards.disclosure import DisclosureGuard
@@ -14,6 +15,7 @@ from p2pfl.fits.methods.quartiles import QUARTILES, QuartileSearch, find_quartil
 from p2pfl.fits.methods.survival import find_groups
 from p2pfl.fits.pooling.sums import (
     PAUSE_AFTER_CHECKS,
+    Exact,
     Floats,
     Program,
     add_over_owners,
@@ -22,12 +24,52 @@ from p2pfl.fits.pooling.sums import (
     row_count_of,
     run_together,
 )
-from p2pfl.fits.requests.formula import Formula, Variable
+from p2pfl.fits.requests.formula import Formula, Term, Variable
 from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, to_columns
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
 _COLUMNS = ("variable", "level", "group", "count", "percent", "mean", "std", *QUARTILES, "precision")
+
+
+@dataclass(frozen=True)
+class _GroupSample:
+    """This owner's values of one numeric variable in one group."""
+
+    variable: Variable
+    group: str
+    values: Floats
+    patient_count: int
+
+
+@dataclass(frozen=True)
+class _SampleMoments:
+    """The size, mean and sample standard deviation of a `_GroupSample` over all owners."""
+
+    row_count: int
+    patient_count: int
+    mean: float
+    std: float
+
+    @classmethod
+    def from_totals(cls, moments: Exact, patient_count: int) -> "_SampleMoments":
+        """Compute the mean and standard deviation from the total of all owners' `exact_moments`."""
+        row_count = row_count_of(moments)
+        if not row_count:
+            return cls(row_count, patient_count, mean=math.nan, std=math.nan)
+        [mean], [[scatter]] = mean_and_scatter(moments)
+        std = math.sqrt(max(scatter, 0) / (row_count - 1))
+        return cls(row_count, patient_count, float(mean), std)
+
+    def summary(self) -> dict[str, Cell]:
+        """Return the cells of the table. An empty sample has only a count."""
+        if not self.row_count:
+            return {"count": 0}
+        return {"count": self.row_count, "mean": self.mean, "std": self.std}
+
+    def allows_quartiles(self) -> bool:
+        """Return whether each quarter has enough patients, and the values differ by more than rounding errors."""
+        return self.patient_count >= 4 * MIN_ROWS and self.std > 1e-12 * abs(self.mean)
 
 
 def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
@@ -45,29 +87,45 @@ def summarize_groups(formula: Formula, guard: DisclosureGuard) -> Program[FitRep
     if checks.conflicts and not checks.shown:
         raise FitError(next(iter(checks.conflicts.values())))
     shown = [checks.shown[variable] for variable in variables if variable in checks.shown]
-    cells = checks.cells
-    numeric = [
-        (each.variable, each.guard.used_rows_with(cell)) for each in shown if each.is_numeric for cell in cells.values()
-    ]
-    values = [guard.rows.numbers(variable, mask) for variable, mask in numeric]
+    samples = _read_samples(shown, checks.cells)
     yield PAUSE_AFTER_CHECKS
 
-    sizes, numbers = yield from run_together(
-        add_over_owners([int(guard.used_rows_with(cell).sum()) for cell in cells.values()]),
-        _summarize_numbers(values, [guard.rows.count_patients(mask) for _, mask in numeric]),
-    )
+    table = yield from _compute_table(shown, samples, checks.cells, guard)
+    return FitReport(table=to_columns(table), notes=tuple(_describe_table(variables, checks, guard)))
+
+
+def _read_samples(shown: Sequence[ShownVariable], groups: Mapping[str, Term]) -> list[_GroupSample]:
+    """Return the local values of each numeric variable in each group."""
+    numeric = [each for each in shown if each.is_numeric]
+    samples = []
+    for each in numeric:
+        rows = each.guard.rows
+        for group, cell in groups.items():
+            mask = each.guard.used_rows_with(cell)
+            samples.append(
+                _GroupSample(each.variable, group, rows.numbers(each.variable, mask), rows.count_patients(mask))
+            )
+    return samples
+
+
+def _compute_table(
+    shown: Sequence[ShownVariable], samples: Sequence[_GroupSample], groups: Mapping[str, Term], guard: DisclosureGuard
+) -> Program[list[dict[str, Cell]]]:
+    """Return the rows of the table over all owners: first the group sizes, and then each variable by group."""
+    local_sizes = [int(guard.used_rows_with(cell).sum()) for cell in groups.values()]
+    sizes, summaries = yield from run_together(add_over_owners(local_sizes), _summarize_numbers(samples))
+    summary_of = {(sample.variable, sample.group): summary for sample, summary in zip(samples, summaries, strict=True)}
     table: list[dict[str, Cell]] = [
         dict.fromkeys(_COLUMNS) | {"variable": "rows", "group": group, "count": int(size)}
-        for group, size in zip(cells, sizes, strict=True)
+        for group, size in zip(groups, sizes, strict=True)
     ]
-    summaries = iter(numbers)  # one for each numeric variable and group
     for each in shown:
         if each.is_numeric:
-            lines = _number_lines(each, {group: next(summaries) for group in cells})
+            lines = _number_lines(each, {group: summary_of[each.variable, group] for group in groups})
         else:
-            lines = _category_lines(each, list(cells))
+            lines = _category_lines(each, list(groups))
         table += [{"variable": str(each.variable), **line} for line in lines]
-    return FitReport(table=to_columns(table), notes=tuple(_describe_table(variables, checks, guard)))
+    return table
 
 
 def _category_lines(shown: ShownVariable, groups: Sequence[str]) -> Iterator[dict[str, Cell]]:
@@ -104,36 +162,49 @@ def _describe_table(variables: Sequence[Variable], checks: BaselineChecks, guard
     if any(each.is_numeric for each in shown):
         yield f"Quartiles are rounded to about two significant digits or more, and need {4 * MIN_ROWS} rows."
     names = _distinct_names(variables)
-    incomplete: list[str] = []
-    reduced: list[str] = []
+    yield from _describe_omitted_rows(shown, names, guard)
+    yield from _describe_reduced_detail(shown)
+    too_small = [names[variable] for variable in variables if variable not in (*checks.shown, *checks.conflicts)]
+    yield from _note_if_any(
+        f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values", too_small
+    )
+    for variable, reason in checks.conflicts.items():
+        yield Deviation(f"{names[variable]} is withheld, because {reason}")
+
+
+def _describe_omitted_rows(
+    shown: Sequence[ShownVariable], names: Mapping[Variable, str], guard: DisclosureGuard
+) -> Iterator[str]:
+    """Yield a note on the variables that omit only their empty cells, and one on those that omit further rows."""
+    only_empty_cells = []
+    further_rows = []
     for each in shown:
         omitted = guard.row_count - each.sizes[ALL_GROUPS]
         if reasons := _further_exclusions(each, guard):
-            reduced.append(f"{names[each.variable]} ({omitted} in total; {', or '.join(reasons)})")
+            further_rows.append(f"{names[each.variable]} ({omitted} in total; {', or '.join(reasons)})")
         elif omitted:
-            incomplete.append(f"{each.variable.column} ({omitted})")
-    if incomplete:
-        yield f"Each variable is summarized without its empty cells: {', '.join(dict.fromkeys(incomplete))}."
-    variables_by_note: dict[str, Sequence[object]] = {
-        "To protect patients, further rows are omitted from some variables, besides any empty cells": reduced,
-        "The smallest and the undeclared categories are merged into 'others'": [
-            _describe_others(each) for each in shown if OTHERS in each.levels
-        ],
-        "The mean is withheld, because it would single out a few rows": [
-            each.variable for each in shown if not each.has_mean
-        ],
-        "The standard deviation is withheld, because it would single out a few rows": [
-            each.variable for each in shown if not each.has_std
-        ],
-        f"Withheld because a count is below {MIN_ROWS} or fewer than {guard.min_owners} owners have values": [
-            names[variable] for variable in variables if variable not in (*checks.shown, *checks.conflicts)
-        ],
-    }
-    for text, items in variables_by_note.items():
-        if items:
-            yield Deviation(f"{text}: {', '.join(map(str, items))}.")
-    for variable, reason in checks.conflicts.items():
-        yield Deviation(f"{names[variable]} is withheld, because {reason}")
+            only_empty_cells.append(f"{each.variable.column} ({omitted})")
+    if only_empty_cells:
+        yield f"Each variable is summarized without its empty cells: {', '.join(dict.fromkeys(only_empty_cells))}."
+    yield from _note_if_any(
+        "To protect patients, further rows are omitted from some variables, besides any empty cells", further_rows
+    )
+
+
+def _describe_reduced_detail(shown: Sequence[ShownVariable]) -> Iterator[str]:
+    """Yield the notes on merged categories, and on withheld means and standard deviations."""
+    merged = [_describe_others(each) for each in shown if OTHERS in each.levels]
+    yield from _note_if_any("The smallest and the undeclared categories are merged into 'others'", merged)
+    without_mean = [str(each.variable) for each in shown if not each.has_mean]
+    yield from _note_if_any("The mean is withheld, because it would single out a few rows", without_mean)
+    without_std = [str(each.variable) for each in shown if not each.has_std]
+    yield from _note_if_any("The standard deviation is withheld, because it would single out a few rows", without_std)
+
+
+def _note_if_any(text: str, affected: Sequence[str]) -> Iterator[str]:
+    """Yield a note that lists the affected variables, if there are any."""
+    if affected:
+        yield Deviation(f"{text}: {', '.join(affected)}.")
 
 
 def _distinct_names(variables: Sequence[Variable]) -> dict[Variable, str]:
@@ -169,34 +240,30 @@ def _level_name(level: Variable | None) -> str:
     return level.argument if level.operation == "==" else f"{level.operation} {level.argument}"
 
 
-def _summarize_numbers(local: Sequence[Floats], patients: Sequence[int]) -> Program[list[dict[str, Cell]]]:
-    """Return the count, mean, sample standard deviation and rounded quartiles of each array over all owners.
+def _summarize_numbers(samples: Sequence[_GroupSample]) -> Program[list[dict[str, Cell]]]:
+    """Return the count, mean, sample standard deviation and rounded quartiles of each sample over all owners.
 
-    `patients` has the number of local patients behind each array. Quartiles are omitted for few or constant values.
+    Quartiles are omitted for few or constant values.
     """
-    if not local:
+    if not samples:
         return []
-    contributions = [
-        [*exact_moments(values[:, None]).flat, count] for values, count in zip(local, patients, strict=True)
-    ]
-    totals = yield from add_over_owners(contributions)
-    summaries = []
-    summary_by_search = {}
-    for values, total in zip(local, totals, strict=True):
-        moments = total[:-1].reshape(2, 2)
-        patient_count = total[-1]
-        row_count = row_count_of(moments)
-        summary: dict[str, Cell] = {"count": row_count}
-        summaries.append(summary)
-        if not row_count:
-            continue
-        [mean], [[scatter]] = mean_and_scatter(moments)
-        std = math.sqrt(max(scatter, 0) / (row_count - 1))
-        summary.update(mean=float(mean), std=std)
-        has_spread = std > 1e-12 * abs(mean)
-        if has_spread and patient_count >= 4 * MIN_ROWS:  # each quarter has the minimum number of patients
-            summary_by_search[QuartileSearch(values, row_count, mean, std)] = summary
-    results = yield from find_quartiles(list(summary_by_search))
-    for summary, quartiles in zip(summary_by_search.values(), results, strict=True):
-        summary.update(quartiles)
+    pooled = yield from _pool_moments(samples)
+    summaries = [moments.summary() for moments in pooled]
+    search_by_index = {
+        index: QuartileSearch(samples[index].values, moments.row_count, moments.mean, moments.std)
+        for index, moments in enumerate(pooled)
+        if moments.allows_quartiles()
+    }
+    results = yield from find_quartiles(list(search_by_index.values()))
+    for index, quartiles in zip(search_by_index, results, strict=True):
+        summaries[index].update(quartiles)
     return summaries
+
+
+def _pool_moments(samples: Sequence[_GroupSample]) -> Program[list[_SampleMoments]]:
+    """Return the size, mean and standard deviation of each sample over all owners."""
+    # Each sample contributes its flattened 2 × 2 matrix of moments, followed by its number of patients.
+    totals = yield from add_over_owners(
+        [[*exact_moments(sample.values[:, None]).flat, sample.patient_count] for sample in samples]
+    )
+    return [_SampleMoments.from_totals(total[:-1].reshape(2, 2), patient_count=int(total[-1])) for total in totals]

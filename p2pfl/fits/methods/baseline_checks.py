@@ -5,7 +5,7 @@ A variable that conflicts with another answer loses rows or cells of its own. Th
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, combinations
+from itertools import chain, combinations, product
 from typing import Final
 
 import numpy as np
@@ -15,6 +15,7 @@ from p2pfl.fits.guards.history import Subset
 from p2pfl.fits.guards.leverage import are_totals_revealing
 from p2pfl.fits.guards.selection import find_alternatives
 from p2pfl.fits.methods.survival_curve import Counts
+from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Program, add_over_owners, run_together
 from p2pfl.fits.requests.formula import ALL_ROWS, Term, Variable, nonempty_test
 from p2pfl.fits.requests.plan import needed_columns
@@ -64,6 +65,23 @@ class ShownVariable:
     def named_levels(self) -> list[Variable]:
         """The shown categories, without the merged others."""
         return [level for level in self.levels if level is not OTHERS]
+
+
+@dataclass(frozen=True)
+class _MomentSubsets:
+    """The totals of group membership, weighted by 1, x and x² for a numeric variable x."""
+
+    count: Subset
+    total: Subset
+    squares: Subset
+
+
+@dataclass(frozen=True)
+class _MomentVerdict:
+    """The result of the leverage check for one numeric variable."""
+
+    is_mean_safe: bool
+    is_std_safe: bool
 
 
 class BaselineChecks:
@@ -116,21 +134,14 @@ class BaselineChecks:
                 else:
                     yield from self._accept_by_bisection(half)
 
-    def _accept_with_less_detail(self, variable: Variable, own: Selection) -> Program[None]:
+    def _accept_with_less_detail(self, variable: Variable, failed: Selection) -> Program[None]:
         """Accept a variable on fewer rows or without its mean, if that is safe."""
         guard = self._guard
         described = [guard.define_subset(variable.column), *self._group_subsets]
         earlier = [*guard.answers.subsets_about(each.column_key for each in described), *guard.subsets]
-        selections = [own, *(yield from find_alternatives(own, earlier, columns=[], rows=guard.rows))]
-        can_omit_moments = self._is_grouped and not guard.rows.levels(variable)
-        attempts = []  # pairs of a selection, and whether to show the mean and standard deviation
-        # The selections lose more and more rows. After each batch, rather give up the moments than further rows.
-        for start in range(0, len(selections), _TRIES_PER_STEP):
-            batch = selections[start : start + _TRIES_PER_STEP]
-            attempts += [(selection, True) for selection in batch if selection != own]  # `own` has already failed
-            if can_omit_moments:
-                attempts += [(selection, False) for selection in batch]
-        for selection, with_moments in attempts:
+        alternatives = yield from find_alternatives(failed, earlier, columns=[], rows=guard.rows)
+        can_omit_moments = self._is_grouped and not guard.rows.levels(variable)  # only a number has a mean
+        for selection, with_moments in _order_attempts(failed, alternatives, can_omit_moments=can_omit_moments):
             try:
                 yield from self._accept({variable: selection}, with_moments=with_moments)
             except RowConflict:
@@ -162,17 +173,15 @@ class BaselineChecks:
         guard = self._guard.for_column(variable.column, selection)
         rows = guard.rows
         levels = rows.levels(variable)
-        group_masks = [guard.used_rows_with(cell) for cell in self.cells.values()]
         level_masks = [rows.matches([level]) for level in levels]
         has_unknown_level = ~np.any(level_masks, axis=0)
-        local = [
-            [(int((mask & group).sum()), rows.count_patients(mask & group)) for group in group_masks]
-            for mask in (guard.mask, *level_masks, has_unknown_level)
-        ]
         has_enough_rows = rows.count_patients(guard.mask) >= MIN_ROWS
-        totals, [owners] = yield from run_together(add_over_owners(local), add_over_owners([int(has_enough_rows)]))
-        with_value, *level_counts = (GroupCounts(rows=each[:, 0], patients=each[:, 1]) for each in totals.astype(int))
-        if owners < guard.min_owners or with_value.has_small_group():
+        counts, [usable_owners] = yield from run_together(
+            self._count_by_group([guard.mask, *level_masks, has_unknown_level], guard),
+            add_over_owners([int(has_enough_rows)]),
+        )
+        with_value, *level_counts = counts
+        if usable_owners < guard.min_owners or with_value.has_small_group():
             return None
         shown = _merge_rare_levels(dict(zip([*levels, OTHERS], level_counts, strict=True))) if levels else {}
         if list(shown) == [OTHERS]:  # all levels are rare
@@ -184,17 +193,33 @@ class BaselineChecks:
             return None
         return ShownVariable(variable, guard, with_value.rows, shown)
 
+    def _count_by_group(self, masks: Sequence[Mask], guard: DisclosureGuard) -> Program[list[GroupCounts]]:
+        """Return for each mask its numbers of rows and patients in each group, over all owners."""
+        group_masks = [guard.used_rows_with(cell) for cell in self.cells.values()]
+
+        def count_rows_and_patients(mask: Mask) -> tuple[int, int]:
+            return int(mask.sum()), guard.rows.count_patients(mask)
+
+        local = [[count_rows_and_patients(mask & group) for group in group_masks] for mask in masks]
+        totals = yield from add_over_owners(local)  # [masks, groups, 2]
+        return [GroupCounts(rows=by_group[:, 0], patients=by_group[:, 1]) for by_group in totals.astype(int)]
+
     def _described_subsets(self, shown: ShownVariable) -> Iterator[Subset]:
         """Yield the subsets that a variable's counts describe, both for its own column and for the grouping column."""
         levels = shown.named_levels
         conditions = [ALL_ROWS]
         if not shown.variable.is_plain_column:  # levels such as "age > 60" can nearly equal those of another answer
             conditions += [(level,) for level in levels]
-        for cell in self.cells.values():
-            yield from (shown.guard.define_subset(shown.variable.column, cell + condition) for condition in conditions)
-        if self._outcome:
-            yield from (shown.guard.define_subset(self._outcome.column, condition) for condition in conditions)
-            yield from (shown.guard.define_subset(self._outcome.column, factors=(level,)) for level in levels)
+        for group, condition in product(self.cells.values(), conditions):
+            yield shown.guard.define_subset(shown.variable.column, group + condition)
+        if not self._outcome:
+            return
+        # Read the other way, the same counts show how the rows of each level are spread over the groups.
+        grouping_column = self._outcome.column
+        for condition in conditions:
+            yield shown.guard.define_subset(grouping_column, condition)
+        for level in levels:  # as a weight of 0 or 1, a level is checked only for its leverage
+            yield shown.guard.define_subset(grouping_column, factors=(level,))
 
     def _mark_safe_moments(self, candidates: Sequence[ShownVariable], with_moments: bool) -> Program[list[Subset]]:
         """Set `has_mean` and `has_std` of the numeric candidates, and return the subsets that they then describe.
@@ -204,32 +229,61 @@ class BaselineChecks:
         if not self._outcome or not self._is_grouped:  # there is no membership to reveal
             return []
         numeric = [each for each in candidates if each.is_numeric]
-        moments = []
-        stacks = []
-        for shown in numeric:
-            count = shown.guard.define_subset(self._outcome.column)
-            total = shown.guard.define_subset(self._outcome.column, factors=(shown.variable,))
-            squares = shown.guard.define_subset(self._outcome.column, factors=(shown.variable, shown.variable))
-            moments.append((count, total, squares))
-            stacks += [[count, total], [count, total, squares]]  # what the mean reveals, and what the deviation does
-        is_withheld = [True] * len(stacks)
+        moments = [_define_moment_subsets(shown, self._outcome.column) for shown in numeric]
         if with_moments:
-            guard = self._guard
-            is_withheld = yield from are_totals_revealing(
-                guard.answers, stacks, guard.rows.patient_of_row, _MAX_OWN_LEVERAGE
-            )
+            verdicts = yield from self._check_moments(moments)
+        else:
+            verdicts = [_MomentVerdict(is_mean_safe=False, is_std_safe=False) for _ in numeric]
         subsets: list[Subset] = []
-        for index, shown in enumerate(numeric):
-            count, total, squares = moments[index]
-            is_mean_withheld, is_std_withheld = is_withheld[2 * index : 2 * index + 2]
-            shown.has_mean = not is_mean_withheld
-            shown.has_std = shown.has_mean and not is_std_withheld
-            subsets.append(count)
+        for shown, moment, verdict in zip(numeric, moments, verdicts, strict=True):
+            shown.has_mean = verdict.is_mean_safe
+            shown.has_std = verdict.is_mean_safe and verdict.is_std_safe
+            subsets.append(moment.count)
             if shown.has_mean:
-                subsets.append(total)
+                subsets.append(moment.total)
             if shown.has_std:
-                subsets.append(squares)
+                subsets.append(moment.squares)
         return subsets
+
+    def _check_moments(self, moments: Sequence[_MomentSubsets]) -> Program[list[_MomentVerdict]]:
+        """Return for each variable whether its mean and its standard deviation single out no rows."""
+        revealed_totals = []
+        for moment in moments:
+            revealed_by_mean = [moment.count, moment.total]
+            revealed_by_std = [moment.count, moment.total, moment.squares]
+            revealed_totals += [revealed_by_mean, revealed_by_std]
+        is_revealing = yield from are_totals_revealing(
+            self._guard.answers, revealed_totals, self._guard.rows.patient_of_row, _MAX_OWN_LEVERAGE
+        )
+        return [
+            _MomentVerdict(is_mean_safe=not mean_reveals, is_std_safe=not std_reveals)
+            for mean_reveals, std_reveals in zip(is_revealing[0::2], is_revealing[1::2], strict=True)
+        ]
+
+
+def _define_moment_subsets(shown: ShownVariable, grouping_column: str) -> _MomentSubsets:
+    """Return the totals of the grouping column that a variable's count, mean and standard deviation reveal."""
+    return _MomentSubsets(
+        count=shown.guard.define_subset(grouping_column),
+        total=shown.guard.define_subset(grouping_column, factors=(shown.variable,)),
+        squares=shown.guard.define_subset(grouping_column, factors=(shown.variable, shown.variable)),
+    )
+
+
+def _order_attempts(
+    failed: Selection, alternatives: Sequence[Selection], *, can_omit_moments: bool
+) -> Iterator[tuple[Selection, bool]]:
+    """Yield each selection of rows to try, and whether to show the mean and standard deviation (the moments).
+
+    The `alternatives` lose more and more rows, so each batch is retried without the moments before the next one.
+    The selection that has `failed` with the moments is tried only without them.
+    """
+    selections = [failed, *alternatives]
+    for start in range(0, len(selections), _TRIES_PER_STEP):
+        batch = selections[start : start + _TRIES_PER_STEP]
+        yield from ((selection, True) for selection in batch if selection != failed)
+        if can_omit_moments:
+            yield from ((selection, False) for selection in batch)
 
 
 def _find_common_rows(
@@ -242,21 +296,25 @@ def _find_common_rows(
     """
     rows = guard.rows
     filters: dict[Variable, Term] = {each: (nonempty_test(each.column),) for each in variables}
-    incomplete = [
-        v for v in variables if any(rows.missing_counts[name] for name in needed_columns([v.column], rows.derived))
-    ]
+    incomplete = [variable for variable in variables if _may_have_empty_cells(variable, guard)]
     if not is_grouped or not incomplete:
         return filters
-    gaps = yield from add_over_owners(
+    totals = yield from add_over_owners(
         [rows.count_patients(guard.mask & ~guard.used_rows_with(filters[each])) for each in incomplete]
     )
-    # The variables with only a few empty cells all omit the same rows, which together may be enough.
-    nearly_complete = [each for each, gap in zip(incomplete, gaps, strict=True) if is_small_nonzero(gap)]
-    has_all_values = tuple(sorted({nonempty_test(each.column) for each in nearly_complete}))
+    patients_without_value = {variable: count for variable, count in zip(incomplete, totals, strict=True) if count}
+    # Omitting only a few patients would expose them. Such variables all omit the same rows, which may then be enough.
+    nearly_complete = [variable for variable, count in patients_without_value.items() if is_small_nonzero(count)]
+    shared_filter = tuple(sorted({nonempty_test(each.column) for each in nearly_complete}))
     for variable in nearly_complete:
-        filters[variable] = has_all_values
-    incomplete_in_table = [each for each, gap in zip(incomplete, gaps, strict=True) if gap]
-    return (yield from _join_near_filters(filters, incomplete_in_table, guard))
+        filters[variable] = shared_filter
+    return (yield from _join_near_filters(filters, list(patients_without_value), guard))
+
+
+def _may_have_empty_cells(variable: Variable, guard: DisclosureGuard) -> bool:
+    """Return whether a column that a variable needs has empty cells, even if only outside the table's rows."""
+    columns = needed_columns([variable.column], guard.rows.derived)
+    return any(guard.rows.missing_counts[name] for name in columns)
 
 
 def _join_near_filters(

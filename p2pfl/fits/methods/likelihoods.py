@@ -150,49 +150,87 @@ def cox(
     return Derivatives(log_likelihood, scores, information, tied_shares=tied_shares)
 
 
-def _cox_stratum(z: Floats, events: Floats, time: Floats, predictor: Floats, ties: Ties) -> Derivatives:
-    """Return the derivatives of the partial likelihood of one stratum.
+class _RiskSets:
+    """Computes sums over the risk sets of a Cox model, for rows in descending order of time.
 
-    The rows are in descending order of time, so a cumulative sum over the times is a sum over each risk set.
+    The risk set of a row has all rows with the same or a later time. All sums take and return [rows, columns].
+
+    Attributes:
+        is_event: 1 for an event and 0 for a censored row, [rows, 1].
     """
-    is_new_time = np.diff(time, prepend=np.inf) != 0
-    first_rows = np.flatnonzero(is_new_time)
-    time_index = is_new_time.cumsum() - 1  # of each row, among the distinct times
 
-    def sum_by_time(values: Floats) -> Floats:
-        """Add up each run of rows with the same time. The runs start at `first_rows`."""
-        return np.add.reduceat(values, first_rows)
+    def __init__(self, time: Floats, events: Floats, ties: Ties) -> None:
+        is_new_time = np.diff(time, prepend=np.inf) != 0
+        self._first_row_of_time = np.flatnonzero(is_new_time)
+        self._time_of_row = is_new_time.cumsum() - 1  # an index into the distinct times
+        self.is_event = events[:, None]
+        self._tied_events = self._sum_at_same_time(self.is_event)
+        # The share of its tied events that has left the risk set of each event. By Breslow's method, none has.
+        self._removed_share = self._efron_shares() if ties == "efron" else np.zeros_like(self.is_event)
 
-    is_event = events[:, None]
-    events_by_time = sum_by_time(is_event)
-    tied_events = np.maximum(events_by_time, 1)[time_index]
-    # By Efron's method, a share of the tied events has left the risk set before each of them.
-    removed_share = np.zeros_like(is_event)
-    if ties == "efron":
-        later_events = (events_by_time.cumsum(axis=0) - events_by_time)[time_index]
-        rank_in_tie = is_event.cumsum(axis=0) - 1 - later_events
-        removed_share = is_event * rank_in_tie / tied_events
+    def sum_at_risk(self, values: Floats) -> Floats:
+        """Return the sum over each row's risk set, without the share of tied events that Efron's method removes."""
+        removed = self._removed_share * self._sum_at_same_time(values * self.is_event)
+        return self._sum_at_same_or_later_time(values) - removed
 
-    # In the following matrices, column 0 belongs to the constant 1, and the other columns to the terms.
-    predictor = np.maximum(predictor - predictor.max(), -700.0)  # avoids overflow and underflow
-    risk = np.exp(predictor)[:, None]
-    weighted = risk * np.column_stack([np.ones(len(z)), z])
-    removed = removed_share * sum_by_time(weighted * is_event)[time_index]
-    risk_set_sums = sum_by_time(weighted).cumsum(axis=0)[time_index] - removed
-    risk_set_means = risk_set_sums / risk_set_sums[:, :1]
-    hazards = risk_set_means * is_event / risk_set_sums[:, :1]
-    # A row accumulates the hazards up to its own time, so this sum runs in the opposite direction.
-    cumulative_hazards = sum_by_time(hazards)[::-1].cumsum(axis=0)[::-1][time_index]
-    removed_hazards = is_event * sum_by_time(hazards * removed_share)[time_index]
-    expected = risk * (cumulative_hazards - removed_hazards)
+    def accumulate_while_at_risk(self, hazards: Floats) -> Floats:
+        """Return each row's cumulative hazard, without the share that Efron's method removes for a tied event."""
+        earliest_first = self._sum_by_time(hazards)[::-1]
+        cumulative_by_time = earliest_first.cumsum(axis=0)[::-1]
+        removed = self.is_event * self._sum_at_same_time(hazards * self._removed_share)
+        return np.asarray(cumulative_by_time[self._time_of_row] - removed)
 
-    log_likelihood = events @ (predictor - np.log(risk_set_sums[:, 0]))
-    event_means = risk_set_means[:, 1:] * is_event
-    schoenfeld_residuals = is_event * (z - sum_by_time(event_means)[time_index] / tied_events)
-    scores = schoenfeld_residuals - z * expected[:, :1] + expected[:, 1:]
-    information = (z.T * expected[:, 0]) @ z - event_means.T @ event_means
-    # The rows at risk at a time are all those before the first row of the next earlier time.
-    risk_set_sizes = np.append(first_rows[1:], len(z))[time_index]
-    other_tied_events = events_by_time[time_index, 0] - 1
-    tied_shares = float(events @ (other_tied_events / risk_set_sizes))
-    return Derivatives(log_likelihood, scores, information, tied_shares=tied_shares)
+    def mean_over_tied_events(self, values: Floats) -> Floats:
+        """Return the mean over the events at each row's time. The values of censored rows must be 0."""
+        return np.asarray(self._sum_at_same_time(values) / np.maximum(self._tied_events, 1))
+
+    def tied_shares(self) -> Floats:
+        """Return the share of each event's risk set that is tied with it, [rows]."""
+        risk_set_sizes = self._sum_at_same_or_later_time(np.ones_like(self.is_event))
+        other_tied_events = self._tied_events - 1
+        return (other_tied_events / risk_set_sizes).ravel()
+
+    def _efron_shares(self) -> Floats:
+        """Return 0/d, 1/d, …, (d - 1)/d for d events at the same time, and 0 for a censored row."""
+        events_in_rows_above = self.is_event.cumsum(axis=0) - 1
+        events_at_later_times = self._sum_at_same_or_later_time(self.is_event) - self._tied_events
+        rank_in_tie = events_in_rows_above - events_at_later_times
+        return np.asarray(self.is_event * rank_in_tie / np.maximum(self._tied_events, 1))
+
+    def _sum_at_same_time(self, values: Floats) -> Floats:
+        """Return for each row the sum over the rows with the same time."""
+        return np.asarray(self._sum_by_time(values)[self._time_of_row])
+
+    def _sum_at_same_or_later_time(self, values: Floats) -> Floats:
+        """Return for each row the sum over the rows with the same or a later time."""
+        return np.asarray(self._sum_by_time(values).cumsum(axis=0)[self._time_of_row])
+
+    def _sum_by_time(self, values: Floats) -> Floats:
+        """Return one sum for each distinct time, with the latest time first."""
+        return np.add.reduceat(values, self._first_row_of_time)
+
+
+def _cox_stratum(z: Floats, events: Floats, time: Floats, predictor: Floats, ties: Ties) -> Derivatives:
+    """Return the derivatives of the partial likelihood of one stratum, whose rows are in descending order of time."""
+    risk_sets = _RiskSets(time, events, ties)
+    is_event = risk_sets.is_event
+    log_risk = np.maximum(predictor - predictor.max(), -700.0)  # keeps `exp` from overflowing and underflowing
+    risk = np.exp(log_risk)[:, None]
+    total_risk = risk_sets.sum_at_risk(risk)
+    log_likelihood = events @ (log_risk - np.log(total_risk.ravel()))
+
+    # Each event is compared with the risk-weighted mean of the terms in its risk set.
+    risk_set_means = risk_sets.sum_at_risk(risk * z) / total_risk
+    means_at_events = risk_set_means * is_event
+    schoenfeld_residuals = is_event * (z - risk_sets.mean_over_tied_events(means_at_events))
+
+    # A score residual also subtracts (z - mean), weighted by the row's expected events at each time.
+    baseline_hazards = is_event / total_risk
+    expected_events = risk * risk_sets.accumulate_while_at_risk(baseline_hazards)
+    weighted_means = risk * risk_sets.accumulate_while_at_risk(means_at_events / total_risk)
+    scores = schoenfeld_residuals - z * expected_events + weighted_means
+
+    # The information adds up the covariance of the terms in each event's risk set.
+    second_moments = (z.T * expected_events.ravel()) @ z
+    information = second_moments - means_at_events.T @ means_at_events
+    return Derivatives(log_likelihood, scores, information, tied_shares=float(events @ risk_sets.tied_shares()))

@@ -6,12 +6,14 @@ owner computes the score and its covariance from its own exact times, and only t
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 from scipy.special import chdtrc as chi2_upper_tail
 from scipy.special import chdtri as chi2_critical_value
 from scipy.special import pdtrc as poisson_upper_tail
 
+from p2pfl.fits.methods.quartiles import round_significant
 from p2pfl.fits.methods.survival_curve import Counts, SurvivalCurve
 from p2pfl.fits.pooling.columns import Mask
 from p2pfl.fits.pooling.sums import Floats, Program, add_arrays, add_over_owners
@@ -27,6 +29,26 @@ _UNEVEN_GROUPS = Deviation(
     "There is no log-rank test, because the grid is too coarse and the groups are unevenly spread over the owners. "
     "Use more intervals."
 )
+_FEW_EXPECTED_EVENTS = Deviation(
+    f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events."
+)
+_STRATIFIED_NOTE = (
+    "The grid is too coarse for a pooled log-rank test. The stratified test adjusts for differences between "
+    "owners, whereas the curves do not."
+)
+
+
+@dataclass(frozen=True)
+class _LogRankScores:
+    """Each group's observed minus expected events, and their covariance."""
+
+    excess_events: Floats
+    covariance: Floats
+
+    def chi2_statistic(self) -> float:
+        """Return the test statistic. It needs a pseudoinverse, because the scores add up to 0."""
+        inverse = np.linalg.pinv(self.covariance, rcond=1e-10, hermitian=True)
+        return float(self.excess_events @ inverse @ self.excess_events)
 
 
 def compare_groups(
@@ -41,50 +63,55 @@ def compare_groups(
     """
     events = np.array([curve.events for curve in curves], float)
     at_risk = np.array([curve.at_risk for curve in curves])
-    score, covariance = _score_and_covariance(events, at_risk)
-    degrees = _degrees_of_freedom(covariance)
+    pooled = _log_rank_scores(events, at_risk)
+    degrees = _degrees_of_freedom(pooled.covariance)
     if degrees == 0:  # no two groups can be compared
         return None, []
-    variances = np.diag(covariance)
+
     censored = np.array([curve.censored_inside for curve in curves])
-    is_stratified = _is_too_coarse(events, at_risk, censored, variances)
-    notes = []
+    is_stratified = _is_too_coarse(events, at_risk, censored, np.diag(pooled.covariance))
     if is_stratified:
-        stratified = yield from _stratified_score(local, min_owners)
-        if stratified is None:
+        scores = yield from _stratified_scores(local, min_owners)
+        if scores is None or _loses_information(scores, pooled):
             return None, [_UNEVEN_GROUPS]
-        score, covariance = stratified
-        loses_power = (np.diag(covariance) < _MIN_INFORMATION * variances).any()
-        if loses_power or _degrees_of_freedom(covariance) < degrees:
-            return None, [_UNEVEN_GROUPS]
-        notes.append(
-            "The grid is too coarse for a pooled log-rank test. The stratified test adjusts for differences between "
-            "owners, whereas the curves do not."
-        )
-    statistic = float(score @ np.linalg.pinv(covariance, rcond=1e-10, hermitian=True) @ score)
+    else:
+        scores = pooled
+
+    statistic = scores.chi2_statistic()
     p_value = _chi2_p_value(statistic, degrees)
-    if _may_be_selection_effect(p_value, expected_events=events.sum(axis=1) - score):
-        return None, [
-            Deviation(f"There is no reliable log-rank test, because a group expects fewer than {MIN_ROWS} events.")
-        ]
+    if _may_be_selection_effect(p_value, expected_events=events.sum(axis=1) - scores.excess_events):
+        return None, [_FEW_EXPECTED_EVENTS]
+    notes = [_STRATIFIED_NOTE] if is_stratified else []
     if is_rounded:
-        if not is_stratified:  # a stratified statistic also depends on the exact times, which hide the counts
-            statistic = _round_statistic(statistic, degrees)
-        p_value = float(f"{_chi2_p_value(statistic, degrees):.3g}")
-        statistic = round(statistic, 2)
+        return _rounded_test(statistic, degrees, is_stratified=is_stratified), notes
     return LogRankTest(statistic, degrees, p_value, is_stratified), notes
 
 
-def _stratified_score(local: Sequence[tuple[Floats, Mask]], min_owners: int) -> Program[tuple[Floats, Floats] | None]:
+def _loses_information(stratified: _LogRankScores, pooled: _LogRankScores) -> bool:
+    """Return whether stratifying by owner costs too much power, or leaves some groups without a comparison."""
+    if (np.diag(stratified.covariance) < _MIN_INFORMATION * np.diag(pooled.covariance)).any():
+        return True
+    return _degrees_of_freedom(stratified.covariance) < _degrees_of_freedom(pooled.covariance)
+
+
+def _rounded_test(statistic: float, degrees: int, *, is_stratified: bool) -> LogRankTest:
+    """Return the test without the digits that could reveal small counts."""
+    # A stratified statistic also depends on the exact times, which already hide the counts.
+    safe_statistic = statistic if is_stratified else _round_statistic(statistic, degrees)
+    p_value = round_significant(_chi2_p_value(safe_statistic, degrees), digits=3)
+    return LogRankTest(round(safe_statistic, 2), degrees, p_value, is_stratified)
+
+
+def _stratified_scores(local: Sequence[tuple[Floats, Mask]], min_owners: int) -> Program[_LogRankScores | None]:
     """Add the owners' scores and covariances from their exact times, or return None if too few owners contribute."""
-    score, covariance = _score_and_covariance(*_exact_counts(local))
+    own = _log_rank_scores(*_exact_counts(local))
     # An owner with only one group adds zeros, which do not hide the scores of the others.
-    compares_groups = _degrees_of_freedom(covariance) > 0
+    compares_groups = _degrees_of_freedom(own.covariance) > 0
     [contributing_owners] = yield from add_over_owners([int(compares_groups)])
     if contributing_owners < min_owners:
         return None
-    total_score, total_covariance = yield from add_arrays([score, covariance])
-    return total_score.astype(float), total_covariance.astype(float)
+    total_score, total_covariance = yield from add_arrays([own.excess_events, own.covariance])
+    return _LogRankScores(total_score.astype(float), total_covariance.astype(float))
 
 
 def _chi2_p_value(statistic: float, degrees_of_freedom: int) -> float:
@@ -118,7 +145,7 @@ def _round_statistic(statistic: float, degrees_of_freedom: int) -> float:
     return bin_center**2
 
 
-def _score_and_covariance(events: Floats, at_risk: Floats) -> tuple[Floats, Floats]:
+def _log_rank_scores(events: Floats, at_risk: Floats) -> _LogRankScores:
     """Return each group's observed minus expected events and their covariance, for counts of shape [groups, times]."""
     all_events = events.sum(axis=0).astype(float)
     all_at_risk = np.maximum(at_risk.sum(axis=0), 1)
@@ -127,7 +154,7 @@ def _score_and_covariance(events: Floats, at_risk: Floats) -> tuple[Floats, Floa
     weights = all_events * (all_at_risk - all_events) / np.maximum(all_at_risk - 1, 1)
     expected = shares @ all_events
     covariance = np.diag(shares @ weights) - (shares * weights) @ shares.T
-    return events.sum(axis=1) - expected, covariance
+    return _LogRankScores(events.sum(axis=1) - expected, covariance)
 
 
 def _degrees_of_freedom(covariance: Floats) -> int:

@@ -26,8 +26,8 @@ class QuartileSearch:
         self._sorted = np.sort(values)
         self._std = std
         # Each quartile lies between two order statistics. The three lower ones come first, and then the upper ones.
-        self._positions = (count - 1) * np.array(list(QUARTILES.values()))
-        self._ranks = np.concatenate([np.floor(self._positions), np.ceil(self._positions)])
+        self._fractional_ranks = (count - 1) * np.array(list(QUARTILES.values()))
+        self._ranks = np.concatenate([np.floor(self._fractional_ranks), np.ceil(self._fractional_ranks)])
         self._estimates = np.full(len(self._ranks), mean)
         self._needs_refining = np.ones(len(self._ranks), dtype=bool)
         self._bin_width = largest_round_step(std / 10)
@@ -45,10 +45,9 @@ class QuartileSearch:
 
     def refine(self, totals: Sequence[int]) -> None:
         """Update the estimates from the totals of `local_counts`, and choose ten times narrower bins."""
-        below_zero, up_to_zero, *cumulative = totals
-        # Without its upper edge, the last bin also takes any higher rank.
-        bin_of_rank = np.searchsorted(cumulative[:-1], self._ranks[self._needs_refining], side="right")
-        self._estimates[self._needs_refining] = self._bin_indices[bin_of_rank] * self._bin_width
+        below_zero, up_to_zero, *cumulative_counts = totals
+        open_ranks = self._ranks[self._needs_refining]
+        self._estimates[self._needs_refining] = self._locate_ranks(open_ranks, cumulative_counts)
         is_zero = (below_zero <= self._ranks) & (self._ranks < up_to_zero)
         is_too_coarse = self._bin_width > self._max_rounding_steps(self._estimates)
         self._needs_refining &= is_too_coarse & ~is_zero  # an order statistic of 0 is known exactly
@@ -59,13 +58,25 @@ class QuartileSearch:
         """Return the interpolated and rounded quartiles, if they were found, and their largest rounding step."""
         if not self.is_finished:
             return {}
-        below, above = self._estimates.reshape(2, -1)
-        fractions = self._positions % 1
-        values = below + fractions * (above - below)
-        steps = [largest_round_step(max(tolerance, self._bin_width)) for tolerance in self._max_rounding_steps(values)]
-        # Formatting removes floating-point errors. Sorting restores the order, which unequal steps can change.
-        rounded = sorted(float(f"{round(value / step) * step:.15g}") for value, step in zip(values, steps, strict=True))
-        return {**dict(zip(QUARTILES, rounded, strict=True)), "precision": float(f"{max(steps):.1g}")}
+        values = self._interpolate_quartiles()
+        # A quartile is not reported more precisely than the histogram's bins.
+        step_limits = np.maximum(self._max_rounding_steps(values), self._bin_width)
+        steps = [largest_round_step(limit) for limit in step_limits]
+        rounded = [_round_to_step(value, step) for value, step in zip(values, steps, strict=True)]
+        q1, median, q3 = sorted(rounded)  # unequal steps can change the order
+        return {"q1": q1, "median": median, "q3": q3, "precision": round_significant(max(steps), digits=1)}
+
+    def _locate_ranks(self, ranks: Floats, cumulative_counts: Sequence[int]) -> Floats:
+        """Return the center of the bin that contains each rank, given the counts below the bins' upper edges."""
+        # Without its upper edge, the last bin also takes any higher rank.
+        bin_of_rank = np.searchsorted(cumulative_counts[:-1], ranks, side="right")
+        return np.asarray(self._bin_indices[bin_of_rank] * self._bin_width)
+
+    def _interpolate_quartiles(self) -> Floats:
+        """Interpolate each quartile linearly between the order statistics on either side of its fractional rank."""
+        below, above = np.split(self._estimates, 2)  # the three lower order statistics come first
+        fractions = self._fractional_ranks % 1
+        return np.asarray(below + fractions * (above - below))
 
     def _max_rounding_steps(self, values: Floats) -> Floats:
         """Return the largest rounding step for each value, which is small beside both the value and the spread."""
@@ -100,3 +111,13 @@ def largest_round_step(limit: float) -> float:
         if factor * power <= limit:
             return factor * power
     return power
+
+
+def round_significant(value: float, digits: int) -> float:
+    """Round a value to a number of significant digits."""
+    return float(f"{value:.{digits}g}")
+
+
+def _round_to_step(value: float, step: float) -> float:
+    """Round a value to a multiple of `step`, without a floating-point error such as that of 3 * 0.1."""
+    return round_significant(round(value / step) * step, digits=15)

@@ -1,19 +1,14 @@
-"""Fits linear, logistic, Poisson and Cox regressions by Newton's method, with one secure sum per iteration.
-
-The design matrix is centered and decorrelated first, so that the units of the columns do not affect the accuracy.
+"""Fits linear, logistic, Poisson and Cox regressions, and reports their coefficients with intervals and notes.
 
 Source of the cluster-robust errors: Cameron and Miller, "A practitioner's guide to cluster-robust inference", 2015.
 """
 
-import math
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
-from itertools import chain, product
-from typing import TypeAlias
+from itertools import chain
 
 import numpy as np
-from scipy import linalg
 from scipy.special import ndtr as normal_cdf
 from scipy.special import ndtri as normal_quantile
 from scipy.special import stdtr as t_cdf
@@ -21,126 +16,126 @@ from scipy.special import stdtrit as t_quantile
 
 from p2pfl.fits.guards.categories import merge_small_categories
 from p2pfl.fits.guards.disclosure import DisclosureGuard, warn_of_borderline_counts
-from p2pfl.fits.guards.leverage import singles_out_patients
 from p2pfl.fits.methods import likelihoods
-from p2pfl.fits.methods.survival import follow_up_times
-from p2pfl.fits.pooling.sums import (
-    Floats,
-    Program,
-    SharedRefusal,
-    add_over_owners,
-    exact_moments,
-    mean_and_scatter,
-    symmetric_matrix,
+from p2pfl.fits.methods.design import DesignMatrix, build_design, expand_terms
+from p2pfl.fits.methods.newton import Evaluate, NewtonSolution, maximize_likelihood
+from p2pfl.fits.methods.regression_checks import (
+    check_disclosure,
+    check_outcome_varies,
+    check_parameter_count,
+    check_weighted_totals,
+    outcome_levels,
 )
-from p2pfl.fits.requests.formula import ALL_ROWS, COMPARISONS, MAX_PARAMETERS, Formula, Term, Variable
+from p2pfl.fits.methods.survival import follow_up_times
+from p2pfl.fits.pooling.sums import Floats, Program, SharedRefusal, add_over_owners
+from p2pfl.fits.requests.formula import ALL_ROWS, Formula, Term, Variable
 from p2pfl.fits.requests.request import Cell, Deviation, FitError, FitReport, FitRequest, Method, Ties, to_columns
 from p2pfl.printable import format_names
-from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
-# Returns the local derivatives at some coefficients. Given None, it returns those that lead to a good starting point.
-_Evaluate: TypeAlias = Callable[[Floats | None], likelihoods.Derivatives]
-
-MAX_ITERATIONS = 30
-_TOLERANCE = 1e-9  # the largest remaining step, in units of the linear predictor
-_MIN_UNEXPLAINED = 1e-11  # a term is collinear if the earlier terms leave a smaller fraction of its variance
 _ROUNDING_ERROR_SHARE = 1e-28  # residuals with a smaller share of the outcome's sum of squares are rounding errors
 _OVERDISPERSION = 1.5  # the Pearson chi-squared per degree of freedom from which a Poisson model gets a warning
 _MILD_OVERDISPERSION = 1.15  # raises the false positives from 5% to 7%
-_FEW_CENSORED = f"A Cox model needs {MIN_ROWS} censored rows or none, also in each category of an interaction. "
 _MAX_TIE_BIAS = 0.3  # in standard errors; such a bias lowers the coverage of a 95% interval to 94%
 
 
 @dataclass(frozen=True)
-class _Design:
-    """The terms of a model, and the transformation that centers and decorrelates them over all owners."""
+class _ModelOutcome:
+    """The dependent variable of a regression."""
 
-    names: Sequence[str]
-    z: Floats  # the transformed local design matrix, [rows, parameters]
-    to_original: Floats  # converts coefficients of `z` to those of the terms
-    scales: Floats  # the standard deviation of each term, and 0 for the intercept
-    has_intercept: bool  # otherwise each owner has its own intercept or baseline hazard
-
-
-@dataclass(frozen=True)
-class _PooledDerivatives:
-    """The totals of all owners' `likelihoods.Derivatives`."""
-
-    log_likelihood: float
-    gradient: Floats
-    information: Floats
-    pearson_chi2: float = 0.0
-    tied_shares: float = 0.0
+    variable: Variable
+    values: Floats  # in the used local rows
+    event: Variable | None  # the level that a logistic or Cox model counts as an event
+    revealed_levels: list[Variable]  # those whose count in each category follows from the result
 
 
 @dataclass(frozen=True)
-class _Solution:
-    """The maximum likelihood estimate for `_Design.z`. See `likelihoods.Derivatives` for the last two fields."""
+class _CheckedModel:
+    """A regression that has passed the disclosure checks, and is ready to be fitted."""
+
+    formula: Formula  # with small categories merged
+    design: DesignMatrix
+    evaluate: Evaluate
+    has_site_intercepts: bool
+    reference_categories: list[Variable]
+    patients_by_cell: dict[Term, int]
+
+
+@dataclass(frozen=True)
+class _Estimates:
+    """The coefficients and standard errors in the units of the terms, with the diagnostics of the fit."""
 
     coefficients: Floats
-    inverse_information: Floats
-    pearson_chi2: float
-    tied_shares: float
+    errors: Floats
+    residual_df: int
+    dispersion: float  # the Pearson chi-squared per residual degree of freedom
+    tied_shares: float  # see `likelihoods.Derivatives`
 
 
 def fit_regression(request: FitRequest, formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
     """Fit a regression. Raises `FitError` if it could reveal individual rows or has no unique finite solution."""
     assert formula.outcome is not None  # checked by `parse_request`
-    method = request.method
-    outcome = formula.outcome
-    event = guard.rows.event(outcome) if method in ("logistic", "cox") else None
-    y = _response(method, outcome, event, guard)
-    # A coefficient reveals the number of events in its cell: exactly, or in a Cox model through its standard error.
-    revealed = [event] if event and method == "cox" else _outcome_levels(outcome, guard)
-    covariates = [*chain(*formula.terms), *formula.strata]
-    formula = yield from merge_small_categories(
-        formula, covariates, [(level,) for level in revealed], guard, needs_each_outcome=event is not None
-    )
-    has_site_intercepts = request.adjust_for_site and method != "cox" and bool(formula.terms)
-    counts = yield from _check_disclosure(method, formula, guard, revealed, is_centered=has_site_intercepts)
-    _check_outcome_varies(method, outcome, guard, counts)
-    parameters, references = _expand_terms(formula, guard, counts)
-    _check_parameter_count(method, parameters, guard)
-    design = yield from _build_design(parameters, guard, has_intercept=method != "cox" and not has_site_intercepts)
-    evaluate = _local_likelihood(request, formula, guard, design, y)
-    # Each numeric term reveals a weighted total of the outcome. `_check_disclosure` has covered the categorical ones.
-    numeric = (term for term in parameters if any(each.operation not in COMPARISONS for each in term))
-    guard.add_subsets(
-        guard.define_subset(outcome.column, factors=term, is_centered=has_site_intercepts) for term in numeric
-    )
-    yield from guard.finish_checks(skip_new_columns=not has_site_intercepts)
-
-    solution = yield from _maximize(evaluate, design, method)
-    if method == "linear":
-        yield from _refuse_perfect_fit(outcome, y, solution, design, guard.row_count)
-    residual_df = guard.row_count - len(solution.coefficients)
-    if has_site_intercepts:
-        residual_df -= guard.site_count
-    dispersion = solution.pearson_chi2 / residual_df
-    coefficients = design.to_original @ solution.coefficients
-    covariance = yield from _estimate_covariance(method, solution, evaluate, guard, residual_df)
-    errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
-    test_df = guard.patient_count - 1 if guard.is_clustered else residual_df
-    estimates = zip(design.names, coefficients, errors, strict=True)
-    table = [_table_row(*estimate, test_df if method == "linear" else None) for estimate in estimates]
-
-    notes = []
-    tie_bias = 0.0
-    if event:
-        notes.append(f"The event is {event} ({counts[event,]} {guard.unit}).")
-        tie_bias = _tie_bias(request.ties, solution.tied_shares / counts[event,], coefficients / errors)
-    if references:
-        notes.append(f"Reference categories: {', '.join(map(str, references))}.")
-    notes += _describe_model(request, formula, guard, design)
-    notes += _caveats(method, dispersion, tie_bias, is_clustered=guard.is_clustered)
-    has_discrete_outcome = method != "linear" or bool(guard.rows.levels(outcome))
-    if has_discrete_outcome:
-        notes += warn_of_borderline_counts(count for cell, count in counts.items() if cell[-1] in revealed)
+    outcome = _read_outcome(request.method, formula.outcome, guard)
+    model = yield from _prepare_model(request, formula, outcome, guard)
+    estimates = yield from _estimate_coefficients(request.method, model, outcome, guard)
+    table = _coefficient_table(request.method, model.design.names, estimates, guard)
+    notes = _describe_fit(request, model, outcome, estimates, guard)
     return FitReport(table=to_columns(table), notes=tuple(notes))
 
 
+def _read_outcome(method: Method, variable: Variable, guard: DisclosureGuard) -> _ModelOutcome:
+    """Read the outcome of the used rows. Raises `FitError` if its values do not suit the method."""
+    event = guard.rows.event(variable) if method in ("logistic", "cox") else None
+    values = _response(method, variable, event, guard)
+    if event and method == "cox":  # the standard errors reveal the number of events in each category
+        return _ModelOutcome(variable, values, event, revealed_levels=[event])
+    return _ModelOutcome(variable, values, event, revealed_levels=outcome_levels(variable, guard))
+
+
+def _prepare_model(
+    request: FitRequest, formula: Formula, outcome: _ModelOutcome, guard: DisclosureGuard
+) -> Program[_CheckedModel]:
+    """Merge small categories, apply the disclosure checks, and build the design matrix and the likelihood."""
+    method = request.method
+    predictors = [*chain(*formula.terms), *formula.strata]
+    outcome_cells = [(level,) for level in outcome.revealed_levels]
+    merged = yield from merge_small_categories(
+        formula, predictors, outcome_cells, guard, needs_each_outcome=outcome.event is not None
+    )
+    needs_intercept = method != "cox"  # a Cox model has baseline hazards instead
+    has_site_intercepts = needs_intercept and request.adjust_for_site and bool(merged.terms)
+    has_common_intercept = needs_intercept and not has_site_intercepts
+
+    counts = yield from check_disclosure(
+        method, merged, guard, outcome.revealed_levels, has_site_intercepts=has_site_intercepts
+    )
+    check_outcome_varies(method, outcome.variable, guard, counts)
+    parameters, references = expand_terms(merged, guard, counts)
+    check_parameter_count(method, parameters, guard)
+    design = yield from build_design(parameters, guard, has_intercept=has_common_intercept)
+    evaluate = _local_likelihood(request, merged, guard, design, outcome.values)
+    yield from check_weighted_totals(outcome.variable, parameters, guard, has_site_intercepts=has_site_intercepts)
+    return _CheckedModel(merged, design, evaluate, has_site_intercepts, references, counts)
+
+
+def _estimate_coefficients(
+    method: Method, model: _CheckedModel, outcome: _ModelOutcome, guard: DisclosureGuard
+) -> Program[_Estimates]:
+    """Fit the model on its whitened design, and convert the coefficients and errors to the units of the terms."""
+    design = model.design
+    solution = yield from maximize_likelihood(model.evaluate, design, method)
+    if method == "linear":
+        yield from _refuse_perfect_fit(outcome.variable, outcome.values, solution, design, guard.row_count)
+    site_intercepts = guard.site_count if model.has_site_intercepts else 0
+    residual_df = guard.row_count - len(solution.coefficients) - site_intercepts
+    dispersion = solution.pearson_chi2 / residual_df
+    coefficients = design.to_original @ solution.coefficients
+    covariance = yield from _estimate_covariance(method, solution, model.evaluate, guard, residual_df)
+    errors = np.sqrt(np.diag(design.to_original @ covariance @ design.to_original.T))
+    return _Estimates(coefficients, errors, residual_df, dispersion, solution.tied_shares)
+
+
 def _estimate_covariance(
-    method: Method, solution: _Solution, evaluate: _Evaluate, guard: DisclosureGuard, residual_df: int
+    method: Method, solution: NewtonSolution, evaluate: Evaluate, guard: DisclosureGuard, residual_df: int
 ) -> Program[Floats]:
     """Return the covariance of a solution's coefficients, which is cluster-robust if patients have several rows."""
     if guard.is_clustered:
@@ -167,32 +162,8 @@ def _response(method: Method, outcome: Variable, event: Variable | None, guard: 
     return y
 
 
-def _outcome_levels(outcome: Variable, guard: DisclosureGuard) -> list[Variable]:
-    """Return a comparison for each value of a discrete outcome.
-
-    A continuous one gets only `outcome != 0`, because a total of mostly zeros would reveal the few other values.
-    """
-    return guard.rows.levels(outcome) or [_nonzero(outcome)]
-
-
-def _check_outcome_varies(method: Method, outcome: Variable, guard: DisclosureGuard, counts: dict[Term, int]) -> None:
-    """Raise `FitError` if all counts are 0, if there are no events, or if a logistic model has only events."""
-    levels = _outcome_levels(outcome, guard)
-    if method == "poisson":
-        zero = Variable(outcome.column, "==", "0")
-        patients_above_zero = sum(counts[level,] for level in levels if level != zero)
-        if patients_above_zero == 0:
-            raise FitError(f"{outcome} is 0 in all rows, so there is nothing to estimate")
-    elif method in ("logistic", "cox"):
-        non_event, event = levels
-        if counts[event,] == 0:
-            raise FitError(f"no rows have {event}, so there is nothing to estimate")
-        if method == "logistic" and counts[non_event,] == 0:
-            raise FitError(f"all rows have {event}, so there is nothing to estimate")
-
-
 def _refuse_perfect_fit(
-    outcome: Variable, y: Floats, solution: _Solution, design: _Design, row_count: int
+    outcome: Variable, y: Floats, solution: NewtonSolution, design: DesignMatrix, row_count: int
 ) -> Program[None]:
     """Raise `SharedRefusal` if the residuals of a linear model are only rounding errors."""
     if design.has_intercept:
@@ -220,8 +191,8 @@ def _tie_bias(ties: Ties, mean_tied_share: float, z_scores: Floats) -> float:
 
 
 def _local_likelihood(
-    request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design, y: Floats
-) -> _Evaluate:
+    request: FitRequest, formula: Formula, guard: DisclosureGuard, design: DesignMatrix, y: Floats
+) -> Evaluate:
     """Return the function that computes the derivatives of this owner's log-likelihood at given coefficients."""
     if request.method == "cox":
         strata = [guard.used_rows_with(cell)[guard.mask] for cell in guard.cells(formula.strata) or [ALL_ROWS]]
@@ -241,7 +212,32 @@ def _sandwich_covariance(inverse_information: Floats, scores: Floats, guard: Dis
     return np.asarray(inverse_information @ score_covariance @ inverse_information)
 
 
-def _describe_model(request: FitRequest, formula: Formula, guard: DisclosureGuard, design: _Design) -> Iterator[str]:
+def _describe_fit(
+    request: FitRequest, model: _CheckedModel, outcome: _ModelOutcome, estimates: _Estimates, guard: DisclosureGuard
+) -> Iterator[str]:
+    """Yield all notes of a regression: its event, reference categories, assumptions and warnings."""
+    tie_bias = 0.0
+    if outcome.event:
+        event_count = model.patients_by_cell[outcome.event,]
+        yield f"The event is {outcome.event} ({event_count} {guard.unit})."
+        z_scores = estimates.coefficients / estimates.errors
+        tie_bias = _tie_bias(request.ties, estimates.tied_shares / event_count, z_scores)
+    if model.reference_categories:
+        yield f"Reference categories: {', '.join(map(str, model.reference_categories))}."
+    yield from _describe_model(request, model.formula, guard, model.design)
+    yield from _caveats(request.method, estimates.dispersion, tie_bias, is_clustered=guard.is_clustered)
+    has_discrete_outcome = request.method != "linear" or bool(guard.rows.levels(outcome.variable))
+    if has_discrete_outcome:
+        # A cell that counts outcomes has the outcome's level as its last comparison.
+        outcome_counts = [
+            count for cell, count in model.patients_by_cell.items() if cell[-1] in outcome.revealed_levels
+        ]
+        yield from warn_of_borderline_counts(outcome_counts)
+
+
+def _describe_model(
+    request: FitRequest, formula: Formula, guard: DisclosureGuard, design: DesignMatrix
+) -> Iterator[str]:
     """Yield the notes on how the model treats sites, tied times, and patients with several rows."""
     if request.method == "cox":
         strata = ""
@@ -283,257 +279,20 @@ def _caveats(method: Method, dispersion: float, tie_bias: float, *, is_clustered
         )
 
 
-def _nonzero(variable: Variable) -> Variable:
-    """Return the comparison `column != 0`. A column that is 0 in nearly all rows is checked like a rare category."""
-    return Variable(variable.column, "!=", "0")
-
-
-def _check_disclosure(
-    method: Method, formula: Formula, guard: DisclosureGuard, revealed: Sequence[Variable], *, is_centered: bool
-) -> Program[dict[Term, int]]:
-    """Apply the disclosure checks that need only counts, and return the number of patients in each cell.
-
-    Args:
-        revealed: The levels of the outcome whose count in each cell follows from the result.
-        is_centered: Whether each owner has its own intercept.
-    """
-    assert formula.outcome is not None
-    outcome = formula.outcome
-    predictors = [*chain(*formula.terms), *formula.strata]
-    terms = [*((variable,) for variable in predictors), *formula.terms, formula.strata]
-    cells = [cell for term in terms for cell in guard.cells(term)]
-    continuous = [variable for variable in predictors if not guard.rows.levels(variable)]
-    for variable in formula.strata:
-        if variable in continuous:
-            raise FitError(f"{variable} is continuous, so it does not define strata. Use a threshold or categories.")
-
-    checked = _cells_needing_minimum(formula, guard, cells, continuous, revealed)
-    is_exact = not is_centered and _gives_exact_totals(method, has_continuous_terms=bool(continuous))
-    outcomes = _outcome_levels(outcome, guard)
-
-    # These subsets must not nearly equal each other, or those of other answers.
-    subsets = [guard.define_subset(outcome.column)]
-    subsets += [guard.define_subset(outcome.column, cell, is_exact=is_exact) for cell in guard.cells((outcome,))]
-    subsets += [guard.define_subset(outcome.column, cell, is_exact=is_exact, is_centered=is_centered) for cell in cells]
-    if method == "linear":  # the standard errors follow from the sums of the terms
-        subsets += [guard.define_subset(variable.column) for variable in predictors]
-    if guard.rows.is_threshold(outcome):  # two fits with close thresholds would reveal the predictors in between
-        subsets += [
-            guard.define_subset(each.column, (level,), is_exact=is_exact) for each in predictors for level in outcomes
-        ]
-
-    censored_levels = [level for level in outcomes if level not in revealed]  # only a Cox model has one
-    hints = dict.fromkeys(censored_levels, _FEW_CENSORED)
-    return (yield from guard.check_cells(checked, [outcome, *predictors], subsets, hints))
-
-
-def _cells_needing_minimum(
-    formula: Formula,
-    guard: DisclosureGuard,
-    cells: Sequence[Term],
-    continuous: Sequence[Variable],
-    revealed: Sequence[Variable],
-) -> list[Term]:
-    """Return the sets of rows that a regression would reveal if they had only a few patients.
-
-    Args:
-        cells: The categories of the discrete predictors, and their combinations.
-        continuous: The other predictors.
-        revealed: The levels of the outcome whose count in each cell follows from the result.
-    """
-    assert formula.outcome is not None
-    outcomes = _outcome_levels(formula.outcome, guard)
-    # If only a few rows have a time above 0, they outlive all others, which exposes them like a few censored rows.
-    followed = [_nonzero(formula.time)] if formula.time else []
-    checked: list[Term] = [(level,) for level in (*outcomes, *followed, *map(_nonzero, continuous))]
-    checked += cells
-    for term in formula.terms:
-        checked += _split_cells(guard.cells(term), revealed)
-    # An interaction fits a separate model within each category, so each needs the minimums of a whole model.
-    for term in formula.terms:
-        for variable in term:
-            other_variables = tuple(each for each in term if each != variable)
-            checked += _split_cells(guard.cells(other_variables), [*outcomes, *followed])
-    return checked
-
-
-def _split_cells(cells: Sequence[Term], levels: Sequence[Variable]) -> list[Term]:
-    """Return each combination of a cell and one further comparison."""
-    return [(*cell, level) for cell in cells for level in levels]
-
-
-def _gives_exact_totals(method: Method, *, has_continuous_terms: bool) -> bool:
-    """Return whether the total of the outcome in each category can be computed from the coefficients.
-
-    With a nonlinear link and a continuous term, that would take every row's value. A Cox model gives no totals.
-    """
-    if method in ("logistic", "poisson"):
-        return not has_continuous_terms
-    return method == "linear"
-
-
-def _expand_terms(
-    formula: Formula, guard: DisclosureGuard, counts: dict[Term, int]
-) -> tuple[list[Term], list[Variable]]:
-    """Return the factors of each column of the design matrix, and the reference categories.
-
-    As in R, a categorical variable loses its reference category if the model also has the term without the variable.
-    """
-    intercept: Term = ()
-    present = {frozenset(term) for term in (intercept, *formula.terms)}
-    parameters: list[Term] = []
-    references: list[Variable] = []
-    for term in formula.terms:
-        choices = []
-        for variable in term:
-            levels = [variable]
-            if guard.rows.is_factor(variable):
-                levels = [level for level in guard.rows.levels(variable) if counts[level,]]
-                if len(levels) < 2:
-                    raise FitError(f"all used rows have {levels[0]}. Remove {variable} from the formula.")
-                if frozenset(term) - {variable} in present:
-                    references.append(levels.pop(0))
-            choices.append(guard.rows.in_declared_order(levels))
-        parameters += product(*choices)
-    return parameters, list(dict.fromkeys(references))
-
-
-def _check_parameter_count(method: Method, parameters: Sequence[Term], guard: DisclosureGuard) -> None:
-    """Raise `FitError` if the model has too many parameters for its number of patients."""
-    needed = len(parameters)
-    if method != "cox":
-        needed += 1  # the intercept
-    allowed = min(MAX_PARAMETERS, guard.patient_count // MIN_ROWS)
-    if needed > allowed:
-        raise FitError(
-            f"the model has {needed} parameters, but {guard.patient_count} {guard.unit} allow at most {allowed} (one "
-            f"per {MIN_ROWS}, up to {MAX_PARAMETERS}). More parameters could reveal individual rows. Use fewer terms."
-        )
-
-
-def _build_design(parameters: Sequence[Term], guard: DisclosureGuard, *, has_intercept: bool) -> Program[_Design]:
-    """Build the centered and whitened design matrix. Raises `FitError` if terms are collinear or single out rows."""
-    names = [" × ".join(map(str, factors)) for factors in parameters]
-    x = _evaluate_terms(parameters, guard)
-    size = len(names) + 1  # with the intercept
-    upper_triangle = yield from add_over_owners(exact_moments(x)[np.triu_indices(size)])
-    means, scatter = mean_and_scatter(symmetric_matrix(upper_triangle, size))
-    scales = np.sqrt(np.maximum(np.diag(scatter), 0) / guard.row_count)
-    covariance = scatter / guard.row_count
-    _check_collinearity(names, means, scales, covariance)
-    correlation = covariance / np.outer(scales, scales)
-    whitening = np.linalg.inv(np.linalg.cholesky(correlation)).T / scales[:, None]
-    z = (x - means) @ whitening
-    with_intercept = np.column_stack([np.ones(len(z)), z])
-    patients = guard.rows.patient_of_row
-    orthonormal_basis = with_intercept / math.sqrt(guard.row_count)
-    if singles_out_patients(orthonormal_basis, None if patients is None else patients[guard.mask]):
-        raise FitError(
-            f"the terms together single out fewer than {MIN_ROWS} rows, whose outcomes the result would reveal. Remove "
-            "terms that are nearly equal, or take the logarithm of a column with extreme values."
-        )
-    if not has_intercept:
-        return _Design(names, z, whitening, scales, has_intercept)
-    to_original = linalg.block_diag(1.0, whitening)[:size]  # without terms, the empty block must add no row
-    to_original[0, 1:] = -means @ whitening  # the intercept undoes the centering
-    return _Design(["intercept", *names], with_intercept, to_original, np.array([0.0, *scales]), has_intercept)
-
-
-def _evaluate_terms(parameters: Sequence[Term], guard: DisclosureGuard) -> Floats:
-    """Return the product of each parameter's factors in each used local row, [rows, parameters]."""
-    x = np.ones((int(guard.mask.sum()), len(parameters)))
-    for index, factors in enumerate(parameters):
-        for factor in factors:
-            x[:, index] *= guard.rows.numbers(factor, guard.mask)
-    return x
-
-
-def _check_collinearity(names: Sequence[str], means: Floats, scales: Floats, covariance: Floats) -> None:
-    """Raise `FitError` if a term is constant, or if a regression on the terms before it explains it completely."""
-    for index, name in enumerate(names):
-        if scales[index] <= 1e-13 * abs(means[index]):
-            raise FitError(f"the term '{name}' has the same value in all used rows. Remove it from the formula.")
-        correlation = covariance[: index + 1, : index + 1] / np.outer(scales[: index + 1], scales[: index + 1])
-        weights = np.linalg.solve(correlation[:index, :index], correlation[:index, index])
-        r_squared = weights @ correlation[:index, index]
-        if 1 - r_squared < _MIN_UNEXPLAINED:
-            others = [f"'{other}'" for other, weight in zip(names, weights, strict=False) if abs(weight) > 1e-4]
-            raise FitError(
-                f"the term '{name}' is collinear with {format_names(others, conjunction='and')}, so their effects "
-                "cannot be separated. Remove one of them from the formula."
-            )
-
-
-def _pool_derivatives(local: likelihoods.Derivatives, method: Method) -> Program[_PooledDerivatives]:
-    """Add the derivatives of all owners, with the tied shares of a Cox model or else the Pearson chi-squared."""
-    size = len(local.information)
-    diagnostic = local.tied_shares if method == "cox" else local.pearson_chi2
-    values = [local.log_likelihood, diagnostic, *local.scores.sum(axis=0), *local.information[np.triu_indices(size)]]
-    totals = (yield from add_over_owners(values)).astype(float)
-    log_likelihood, total_diagnostic = totals[:2]
-    gradient = totals[2 : 2 + size]
-    information = symmetric_matrix(totals[2 + size :], size)
-    if method == "cox":
-        return _PooledDerivatives(log_likelihood, gradient, information, tied_shares=total_diagnostic)
-    return _PooledDerivatives(log_likelihood, gradient, information, pearson_chi2=total_diagnostic)
-
-
-def _maximize(evaluate: _Evaluate, design: _Design, method: Method) -> Program[_Solution]:
-    """Maximize the likelihood by Newton's method with step halving. Raises `SharedRefusal` if that fails."""
-    estimate = np.zeros(design.z.shape[1])
-    step = np.zeros_like(estimate)
-    best_log_likelihood = -math.inf
-    for iteration in range(MAX_ITERATIONS):
-        is_first = iteration == 0
-        local = evaluate(None if is_first else estimate + step)  # None lets the model choose its starting point
-        pooled = yield from _pool_derivatives(local, method)
-        has_overshot = pooled.log_likelihood < best_log_likelihood - 1e-9 * abs(best_log_likelihood)
-        if has_overshot:
-            step /= 2
-            continue
-        estimate = estimate + step
-        # A start from the outcomes themselves has a likelihood that no coefficients may reach, so it sets no standard.
-        starts_from_outcomes = is_first and design.has_intercept
-        if not starts_from_outcomes:
-            best_log_likelihood = pooled.log_likelihood
-
-        eigenvalues, eigenvectors = np.linalg.eigh(pooled.information)
-        is_singular = eigenvalues[0] <= 1e-10 * max(eigenvalues[-1], 1)
-        if is_singular and is_first and not design.has_intercept:
-            raise SharedRefusal(
-                f"the effect of '{_dominant_term(design, eigenvectors[:, 0])}' cannot be estimated, because each owner "
-                f"has its own {'baseline hazard' if method == 'cox' else 'intercept'} and the term does not vary "
-                "within any owner or stratum whose outcomes vary. Remove it."
-            )
-        inverse_information = (eigenvectors / eigenvalues) @ eigenvectors.T
-        step = inverse_information @ pooled.gradient
-        if is_first:
-            continue
-
-        solution = _Solution(estimate + step, inverse_information, pooled.pearson_chi2, pooled.tied_shares)
-        deviance_reduction = float(pooled.gradient @ step)
-        largest_change = np.abs(step).max()
-        if method == "linear":  # the second step only corrects the rounding errors of the first
-            return replace(solution, pearson_chi2=pooled.pearson_chi2 - deviance_reduction)
-        if largest_change < _TOLERANCE:
-            return solution
-        if deviance_reduction < 1e-5 and largest_change > 0.01:  # flat, but still far from a maximum
-            raise SharedRefusal(
-                f"the term '{_dominant_term(design, step)}' separates the outcomes: in part of the rows it predicts "
-                "them perfectly, so its coefficient is infinite. Remove the term, or merge its categories."
-            )
-    raise SharedRefusal(
-        f"the fit did not converge in {MAX_ITERATIONS} iterations, and the coefficient of "
-        f"'{_dominant_term(design, step)}' changed most. The term may separate the outcomes, or have extreme values. "
-        "Remove or transform it."
-    )
-
-
-def _dominant_term(design: _Design, direction: Floats) -> str:
-    """Return the term that changes the linear predictor most along a direction in the transformed coefficients."""
-    coefficient_changes = design.to_original @ direction
-    predictor_changes = np.abs(coefficient_changes) * design.scales
-    return design.names[int(np.argmax(predictor_changes))]
+def _coefficient_table(
+    method: Method, names: Sequence[str], estimates: _Estimates, guard: DisclosureGuard
+) -> list[dict[str, Cell]]:
+    """Return a table row for each coefficient. Only a linear model uses t-tests, which need degrees of freedom."""
+    if method != "linear":
+        t_test_df = None
+    elif guard.is_clustered:
+        t_test_df = guard.patient_count - 1
+    else:
+        t_test_df = estimates.residual_df
+    return [
+        _table_row(name, coefficient, error, t_test_df)
+        for name, coefficient, error in zip(names, estimates.coefficients, estimates.errors, strict=True)
+    ]
 
 
 def _table_row(term: str, coefficient: float, error: float, residual_df: int | None) -> dict[str, Cell]:

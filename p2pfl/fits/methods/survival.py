@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from itertools import chain, product
 
 import numpy as np
+from msgspec.structs import replace
 
 from p2pfl.fits.guards.categories import merge_small_categories
 from p2pfl.fits.guards.disclosure import DisclosureGuard, is_small_nonzero, warn_of_borderline_counts
@@ -63,11 +64,16 @@ def find_groups(guard: DisclosureGuard, term: Term, *others: Variable) -> Progra
     cells = guard.cells(term) or [ALL_ROWS]
     single_variable_cells = [cell for variable in term for cell in guard.cells((variable,))]
     counts = yield from guard.check_cells([*single_variable_cells, *cells], [*term, *others])
-    ordered = product(*(guard.rows.in_declared_order(guard.rows.levels(variable)) for variable in term))
-    groups = {", ".join(map(str, cell)) or "all": cell for cell in ordered if counts[cell]}
+    ordered_levels = [guard.rows.in_declared_order(guard.rows.levels(variable)) for variable in term]
+    groups = {_group_name(cell): cell for cell in product(*ordered_levels) if counts[cell]}
     if len(groups) > MAX_GROUPS:
         raise FitError(f"the formula defines {len(groups)} groups, but at most {MAX_GROUPS} are supported")
     return groups
+
+
+def _group_name(comparisons: Term) -> str:
+    """Name a group by its comparisons. The group without any has all rows."""
+    return ", ".join(map(str, comparisons)) or "all"
 
 
 @dataclass(frozen=True)
@@ -80,9 +86,57 @@ class _Timeline:
         preferred: The round times, by the same index.
     """
 
+    grid: Bins
     ends: Floats
     requested: dict[int, float]
     preferred: dict[int, float]
+
+
+@dataclass(frozen=True)
+class _CurveSubsets:
+    """Defines the sets of rows that survival curves count, which the guard compares with those of other fits."""
+
+    guard: DisclosureGuard
+    groups: Mapping[str, Term]
+    time: Variable
+    outcome: Variable
+    event: Variable
+    ends: Floats  # of the grid's intervals
+
+    def counted_until(self, group: str, interval: int, outcome_level: Variable) -> Subset:
+        """Return the rows of a group whose follow-up has ended with `outcome_level` by the end of an interval."""
+        conditions = (*self.groups[group], outcome_level, self._ended_by(self.ends[interval]))
+        return self.guard.define_subset(self.time.column, conditions)
+
+    def counted_by_values(self, group: str, intervals: Iterable[int], *, is_rounded: bool) -> list[Subset]:
+        """Return the rows that a curve's values count: the events so far, and unless rounded also the censored rows."""
+        levels = [self.event] if is_rounded else self.guard.rows.levels(self.outcome)
+        return [self.counted_until(group, interval, level) for interval in intervals for level in levels]
+
+    def counted_by_test(self) -> list[Subset]:
+        """Return each group's events within the grid, which the log-rank test counts. A single group has no test."""
+        if len(self.groups) < 2:
+            return []
+        within_grid = self._ended_by(self.ends[-1])
+        return [
+            self.guard.define_subset(LOG_RANK_PREFIX + self.time.column, (*cell, self.event, within_grid))
+            for cell in self.groups.values()
+        ]
+
+    def _ended_by(self, grid_time: float) -> Variable:
+        """Return the comparison `time column <= grid_time`, in the units of the column."""
+        divisor = float(self.time.argument or 1)  # the time is a column, or a column divided by a number
+        return Variable(self.time.column, "<=", f"{grid_time * divisor:.14g}")
+
+
+@dataclass(frozen=True)
+class _CurveRelease:
+    """What may be released of the curves, given the earlier fits."""
+
+    intervals: dict[str, list[int]]  # by group, those at whose ends a value is released
+    is_rounded: bool
+    has_withheld_times: bool
+    is_test_withheld: bool
 
 
 def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGuard) -> Program[FitReport]:
@@ -90,76 +144,84 @@ def estimate_survival(request: FitRequest, formula: Formula, guard: DisclosureGu
     assert formula.outcome is not None  # checked by `parse_request`
     assert formula.time is not None
     assert request.times is not None
-    grid = Bins(*request.times)
     timeline = _make_timeline(request.times, request.report_at)
+    grid = timeline.grid
     event = guard.rows.event(formula.outcome)
     time = follow_up_times(formula, guard)
     groups = yield from _find_safe_groups(formula, event, guard)
 
-    # Pool each group's counts on the grid.
     local = _place_on_grid(time, event, groups.values(), grid, guard)
     counts = (yield from add_over_owners([_count_by_interval(*rows, grid.count) for rows in local])).astype(int)
     curves = {name: SurvivalCurve(*group) for name, group in zip(groups, counts, strict=True)}
-    candidates = {name: _candidate_times(name, curve, grid) for name, curve in curves.items()}
+
+    subsets = _CurveSubsets(guard, groups, formula.time, formula.outcome, event, timeline.ends)
     has_small_counts = any(map(is_small_nonzero, counts.ravel()))
+    release = yield from _decide_release(curves, timeline, subsets, has_small_counts=has_small_counts)
+    _record_release(release, subsets)
+    report = _report_curves(curves, release, timeline, event)
+    yield PAUSE_AFTER_CHECKS  # the plan's later fits are now checked against the released times
 
-    time_column = formula.time.column
-    divisor = float(formula.time.argument or 1)  # the time is a column, or a column divided by a number
+    if release.is_test_withheld:
+        note = Deviation(f"The log-rank test is withheld, because {_EARLIER_FIT_REASON} Keep the end of the grid.")
+        return replace(report, notes=(*report.notes, note))
+    test, notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=release.is_rounded)
+    return replace(report, notes=(*report.notes, *notes), log_rank=test)
 
-    def rows_until(group: str, interval: int, level: Variable = event, described: str = time_column) -> Subset:
-        """Return the subset of a group's rows whose follow-up has ended with `level` by the end of an interval."""
-        limit = Variable(time_column, "<=", f"{timeline.ends[interval] * divisor:.14g}")
-        return guard.define_subset(described, (*groups[group], level, limit))
 
-    # Find the times at which an earlier fit has counted nearly the same rows.
-    # A value reveals the events until its time. Unless it is rounded, it also reveals the censored rows.
-    revealed = [event] if has_small_counts else guard.rows.levels(formula.outcome)
-    value_subsets = [
-        rows_until(name, index, level) for name in groups for index in candidates[name] for level in revealed
-    ]
-    test_subsets = []
-    if len(groups) > 1:
-        last_interval = grid.count - 1
-        test_subsets = [rows_until(name, last_interval, described=LOG_RANK_PREFIX + time_column) for name in groups]
-    withheld = yield from guard.find_near_earlier(value_subsets + test_subsets)
-    is_rounded = has_small_counts or bool(withheld)
-    if is_rounded:
-        revealed = [event]
+def _decide_release(
+    curves: Mapping[str, SurvivalCurve], timeline: _Timeline, subsets: _CurveSubsets, *, has_small_counts: bool
+) -> Program[_CurveRelease]:
+    """Select the released times, avoiding those at which an earlier fit has counted nearly the same rows."""
+    candidates = {name: _candidate_times(name, curve, timeline.grid) for name, curve in curves.items()}
+    value_subsets = []
+    for name in curves:
+        value_subsets += subsets.counted_by_values(name, candidates[name], is_rounded=has_small_counts)
+    test_subsets = subsets.counted_by_test()
+    conflicts = yield from subsets.guard.find_near_earlier(value_subsets + test_subsets)
 
-    # Select the released times among the others, and tabulate the curves.
-    notes = _describe_curves(curves, event, grid, is_rounded)
+    # After any conflict, the values are rounded. That hides the censored rows, so only events rule out a time.
+    is_rounded = has_small_counts or bool(conflicts)
     allowed = {
-        name: [index for index in candidates[name] if rows_until(name, index) not in withheld] for name in curves
+        name: [index for index in indices if subsets.counted_until(name, index, subsets.event) not in conflicts]
+        for name, indices in candidates.items()
     }
     selected = select_times(curves, allowed, list(timeline.requested), list(timeline.preferred))
-    if selected != select_times(curves, candidates, list(timeline.requested), list(timeline.preferred)):
+    unrestricted = select_times(curves, candidates, list(timeline.requested), list(timeline.preferred))
+    return _CurveRelease(
+        selected,
+        is_rounded,
+        has_withheld_times=selected != unrestricted,
+        is_test_withheld=not conflicts.isdisjoint(test_subsets),
+    )
+
+
+def _record_release(release: _CurveRelease, subsets: _CurveSubsets) -> None:
+    """Add the rows that the values and the test count to the guard. Raises `FitError` if a group has no value."""
+    for name, intervals in release.intervals.items():
+        if not intervals:
+            raise FitError(f"in the group '{name}', {_EARLIER_FIT_REASON} Use the same times as in the earlier fit.")
+        subsets.guard.add_subsets(subsets.counted_by_values(name, intervals, is_rounded=release.is_rounded))
+    if not release.is_test_withheld:
+        subsets.guard.add_subsets(subsets.counted_by_test())
+
+
+def _report_curves(
+    curves: dict[str, SurvivalCurve], release: _CurveRelease, timeline: _Timeline, event: Variable
+) -> FitReport:
+    """Return the table of the released values with the medians and notes, but without the log-rank test."""
+    notes = _describe_curves(curves, event, timeline.grid, release.is_rounded)
+    if release.has_withheld_times:
         notes.append(Deviation(f"Some times are withheld, because {_EARLIER_FIT_REASON}"))
     table: list[dict[str, Cell]] = []
     medians = []
     for name, curve in curves.items():
-        released = selected[name]
-        if not released:
-            raise FitError(f"in the group '{name}', {_EARLIER_FIT_REASON} Use the same times as in the earlier fit.")
+        released = release.intervals[name]
         notes += _explain_omissions(name, curve, timeline.requested, released)
-        guard.add_subsets(rows_until(name, index, level) for index in released for level in revealed)
-        values = curve.table(timeline.ends, released, is_rounded=is_rounded)
+        values = curve.table(timeline.ends, released, is_rounded=release.is_rounded)
         table += [{"group": name, **row} for row in values]
         medians.append(MedianSurvival(name, *curve.median(timeline.ends, released, values)))
-    notes += _describe_medians(medians, grid.low, timeline.ends[0])
-    has_test = withheld.isdisjoint(test_subsets)
-    if has_test:
-        guard.add_subsets(test_subsets)
-    yield PAUSE_AFTER_CHECKS  # the plan's later fits are now checked against the released times
-
-    test = None
-    if has_test:
-        test, test_notes = yield from compare_groups([*curves.values()], local, guard.min_owners, is_rounded=is_rounded)
-        notes += test_notes
-    else:
-        notes.append(
-            Deviation(f"The log-rank test is withheld, because {_EARLIER_FIT_REASON} Keep the end of the grid.")
-        )
-    return FitReport(table=to_columns(table), notes=tuple(notes), log_rank=test, medians=tuple(medians))
+    notes += _describe_medians(medians, timeline.grid.low, timeline.ends[0])
+    return FitReport(table=to_columns(table), notes=tuple(notes), medians=tuple(medians))
 
 
 def _find_safe_groups(formula: Formula, event: Variable, guard: DisclosureGuard) -> Program[dict[str, Term]]:
@@ -202,12 +264,13 @@ def _describe_medians(medians: Sequence[MedianSurvival], grid_start: float, firs
 
 def _make_timeline(grid: Grid, report_at: Sequence[float]) -> _Timeline:
     """Find the ends of a grid's intervals, and the reporting times and round times among them."""
-    ends = np.array(Bins(*grid).edges[1:])
+    bins = Bins(*grid)
+    ends = np.array(bins.edges[1:])
     requested = _by_interval(report_at, grid)
     preferred = _by_interval(round_times(grid), grid)
     for index, end in (preferred | requested).items():
         ends[index] = end  # without the grid's floating-point error
-    return _Timeline(ends, requested, preferred)
+    return _Timeline(bins, ends, requested, preferred)
 
 
 def _by_interval(times: Iterable[float], grid: Grid) -> dict[int, float]:

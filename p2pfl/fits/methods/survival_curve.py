@@ -11,6 +11,7 @@ probabilities", 1987.
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, TypeAlias
 
@@ -18,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy.special import ndtri as normal_quantile
 
-from p2pfl.fits.methods.quartiles import largest_round_step
+from p2pfl.fits.methods.quartiles import largest_round_step, round_significant
 from p2pfl.fits.pooling.sums import Floats
 from p2pfl.fits.requests.request import Cell
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
@@ -28,6 +29,24 @@ Counts: TypeAlias = npt.NDArray[np.int64]
 MAX_ERROR = 0.03  # the largest possible difference between a released value and the estimate from exact times
 MAX_LINE_ERROR = 0.06  # the same for any point of a line between two released values
 _VARIANCE_STEP = 1.2  # the factor by which censoring increases the variance is rounded to a power of this
+
+
+@dataclass(frozen=True)
+class _SurvivalBounds:
+    """The range of the Kaplan-Meier estimate from exact times, at the end of each interval."""
+
+    lowest: Floats
+    highest: Floats
+
+
+@dataclass(frozen=True)
+class _PeriodCounts:
+    """The counts of a curve's table, for each period from one released time to the next."""
+
+    at_risk: Counts  # at the period's start
+    events: Counts
+    censored: Counts
+    remaining: Counts  # at risk at its end
 
 
 class SurvivalCurve:
@@ -47,28 +66,33 @@ class SurvivalCurve:
         leaving = events + self._censored
         self._at_risk_at_start = leaving[::-1].cumsum()[::-1]  # the rows that leave in this interval or later
         self._at_risk_at_end = self._at_risk_at_start - events - censored_inside
+        self.at_risk: Floats = self._at_risk_at_start - censored_inside / 2  # as in a life table
         self.size = int(self._at_risk_at_start[0])
-        self.at_risk: Floats = self._at_risk_at_start - censored_inside / 2
+        self._cumulative_events: list[int] = events.cumsum().tolist()
 
         self._survival = _product_limit(events, self.at_risk)
-        self._lowest_at_end = _product_limit(
-            events, self._at_risk_at_start - censored_inside
-        )  # if censoring precedes the events
-        highest = _product_limit(events, self._at_risk_at_start)  # if it follows them
-        self._highest_at_start = np.append(1, highest[:-1])
-        self._cumulative_events: list[int] = events.cumsum().tolist()
-        self._grid_error = np.maximum(highest - self._survival, self._survival - self._lowest_at_end)
-        self._greenwood_sums = np.cumsum(events / np.maximum(self.at_risk * (self.at_risk - events), 0.5))
+        self._greenwood_sums = _greenwood_sums(events, self.at_risk)
+        self._bounds = _bound_exact_curve(events, censored_inside, self._at_risk_at_start)
         self._precision = _rounding_step(self.size)
+        self.safe_intervals = self._find_safe_intervals()
+        self.accurate_intervals = [index for index in self.safe_intervals if self._is_accurate(index)]
 
-        event_free = self.size - events.cumsum()
+    def _find_safe_intervals(self) -> list[int]:
+        """Return the intervals that start with enough rows at risk, and end with enough rows without an event."""
+        event_free = self.size - self.events.cumsum()
         is_safe = (self._at_risk_at_start >= MIN_ROWS) & (self._at_risk_at_end > 0) & (event_free >= MIN_ROWS)
-        if events.sum() == self.size:  # a survival of 0 is shown only at the grid's end, where it dates no event
+        if self.events.sum() == self.size:  # a survival of 0 is shown only at the grid's end, where it dates no event
             is_safe[-1] = True
-        self.safe_intervals: list[int] = np.flatnonzero(is_safe).tolist()
-        self.accurate_intervals = [
-            i for i in self.safe_intervals if self._grid_error[i] + self._precision / 2 <= MAX_ERROR
-        ]
+        return [int(index) for index in np.flatnonzero(is_safe)]
+
+    def _is_accurate(self, index: int) -> bool:
+        """Return whether the errors from the grid and from rounding stay within `MAX_ERROR` at an interval's end."""
+        return self._grid_error(index) + self._precision / 2 <= MAX_ERROR
+
+    def _grid_error(self, index: int) -> float:
+        """Return how far the survival at an interval's end can be from the estimate from exact times."""
+        survival = self._survival[index]
+        return float(max(self._bounds.highest[index] - survival, survival - self._bounds.lowest[index]))
 
     def is_separated_by_events(self, index: int, times: Sequence[int], *, allow_no_events: bool = False) -> bool:
         """Return whether at least `MIN_ROWS` events separate an interval's end from time 0 and from all `times`.
@@ -116,37 +140,51 @@ class SurvivalCurve:
 
     def table(self, ends: Floats, times: Sequence[int], *, is_rounded: bool) -> list[dict[str, Cell]]:
         """Return one row for each released time, given the end of every interval."""
-        # These two arrays start at time 0, so table row i runs from their element i to element i + 1.
-        event_free = self.size - np.append(0, self.events.cumsum()[times])
-        censored = np.append(0, self._censored.cumsum()[times])
-        # The rows that reach the end of the grid are censored there, but are still at risk.
-        lost_to_follow_up = np.append(self._censored[:-1], self.censored_inside[-1]).cumsum()[times]
-        if is_rounded:  # the table's counts derive from these rounded totals, so comparing them reveals no more
-            event_free = _round_counts(event_free)
-            censored = _round_censored(censored)
-            lost_to_follow_up = _round_censored(lost_to_follow_up)
+        edges = np.append(0.0, ends[times])
+        counts = self._counts_by_period(times, is_rounded=is_rounded)
         estimates = [self._estimate(index, self._precision if is_rounded else None) for index in times]
         has_line = self._has_accurate_lines(ends, times, np.array([each["survival"] for each in estimates]))
         return [
             {
-                "start": float(ends[times[step - 1]]) if step else 0.0,
-                "time": float(ends[index]),
-                "at_risk": int(event_free[step] - censored[step]),
-                "events": int(event_free[step] - event_free[step + 1]),
-                "censored": int(censored[step + 1] - censored[step]),
-                **estimates[step],
-                "remaining": max(int(event_free[step + 1] - lost_to_follow_up[step]), 0),
-                "has_line": int(has_line[step]),
+                "start": float(start),
+                "time": float(end),
+                "at_risk": int(counts.at_risk[period]),
+                "events": int(counts.events[period]),
+                "censored": int(counts.censored[period]),
+                **estimates[period],
+                "remaining": int(counts.remaining[period]),
+                "has_line": int(has_line[period]),
             }
-            for step, index in enumerate(times)
+            for period, (start, end) in enumerate(pairwise(edges))
         ]
+
+    def _counts_by_period(self, times: Sequence[int], *, is_rounded: bool) -> _PeriodCounts:
+        """Return the counts of the periods that end at the released `times`."""
+        # These two totals start at time 0, so [:-1] refers to the starts of the periods, and [1:] to their ends.
+        event_free = self.size - np.append(0, self.events.cumsum()[times])
+        censored = np.append(0, self._censored.cumsum()[times])
+        # The rows that reach the end of the grid are censored there, but are not lost to follow-up.
+        lost_by_interval = np.append(self._censored[:-1], self.censored_inside[-1])
+        lost = lost_by_interval.cumsum()[times]
+        if is_rounded:  # all counts derive from these rounded totals, so comparing them reveals no more
+            event_free = _round_counts(event_free)
+            censored = _round_censored(censored)
+            lost = _round_censored(lost)
+        return _PeriodCounts(
+            at_risk=event_free[:-1] - censored[:-1],
+            events=event_free[:-1] - event_free[1:],
+            censored=censored[1:] - censored[:-1],
+            remaining=np.maximum(event_free[1:] - lost, 0),
+        )
 
     def _has_accurate_lines(self, ends: Floats, times: Sequence[int], values: Floats) -> list[bool]:
         """Return whether the straight line to each value is within `MAX_LINE_ERROR` of every possible exact curve."""
         # The lines start with a survival of 1 at time 0. Evaluate them at every edge of the grid.
         line = np.interp(np.append(0, ends), np.append(0, ends[times]), np.append(1, values))
-        curve_above_line = self._highest_at_start - line[1:]
-        curve_below_line = line[:-1] - self._lowest_at_end
+        # Both the curve and the line fall, so the worst case in an interval compares one's start with the other's end.
+        highest_at_start = np.append(1, self._bounds.highest[:-1])
+        curve_above_line = highest_at_start - line[1:]
+        curve_below_line = line[:-1] - self._bounds.lowest
         error_by_interval = np.maximum(curve_above_line, curve_below_line).round(9)
         released_edges = [0, *(index + 1 for index in times)]
         return [bool(error_by_interval[start:end].max() <= MAX_LINE_ERROR) for start, end in pairwise(released_edges)]
@@ -157,29 +195,30 @@ class SurvivalCurve:
         These are the median and its 95% interval (Brookmeyer and Crowley, 1982). Only the released intervals
         (`times`) and those with an event are searched, since a crossing elsewhere would reveal a censored row.
         """
-        starts = np.append(0, ends[:-1])
         with_events = np.flatnonzero(self.events[: times[-1] + 1]).tolist()
-        intervals = [index for index in sorted({*with_events, *times}) if self._survival[index] < 1]
-        estimates: dict[int, Mapping[str, Any]] = {index: self._estimate(index, precision=None) for index in intervals}
-
-        def crossing_time(column: str) -> float | None:
-            """Return the time at which the column "survival", "low" or "high" first falls to 0.5."""
-            # A limit is None once survival has reached 0, which counts as crossed.
-            crossed = [index for index in intervals if round(estimates[index][column] or 0, 9) <= 0.5]
-            if not crossed:
-                return None
-            index = crossed[0]
-            row = table[int(np.searchsorted(times, index))]  # the released row that covers this interval
-            if column == "survival":
-                fraction = self._median_position(index)
-            elif row[column] is None:  # the table withholds this limit, so be no more precise than its row
-                return float(row["start" if column == "low" else "time"])
+        searched = [index for index in sorted({*with_events, *times}) if self._survival[index] < 1]
+        estimates = {index: self._estimate(index, precision=None) for index in searched}
+        crossing_times: list[float | None] = []
+        for column in ("survival", "low", "high"):
+            index = _first_interval_at_half(estimates, column)
+            if index is None:
+                crossing_times.append(None)
             else:
-                fraction = 0.0 if column == "low" else 1.0  # rounds the limits outward
-            time = starts[index] + fraction * (ends[index] - starts[index])
-            return float(f"{time:.6g}")
+                covering_row = table[int(np.searchsorted(times, index))]
+                crossing_times.append(self._crossing_time(column, index, ends, covering_row))
+        return crossing_times
 
-        return [crossing_time(column) for column in ("survival", "low", "high")]
+    def _crossing_time(self, column: str, index: int, ends: Floats, covering_row: Mapping[str, Any]) -> float:
+        """Return the time to report for the column "survival", "low" or "high", which falls to 0.5 in an interval.
+
+        The limits are rounded outward: to the interval's edges, or to those of its table row if that row omits them.
+        """
+        if column == "survival":
+            return _time_in_interval(ends, index, fraction=self._median_position(index))
+        is_omitted = covering_row[column] is None
+        if column == "low":
+            return float(covering_row["start"]) if is_omitted else _time_in_interval(ends, index, fraction=0.0)
+        return float(covering_row["time"]) if is_omitted else _time_in_interval(ends, index, fraction=1.0)
 
     def _median_position(self, index: int) -> float:
         """Interpolate where in an interval the survival falls to 0.5, from 0 at its start to 1 at its end."""
@@ -194,23 +233,38 @@ class SurvivalCurve:
 
         The error and the interval are computed from rounded values, because they would reveal the omitted digits.
         """
+        survival, margin = self._survival_and_margin(index, precision)
+        if not 0 < survival < 1:
+            return {"survival": survival, "std_error": None, "low": None, "high": None, "precision": precision}
+        is_rounded = precision is not None
+        inflation = self._variance_inflation(index, is_rounded=is_rounded)
+        error = math.sqrt(inflation * survival * (1 - survival) / self.size)
+        low, high = _log_log_interval(survival, error, self._lower_limit_widening(index, is_rounded=is_rounded))
+        return {
+            "survival": survival,
+            "std_error": error,
+            "low": max(low - margin, 0.0),
+            "high": min(high + margin, 1.0),
+            "precision": precision,
+        }
+
+    def _survival_and_margin(self, index: int, precision: float | None) -> tuple[float, float]:
+        """Return the survival at an interval's end, rounded to any `precision`, and its grid and rounding error."""
         survival = float(self._survival[index])
-        margin = float(self._grid_error[index])
-        inflation = 1.0  # Greenwood's variance, divided by the binomial variance without censoring
-        if 0 < survival < 1:
-            inflation = self.size * self._greenwood_sums[index] * survival / (1 - survival)
-        if precision:
-            survival = round(round(survival / precision) * precision, 12)
-            margin = (round(margin / precision) + 0.5) * precision  # half a step covers the rounding of survival
-            inflation = _VARIANCE_STEP ** round(math.log(inflation, _VARIANCE_STEP))
-        error = low = high = None
-        if 0 < survival < 1:
-            error = math.sqrt(inflation * survival * (1 - survival) / self.size)
-            power = math.exp(normal_quantile(0.975) * error / survival / -math.log(survival))  # on the log-log scale
-            widening = self._lower_limit_widening(index, is_rounded=bool(precision))
-            low = max(survival ** (power**widening) - margin, 0.0)
-            high = min(survival ** (1 / power) + margin, 1.0)
-        return {"survival": survival, "std_error": error, "low": low, "high": high, "precision": precision}
+        grid_error = self._grid_error(index)
+        if precision is None:
+            return survival, grid_error
+        survival_steps = round(survival / precision)
+        margin_steps = round(grid_error / precision) + 0.5  # half a step covers the rounding of survival
+        return round(survival_steps * precision, 12), margin_steps * precision
+
+    def _variance_inflation(self, index: int, *, is_rounded: bool) -> float:
+        """Return Greenwood's variance, divided by the binomial variance without censoring. Needs 0 < survival < 1."""
+        survival = float(self._survival[index])
+        inflation = float(self.size * self._greenwood_sums[index] * survival / (1 - survival))
+        if is_rounded:
+            return _VARIANCE_STEP ** round(math.log(inflation, _VARIANCE_STEP))
+        return inflation
 
     def _lower_limit_widening(self, index: int, *, is_rounded: bool) -> float:
         """Return the factor on the standard error of the lower limit, for the rows censored since the last event.
@@ -231,24 +285,75 @@ def select_times(
     preferred: Sequence[int],
 ) -> dict[str, list[int]]:
     """Return the released intervals of each group. Among the `preferred`, those that suit all groups come first."""
+    common = _find_common_times(curves, candidates, requested, preferred)
+    ordered = [*common, *preferred]
+    return {name: curve.release_times(candidates[name], requested, ordered) for name, curve in curves.items()}
+
+
+def _find_common_times(
+    curves: Mapping[str, SurvivalCurve],
+    candidates: Mapping[str, Sequence[int]],
+    requested: Sequence[int],
+    preferred: Sequence[int],
+) -> list[int]:
+    """Greedily select the `preferred` intervals that every group whose curve reaches that far can release."""
     chosen = {name: curve.priority_times(candidates[name], requested) for name, curve in curves.items()}
+
+    def can_add(group: str, index: int) -> bool:
+        return index in candidates[group] and curves[group].is_separated_by_events(index, chosen[group])
+
     common = []
     for index in preferred:
         still_followed = [name for name in curves if index <= curves[name].accurate_intervals[-1]]
-        lacking = [name for name in still_followed if index not in chosen[name]]
-        if all(
-            index in candidates[name] and curves[name].is_separated_by_events(index, chosen[name]) for name in lacking
-        ):
+        groups_without_it = [name for name in still_followed if index not in chosen[name]]
+        if all(can_add(name, index) for name in groups_without_it):
             common.append(index)
-            for name in lacking:
+            for name in groups_without_it:
                 chosen[name].append(index)
-    ordered = [*common, *preferred]
-    return {name: curve.release_times(candidates[name], requested, ordered) for name, curve in curves.items()}
+    return common
+
+
+def _first_interval_at_half(estimates: Mapping[int, Mapping[str, Any]], column: str) -> int | None:
+    """Return the first interval in which a column of the estimates is at most 0.5, up to floating-point errors."""
+    for index, estimate in estimates.items():
+        value = estimate[column]
+        if value is None or round(value, 9) <= 0.5:  # a limit is None once survival has reached 0
+            return index
+    return None
+
+
+def _time_in_interval(ends: Floats, index: int, fraction: float) -> float:
+    """Return the time at a fraction of the way through an interval, with 6 significant digits."""
+    start = ends[index - 1] if index else 0.0
+    return round_significant(start + fraction * (ends[index] - start), digits=6)
 
 
 def _product_limit(events: Counts, at_risk: Floats | Counts) -> Floats:
     """Return the product-limit estimate of survival at the end of each interval."""
     return np.asarray(np.cumprod(1 - events / np.maximum(at_risk, 1)))
+
+
+def _bound_exact_curve(events: Counts, censored_inside: Counts, at_risk_at_start: Counts) -> _SurvivalBounds:
+    """Bound survival: it is lowest if censoring precedes the events of each interval, and highest if it follows."""
+    return _SurvivalBounds(
+        lowest=_product_limit(events, at_risk_at_start - censored_inside),
+        highest=_product_limit(events, at_risk_at_start),
+    )
+
+
+def _greenwood_sums(events: Counts, at_risk: Floats) -> Floats:
+    """Return Greenwood's variance of the logarithm of survival, at the end of each interval."""
+    denominators = np.maximum(at_risk * (at_risk - events), 0.5)  # avoids dividing by 0 once no row survives
+    return np.asarray(np.cumsum(events / denominators))
+
+
+def _log_log_interval(survival: float, error: float, lower_widening: float) -> tuple[float, float]:
+    """Return the 95% interval from the scale log(-log(survival)). The lower limit's margin is widened by a factor."""
+    log_log_margin = normal_quantile(0.975) * error / survival / -math.log(survival)
+    # Adding m on that scale raises survival to the power exp(m).
+    exponent = math.exp(log_log_margin)
+    widened_exponent = exponent**lower_widening
+    return survival**widened_exponent, survival ** (1 / exponent)
 
 
 def _round_counts(counts: Counts) -> Counts:
