@@ -60,9 +60,12 @@ class HashComparison:
     @property
     def own_hash(self) -> bytes:
         """The hash of the model that this peer saves. Empty until it is computed, or if it must stay private."""
-        own = self._models.own
-        local = self._components.lifecycle.final_model
-        offers_saved_model = own is not None and local is not None and own.vector is local.vector
+        offered = self._models.own
+        saved = self._components.lifecycle.final_model
+        if offered is None or saved is None:
+            return b""
+        # With secure aggregation, a complete sum is offered in place of a model that could reveal one peer's training.
+        offers_saved_model = offered.vector is saved.vector
         return self._models.own_hash if offers_saved_model else b""
 
     @property
@@ -100,18 +103,25 @@ class HashComparison:
 
     def _update_wait(self, now: float) -> None:
         """Set `deadline` and `is_over`, depending on which linked members have not published a status yet."""
-        components = self._components
-        linked = list(components.links.peers)
-        is_ready_to_leave = components.lifecycle.is_end_delayed  # only extensions such as this one still keep the peer
+        is_ready_to_leave = self._components.lifecycle.is_end_delayed  # only extensions still keep the peer
         self._wait_timer.run_while(is_ready_to_leave, now)
-        if is_ready_to_leave:  # members that are still training are not waited for
-            linked = [peer for peer in linked if components.progress.all_done([peer])]
-        linked_members = self._members & {tag_of(peer) for peer in linked}
-        awaited = linked_members - self._board.statuses.keys()
-        contacts = components.separation.contacts.values()  # excludes earlier releases, which may send no hash
-        is_hash_expected = any(tag_of(contact.member.peer) in awaited and not contact.is_bridge for contact in contacts)
+        awaited = self._linked_members(only_finished=is_ready_to_leave) - self._board.statuses.keys()
+        is_hash_expected = bool(awaited & self._known_hash_senders())
         self.deadline = self._wait_timer.deadline(_SAVE_WAIT_S if is_hash_expected else _WAIT_S)
         self.is_over = now >= self.deadline or not awaited
+
+    def _linked_members(self, *, only_finished: bool) -> set[Tag]:
+        """Return the members of the last round to which this peer has a link."""
+        linked = list(self._components.links.peers)
+        if only_finished:
+            linked = [peer for peer in linked if self._components.progress.all_done([peer])]
+        return self._members & {tag_of(peer) for peer in linked}
+
+    def _known_hash_senders(self) -> set[Tag]:
+        """Return the connected peers of this run whose release is known to publish a hash."""
+        # Earlier releases, which may send none, are not listed as contacts. A bridge leads to a peer of another run.
+        contacts = self._components.separation.contacts.values()
+        return {tag_of(contact.member.peer) for contact in contacts if not contact.is_bridge}
 
     def _save_and_hash(self, model: RoundModel) -> tuple[bool, bytes]:
         """Save the final model. Return whether that succeeded, and a hash that ignores rounding errors."""

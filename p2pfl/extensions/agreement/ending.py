@@ -118,12 +118,17 @@ class Ending:
             self.remove_from_topology(self._quorum.members[tag].peer, status.finished_in)
         self.needed_links = []
         effects = self._models.restore_accepted(self._config.load_kept_weights)
-        self._enter_next_stage()
-        effects += self._run_stage(others, now)
-        while self._enter_next_stage():
-            effects += self._run_stage(others, now)
+        effects += self._run_stages(others, now)
         self._board.post(STATUS_TOPIC, msgspec.msgpack.encode(self._own_status(others)))
         return effects + self.answer_requests()
+
+    def _run_stages(self, others: Mapping[Tag, Status], now: float) -> list[Effect]:
+        """Run one stage after another, until one has to wait."""
+        self._enter_next_stage()  # events since the last update may have completed the current stage
+        effects = self._run_stage(others, now)
+        while self._enter_next_stage():
+            effects += self._run_stage(others, now)
+        return effects
 
     def answer_requests(self) -> list[Effect]:
         """Answer the requests for models. A peer that stays after `is_over` keeps doing so."""
@@ -143,13 +148,18 @@ class Ending:
         if self.stage is Stage.FETCHING:
             return "the run has ended. Waiting for a member to send its common model. Check that one is running."
         if self._confirmation is not None:
+            if self.stage is not Stage.CONFIRMING:
+                return ""
             names = self._quorum.list_names(self._confirmation.awaited) or "the other members"
-            text = f"this peer has the common model, and is waiting for {names} to confirm it. {_SLOW_ADVICE}"
-            return text if self.stage is Stage.CONFIRMING else ""
+            return f"this peer has the common model, and is waiting for {names} to confirm it. {_SLOW_ADVICE}"
         if self._quorum.pause_reason:
             return f"{self._quorum.pause_reason}. Check that they are running and connected."
         if self.stage is Stage.TRAINING:
             return ""
+        return self._describe_wait_for_result(now)
+
+    def _describe_wait_for_result(self, now: float) -> str:
+        """Return what a finished peer waits for until the result is agreed: other members' training, or their votes."""
         present = self._present_members(now)
         if busy := [tag for tag, status in present.items() if status.phase in ("joining", "training")]:
             return f"waiting for {self._quorum.list_names(busy)} to finish training. {_SLOW_ADVICE}"
@@ -228,8 +238,9 @@ class Ending:
         needs_quorum = not is_loop_training  # a user's loop keeps training without a majority
         effects = self._quorum.update(self.voter.state, limit_s, now) if needs_quorum else []
         effects += self._election.vote(statuses, now)
-        latest_state = self.voter.awaiting_weights or self.voter.state
-        effects += self._download.advance(latest_state.record, statuses, now)
+        pending_proposal = self.voter.awaiting_weights  # this peer accepts it only once it has the model
+        needed_model = self.voter.state.record if pending_proposal is None else pending_proposal.record
+        effects += self._download.advance(needed_model, statuses, now)
         self.needed_links += self._download.needed_links
         if needs_quorum:
             self.problem = self._election.find_problem(statuses, limit_s, self.transfers.is_busy, now)
@@ -364,7 +375,7 @@ class Ending:
             holds=tuple(sorted(models.downloadable & models.by_hash.keys()))[:MAX_LISTED],
             refuses=tuple(sorted(models.refused | withheld))[:MAX_LISTED],
             partial_sums=_first_and_latest(history.partial_sums),
-            closes_by_seat=True,
+            closes_by_seat=True,  # unlike earlier releases, this one keeps the agreed order of the closers
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,
         )

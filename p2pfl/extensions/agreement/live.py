@@ -92,7 +92,7 @@ class LiveAgreement(LiveExtension):
             return None
         rounds = self.run.required_settings.get("rounds")
         folder = read_folder(checkpoint, files.saved_metadata(), rounds if isinstance(rounds, int) else None)
-        return replace(folder, opens_run=self.options["hold"])
+        return replace(folder, opens_run=self.options["hold"])  # with --hold, the user starts the next run
 
     def _open_memory(self) -> RunMemory:
         """Return the store for votes and ends, which is on disk if the peer can restart with the same identity."""
@@ -105,12 +105,20 @@ class LiveAgreement(LiveExtension):
     def _release_terms(self) -> ReleaseTerms:
         """Return the conditions under which a later process may send the result of this run."""
         run = self.run
-        source = None if run.gate is None else run.gate.source
-        provenance = UNKNOWN_ORIGIN if run.gate is None else run.provenance.current
-        is_gate_missing = run.config.release.uses_gate and run.gate is None
+        # A later process cannot rebuild a custom release gate, or one that was required but never created. It may then
+        # send the result only by resuming the run.
         has_custom_gate = run.config.release.gate is not None
-        needs_resume = is_gate_missing or has_custom_gate  # a later process could not rebuild this run's gate
-        return ReleaseTerms(source, run.access.encrypted, needs_resume, provenance)
+        if run.gate is None:
+            needs_resume = run.config.release.uses_gate or has_custom_gate
+            return ReleaseTerms(
+                source=None, is_encrypted=run.access.encrypted, needs_resume=needs_resume, provenance=UNKNOWN_ORIGIN
+            )
+        return ReleaseTerms(
+            source=run.gate.source,
+            is_encrypted=run.access.encrypted,
+            needs_resume=has_custom_gate,
+            provenance=run.provenance.current,
+        )
 
     def _provenance(self, memory: RunMemory, end: RunEnd) -> Provenance:
         """Return the runs that a result's weights come from, for the receiver's privacy accounting."""
@@ -129,36 +137,50 @@ class LiveAgreement(LiveExtension):
         """Ask the release gate of a result's run, and return whether a peer may get the result. Warn if not."""
         run = self.run
         try:
-            if self._is_of_own_run(end) and run.gate is not None:
-                if run.gate.withholds(peer):
-                    raise BudgetError("the privacy limit for that peer is reached")
-                run.gate.show(end.record.round, peer)  # logs the release, or raises if it is forbidden
-            elif isinstance(memory, SavedVotes):
-                memory.release(end, peer)
+            self._record_release(memory, end, peer)
         except (BudgetError, UsageError) as error:
             run.warn(f"the common model of run {end.lineage.id} is not sent to {end.names[tag_of(peer)]}: {error}")
             return False
         return True
 
+    def _record_release(self, memory: RunMemory, end: RunEnd, peer: PeerId) -> None:
+        """Log that a result is sent to a peer, or raise if that is forbidden.
+
+        This process's release gate decides for its own run. Otherwise, the stored terms decide, if there are any.
+        """
+        gate = self.run.gate
+        if self._is_of_own_run(end) and gate is not None:
+            if gate.withholds(peer):
+                raise BudgetError("the privacy limit for that peer is reached")
+            gate.show(end.record.round, peer)
+        elif isinstance(memory, SavedVotes):
+            memory.release(end, peer)
+
     def _save_result(self, model: RoundModel, end: RunEnd | None) -> bool:
         """Save the final model, with its signed `end` if it is agreed. Return False if the write has failed."""
         run = self.run
         assert run.core is not None  # the protocol calls this method
-        if end is None and self._is_fine_tuned_locally:
-            return True  # such models are not compared, so they need not be saved before the peer leaves
-        if end is None and not run.history:
-            return True  # no round was trained, so the folder keeps the model that it has
+        if end is None and not self._saves_for_comparison():
+            return True
         metadata = run.config.model_metadata(run.core.round, run.recipe, run.gate).of_round(model.round)
         if end is not None:
             metadata = model_with_end(metadata, end.signed_by(run.access.identity))
         return save_before_leaving(run, model.vector, metadata)
 
+    def _saves_for_comparison(self) -> bool:
+        """Return whether a final model that is not agreed must be saved before the peer leaves."""
+        if self._is_fine_tuned_locally:  # such models are not compared
+            return False
+        return bool(self.run.history)  # if no round was trained, the folder keeps the model that it has
+
     def _load_result(self) -> Vector | None:
         """Read the model in the run folder. Return None if there is no folder, or if the file is unreadable."""
         files = self.run.config.output.files
         learner = self.run.driver.learner
+        if files is None or learner is None:
+            return None
         try:
-            return None if files is None or learner is None else read_vector(files.model_path, learner.layout)
+            return read_vector(files.model_path, learner.layout)
         except ModelError as error:
             self.run.warn(str(error))
             return None
@@ -194,10 +216,12 @@ class LiveAgreement(LiveExtension):
 
     def on_checkpoint(self, saved: CheckpointContents) -> CheckpointContents:
         """Add the run's identity, its `common_model` and the last secure average to a checkpoint."""
-        settings = {name: value for name, value in saved.metadata.settings.items() if name != SETTING}
         if self._protocol is None:
             return saved
-        if self._protocol.ending is not None:
+        # The checkpoint records whether the run has a common model, whatever this peer has requested.
+        settings = {name: value for name, value in saved.metadata.settings.items() if name != SETTING}
+        has_common_model = self._protocol.ending is not None
+        if has_common_model:
             settings[SETTING] = True
         metadata = structs.replace(saved.metadata, settings=settings)
         run, average = self._protocol.describe_for_checkpoint()
@@ -228,12 +252,15 @@ class LiveAgreement(LiveExtension):
         if self._protocol is None or self._is_fine_tuned_locally:
             return None
         outcome = describe_outcome(self._protocol, run.members, _model_file, is_saved=is_saved)
-        if outcome is None or not outcome["hash"] or run.driver.learner is None:
-            return outcome  # there is no model that the note could apply to
-        is_same = outcome["agreed"] or outcome["same_at"] == outcome["members"]
-        if is_same and not run.driver.averaging.shared.is_full_model:
+        if outcome is not None and _reports_same_model(outcome) and self._has_local_layers:
             outcome["text"] += ", apart from the layers that stay local"
         return outcome
+
+    @property
+    def _has_local_layers(self) -> bool:
+        """Whether this peer has built a model, and shares only a part of it."""
+        driver = self.run.driver
+        return driver.learner is not None and not driver.averaging.shared.is_full_model
 
     def on_model_saved(self, vector: Vector | None, outcome: RunOutcome) -> None:
         """Store the end of the run, and record whether this peer has a model to which several members contributed."""
@@ -250,18 +277,35 @@ class LiveAgreement(LiveExtension):
         extras: dict[str, Any] = {**result.extras, "common_model": self._describe_outcome(is_saved=self._is_saved)}
         if protocol is None:
             return replace(result, extras=extras)
+        extras |= _describe_run(protocol)
         end = protocol.end
-        extras["run_id"] = protocol.lineage.id or None
-        extras["previous_run_id"] = protocol.lineage.predecessor or None
-        extras["discarded_rounds"] = protocol.discarded_rounds
-        extras["without_model"] = [] if end is None else sorted(end.names[tag] for tag in end.unsigned)
-        if protocol.problem:
-            extras["stopped_by"] = _STOPPED_BY
-        settings = {**result.settings, SETTING: True} if protocol.ending or end else result.settings
-        members = result.members
-        if end is not None and protocol.ending is None:  # the peer has resumed a finished run, and entered none
-            members = tuple(sorted(end.names.values()))
-        return replace(result, extras=extras, settings=settings, members=members)
+        has_joined_agreement = protocol.ending is not None
+        has_common_model = has_joined_agreement or end is not None
+        settings = {**result.settings, SETTING: True} if has_common_model else result.settings
+        if end is not None and not has_joined_agreement:  # the peer has resumed a finished run, and entered none
+            return replace(result, extras=extras, settings=settings, members=tuple(sorted(end.names.values())))
+        return replace(result, extras=extras, settings=settings)
+
+
+def _describe_run(protocol: Agreement) -> dict[str, object]:
+    """Return the entries of `Result.extras` that identify the run and describe how it has ended."""
+    end = protocol.end
+    entries: dict[str, object] = {
+        "run_id": protocol.lineage.id or None,
+        "previous_run_id": protocol.lineage.predecessor or None,
+        "discarded_rounds": protocol.discarded_rounds,
+        "without_model": [] if end is None else sorted(end.names[tag] for tag in end.unsigned),
+    }
+    if protocol.problem:
+        entries["stopped_by"] = _STOPPED_BY
+    return entries
+
+
+def _reports_same_model(outcome: Outcome) -> bool:
+    """Return whether an outcome names a model that the members have agreed on, or that all of them have."""
+    if not outcome["hash"]:
+        return False
+    return outcome["agreed"] or outcome["same_at"] == outcome["members"]
 
 
 def _model_file(name: str) -> str:

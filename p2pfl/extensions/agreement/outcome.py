@@ -1,9 +1,9 @@
 """Describes whether a peer has ended with the same model as the other members."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypedDict
 
-from p2pfl.extensions.agreement.consensus.notices import split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.notices import Tag, split_tags, tag_of
 from p2pfl.extensions.agreement.protocol import Agreement
 from p2pfl.extensions.agreement.runs.records import RunEnd
 from p2pfl.extensions.agreement.runs.resumption import HELP_ADVICE
@@ -58,24 +58,42 @@ def _describe_failure(
     agreement: Agreement, members: Sequence[MemberRecord], file_of: Callable[[str], str], *, is_saved: bool
 ) -> Outcome:
     """Return the outcome for a peer that has not saved its run's common model, with the cause and advice."""
-    end = agreement.end
-    state = agreement.identity.resumed_state() if agreement.ending is None else agreement.ending.voter.state
-    voters = () if state is None else split_tags(state.voters)
-    cause = agreement.problem or "it was stopped before the end of the run"
-    situation = "has no common model"
-    advice = HELP_ADVICE
+    cause = _failure_cause(agreement)
     if agreement.has_result:
-        cause = "the agreed model could not be saved"
+        situation = "has no common model"
         advice = "Free some disk space, and continue with --resume."
     elif agreement.saved_round and is_saved:
         situation = f"has saved its own model of round {agreement.saved_round}, not a common one"
-        holders = voters if end is None else end.signatures
-        others = [member for member in members if tag_of(member.peer) in holders and member.peer != agreement.me]
-        files = [f"{member.name} for {file_of(member.name)}" for member in others[:_MAX_NAMES]]
-        if files:
-            advice = f"If the others have finished, resume while one of them is running, or ask {', or '.join(files)}."
+        advice = _advise_asking_others(agreement, members, file_of)
+    else:
+        situation = "has no common model"
+        advice = HELP_ADVICE
     text = f"This peer {situation}: {cause}. {advice}"
-    return Outcome(required=True, agreed=False, text=text, cause=cause, hash="", same_at=1, members=max(1, len(voters)))
+    member_count = max(1, len(_known_voters(agreement)))
+    return Outcome(required=True, agreed=False, text=text, cause=cause, hash="", same_at=1, members=member_count)
+
+
+def _failure_cause(agreement: Agreement) -> str:
+    """Return why a peer has not saved its run's common model."""
+    if agreement.has_result:
+        return "the agreed model could not be saved"
+    return agreement.problem or "it was stopped before the end of the run"
+
+
+def _known_voters(agreement: Agreement) -> tuple[Tag, ...]:
+    """Return the voters of the run that the peer has entered, or else of the run that it resumes."""
+    state = agreement.identity.resumed_state() if agreement.ending is None else agreement.ending.voter.state
+    return () if state is None else split_tags(state.voters)
+
+
+def _advise_asking_others(agreement: Agreement, members: Sequence[MemberRecord], file_of: Callable[[str], str]) -> str:
+    """Return advice that names who may have the common model: its signers if they are known, or else the voters."""
+    holders = _known_voters(agreement) if agreement.end is None else agreement.end.signatures
+    others = [member for member in members if tag_of(member.peer) in holders and member.peer != agreement.me]
+    if not others:
+        return HELP_ADVICE
+    requests = [f"{member.name} for {file_of(member.name)}" for member in others[:_MAX_NAMES]]
+    return f"If the others have finished, resume while one of them is running, or ask {', or '.join(requests)}."
 
 
 def describe_end(end: RunEnd) -> Outcome:
@@ -112,29 +130,36 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
     identical = max(1, list(hashes.values()).count(own))  # this peer counts even if its hash is unknown
     if total < 2 or round == 0:
         return None
-    is_close = comparison.is_close_by_member if comparison else {}
-    hashes_differ = len(set(hashes.values())) > 1
-    is_distance_unknown = any(tag not in is_close for tag in hashes)  # earlier releases send only exact hashes
     if identical == total:
         text = _describe_identical_models(own, identical, total)
-    elif not all(is_close.values()):
-        text = f"The members' models differ. This peer's is from round {round}. {_ADVICE}"
-    elif len(is_close) == total:
-        text = f"The members' shared weights are equal up to rounding. This peer's are from round {round}."
-    elif hashes_differ and is_distance_unknown:
-        text = (
-            "The members' models are not identical, but the size of the difference is unknown. "
-            f"This peer's is from round {round}. {_ADVICE}"
-        )
     else:
-        text = (
-            worded(
-                "Not all members' models could be compared.",
-                in_loop="This peer left before all members had reported their models, which may be the same.",
-            )
-            + f" This peer's is from round {round}. {_ADVICE}"
-        )
+        is_close = comparison.is_close_by_member if comparison else {}
+        text = _describe_differences(hashes, is_close, total, round)
     return Outcome(required=False, agreed=False, text=text, hash=own.hex(), same_at=identical, members=total)
+
+
+def _describe_differences(
+    hashes: Mapping[Tag, bytes], is_close: Mapping[Tag, bool], member_count: int, round: int
+) -> str:
+    """Return the message for final models that are not all known to be identical.
+
+    Args:
+        is_close: Whether a member's model equals this peer's up to rounding, for the members of which that is known.
+    """
+    round_and_advice = f"This peer's is from round {round}. {_ADVICE}"
+    if not all(is_close.values()):
+        return f"The members' models differ. {round_and_advice}"
+    if len(is_close) == member_count:
+        return f"The members' shared weights are equal up to rounding. This peer's are from round {round}."
+    hashes_differ = len(set(hashes.values())) > 1
+    is_distance_unknown = any(tag not in is_close for tag in hashes)  # earlier releases send only exact hashes
+    if hashes_differ and is_distance_unknown:
+        return f"The members' models are not identical, but the size of the difference is unknown. {round_and_advice}"
+    incomplete = worded(
+        "Not all members' models could be compared.",
+        in_loop="This peer left before all members had reported their models, which may be the same.",
+    )
+    return f"{incomplete} {round_and_advice}"
 
 
 def _may_have_reached(member: MemberRecord, round: int) -> bool:

@@ -13,6 +13,7 @@ from p2pfl.extensions.agreement.consensus.notices import (
     STATUS_TOPIC,
     State,
     Status,
+    Tag,
     decode,
     tag_of,
 )
@@ -148,24 +149,34 @@ class Agreement(ProtocolExtension):
         """Add the secure sums from before a restart to `history`. They decide whether a model may become the result."""
         folder = self._config.resumed
         prepared = self._components.lobby.prepared
-        if folder is None or prepared is None or not self.lineage.includes(folder.run.lineage.id):
+        if folder is None or prepared is None:
             return
-        history.partial_sums += folder.run.partial_sums
-        if folder.run.senders and prepared.secure_average is not None:
-            history.restore_sum(RoundModel(prepared.secure_average, folder.run.sum_round), folder.run.senders)
+        stored = folder.run
+        is_same_run = self.lineage.includes(stored.lineage.id)
+        if not is_same_run:
+            return
+        history.partial_sums += stored.partial_sums
+        stored_average = prepared.secure_average  # loaded from the checkpoint together with the model
+        if stored.senders and stored_average is not None:
+            history.restore_sum(RoundModel(stored_average, stored.sum_round), stored.senders)
 
     def record_ends(self) -> None:
         """Write to disk which runs have ended. This blocks, so the driver calls it once the peer has left."""
-        memory = self._config.memory
-        sender = self.identity.result_sender
-        result = self.final_model()
+        sender = self.identity.result_sender  # keeps the results for members that have missed the end of a run
         if self.end is not None:
+            result = self.final_model()
             sender.add(self.end, None if result is None else result.vector)
-        elif self.ending is None and self._context is not None and self._lifecycle.has_reached_end:
-            has_ended_for_all = not self._context.rules.is_open_ended  # there, each member decides when it finishes
-            if self.lineage.id and has_ended_for_all:
-                memory.save_end(self.lineage.id, None)  # a run without a common model has no result to store
+        elif self._has_ended_without_agreement() and self.lineage.id:
+            self._config.memory.save_end(self.lineage.id, None)
         sender.store()
+
+    def _has_ended_without_agreement(self) -> bool:
+        """Return whether this peer's run has no common model, and has ended for all of its members."""
+        if self.ending is not None or self._context is None:
+            return False
+        if self._context.rules.is_open_ended:  # each member decides when it finishes, so others may still train
+            return False
+        return self._lifecycle.has_reached_end
 
     def _schedule_update(self) -> None:
         """Schedule an update of the agreement as soon as the minimum interval between updates allows."""
@@ -223,9 +234,9 @@ class Agreement(ProtocolExtension):
         if context.rules.exchange == "pairs":  # asynchronous pairwise averaging has no common rounds
             return
         self.quorum = self.quorum or Quorum(components, context.rules)
-        self.identity.tracker.merge_into(state.run, state.size)
+        self.identity.tracker.merge_into(state.run, state.size)  # the agreement may be that of another run
         self.ending = Ending(state, config, components, context, self._board, self.quorum, self.identity)
-        self.reviews_rounds = True
+        self.reviews_rounds = True  # enables the hook `review_round`
         self._schedule_update()
 
     def _merge_runs(self, running: RunDescriptor) -> None:
@@ -233,16 +244,19 @@ class Agreement(ProtocolExtension):
         own = self._agreed_state
         if not self._may_merge(own, running):
             return
+        target = self._merge_target(own, running)
+        if target is not None:
+            self._join_agreement(target)
+
+    def _merge_target(self, own: State | None, running: RunDescriptor) -> State | None:
+        """Return the state of the agreement that should replace this peer's `own`, or None if there is none."""
         announced_end = self.identity.result_receiver.end
         if own is not None and announced_end is not None:
-            if announced_end.state.run != own.run:  # the runs have merged and ended without this peer
-                self._join_agreement(announced_end.state)
-            return
-        largest = max(self._merge_candidates(own, running), key=_merge_rank, default=None)
-        if largest is None:
-            return
-        if own is None or _merge_rank(largest) > _merge_rank(own):
-            self._join_agreement(largest)
+            has_merged_without_this_peer = announced_end.state.run != own.run
+            return announced_end.state if has_merged_without_this_peer else None
+        candidates = self._merge_candidates(own, running)
+        larger = [state for state in candidates if own is None or _merge_rank(state) > _merge_rank(own)]
+        return max(larger, key=_merge_rank, default=None)
 
     def _may_merge(self, own: State | None, running: RunDescriptor) -> bool:
         """Return whether this peer may join another agreement. `own` is the state of its current one, if any."""
@@ -258,15 +272,18 @@ class Agreement(ProtocolExtension):
         if not others:
             return []
         larger = self.identity.tracker.larger_run()
-        candidates = [state for state in others.values() if larger is not None and state.run == larger.id]
-        # Peers of earlier releases are no contacts, so `larger_run` misses them. Their recipes are compared instead.
-        contacts = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
-        of_earlier_release = {tag_of(peer) for peer in self._components.links.peers} - contacts
-        for tag, state in others.items():
-            is_matched_by_recipe = own is None or tag in of_earlier_release
-            if is_matched_by_recipe and state.recipe == recipe_digest(running):
-                candidates.append(state)
-        return candidates
+        of_larger_run = [state for state in others.values() if larger is not None and state.run == larger.id]
+        # `larger_run` misses the runs of earlier releases, so those are recognized by their recipe. A peer without
+        # an agreement of its own gets here only if an earlier release has started its run.
+        legacy_authors = set(others) if own is None else self._linked_earlier_releases()
+        legacy_states = [state for tag, state in others.items() if tag in legacy_authors]
+        return of_larger_run + [state for state in legacy_states if state.recipe == recipe_digest(running)]
+
+    def _linked_earlier_releases(self) -> set[Tag]:
+        """Return the linked peers whose release is too old to state its run in the handshake."""
+        linked = {tag_of(peer) for peer in self._components.links.peers}
+        with_stated_run = {tag_of(contact.member.peer) for contact in self._components.separation.contacts.values()}
+        return linked - with_stated_run
 
     # During the run
 
@@ -281,7 +298,9 @@ class Agreement(ProtocolExtension):
         is_alone = self._context.history.rounds_alone >= _MAX_ROUNDS_ALONE
         may_be_cut_off = is_alone and self.quorum.is_any_voter_unresponsive(state, now)
         lacks_members = not self.quorum.is_majority_present(state, now) or self.quorum.lacks_senders(now)
-        return [], "wait" if may_be_cut_off or lacks_members else "continue"
+        if may_be_cut_off or lacks_members:
+            return [], "wait"
+        return [], "continue"
 
     def on_woken(self, suspended_s: float, now: float) -> None:
         """Publish a new standing after a suspension, during which the run may have ended."""
@@ -299,7 +318,8 @@ class Agreement(ProtocolExtension):
     def on_message(self, peer: PeerId, kind: str, body: bytes) -> None:
         """Pass the announcement of a run's end to the handover, and messages about final models to the transfers."""
         link = self._components.links.active_link(peer)
-        if kind == END and link is not None and link in self._components.separation.contacts:
+        links_with_stated_run = self._components.separation.contacts
+        if kind == END and link is not None and link in links_with_stated_run:
             self.identity.on_message(link, Extension(kind, body))
         if self.ending is not None and kind in (MODEL_REQUEST, MODEL_ORIGIN):
             self.ending.transfers.on_message(peer, kind, body)
@@ -341,17 +361,28 @@ class Agreement(ProtocolExtension):
             return effects
         self._last_poll_at = now
         was_delaying = self.delays_end()
-        identity = self.identity
-        effects = effects + self._update_agreement(now)
-        effects += self._update_identity(now)
-        if identity.needs_timer or identity.result_sender.is_busy:
-            effects += identity.result_sender.poll() + identity.result_receiver.poll()
-        if self.ending is not None:
-            effects = [_with_common_model_setting(effect) for effect in effects]
-        if self.end is not None:
-            effects = [effect for effect in effects if not isinstance(effect, TrainRound)]
+        own_effects = self._update_agreement(now) + self._update_identity(now) + self._poll_handover()
+        adjusted = self._adjust_effects(effects + own_effects)
         self.deadline = self._next_poll_time(now)
-        return effects + self._leave_if_over(was_delaying, now)
+        return adjusted + self._leave_if_over(was_delaying, now)
+
+    def _poll_handover(self) -> list[Effect]:
+        """Advance the transfers of a finished run's result to or from a peer that has missed the end of that run."""
+        identity = self.identity
+        is_resuming_or_meeting_other_run = identity.needs_timer
+        if is_resuming_or_meeting_other_run or identity.result_sender.is_busy:
+            return identity.result_sender.poll() + identity.result_receiver.poll()
+        return []
+
+    def _adjust_effects(self, effects: list[Effect]) -> list[Effect]:
+        """Report `common_model` in a run with an agreement, and drop further training once the result is agreed."""
+        has_agreement = self.ending is not None
+        is_result_agreed = self.end is not None
+        if has_agreement:
+            effects = [_with_common_model_setting(effect) for effect in effects]
+        if is_result_agreed:
+            return [effect for effect in effects if not isinstance(effect, TrainRound)]
+        return effects
 
     def _next_poll_time(self, now: float) -> float | None:
         """Return when `poll` must run even if no event arrives, or None if no update is scheduled."""
@@ -361,7 +392,7 @@ class Agreement(ProtocolExtension):
         return None if due_at == NEVER else max(now, due_at)
 
     def _leave_if_over(self, was_delaying: bool, now: float) -> list[Effect]:
-        """Leave if this peer has given up or finished serving, or finish the run if this extension has just ended.
+        """Leave if this peer has given up or a resumed run needs nothing more. Finish if the delay has just ended.
 
         Args:
             was_delaying: What `delays_end` returned before the current event.
@@ -373,10 +404,12 @@ class Agreement(ProtocolExtension):
             return self._lifecycle.leave("stopped")
         if resumption is not None and resumption.is_over:
             return self._lifecycle.leave("rounds")  # the reason for a normal end: all rounds are done
-        return self._lifecycle.finish(now) if was_delaying and not self.delays_end() else []
+        if was_delaying and not self.delays_end():
+            return self._lifecycle.finish(now)
+        return []
 
     def _update_identity(self, now: float) -> list[Effect]:
-        """Update this peer's standing and `waiting_reason` if their inputs have changed or an update is due."""
+        """Update what this peer announces about its run (its standing) and `waiting_reason`, if outdated or due."""
         identity = self.identity
         running = self._components.lobby.running
         inputs = _StandingInputs(self._lifecycle.state, running, self._agreed_state)
@@ -384,17 +417,22 @@ class Agreement(ProtocolExtension):
         if inputs == self._standing_inputs and not is_due:
             return []
         self._standing_inputs = inputs
-        has_no_agreement = running is not None and not running.agreement and self.ending is None
-        if has_no_agreement:  # only the ID changes; a run with an agreement joins the other agreement instead
-            larger = identity.tracker.larger_run()
-            if larger is not None:
-                identity.tracker.merge_into(larger.id, larger.size)
+        if running is not None:
+            self._merge_without_agreement(running)
         effects = identity.update(self._agreed_state, self._has_majority(now), now)
         if self.ending is not None:
             self.waiting_reason = self.ending.describe_wait(now)
         else:
             self.waiting_reason = identity.describe_wait()
         return effects
+
+    def _merge_without_agreement(self, running: RunDescriptor) -> None:
+        """In a run without an agreement, take the ID of a larger linked run. `_merge_runs` handles the other runs."""
+        if running.agreement or self.ending is not None:
+            return
+        larger = self.identity.tracker.larger_run()
+        if larger is not None:
+            self.identity.tracker.merge_into(larger.id, larger.size)
 
     def _update_agreement(self, now: float) -> list[Effect]:
         """Advance the agreement or the comparison if an update is due, and schedule the next one."""
@@ -404,11 +442,13 @@ class Agreement(ProtocolExtension):
         if self._context is None:
             self._post_lobby_status(running)
             return []
-        has_finished = self._lifecycle.state == "finished"
-        is_urgent = has_finished and not self._components.table.is_large
-        if not is_urgent and now < self._next_update_at:
-            if has_finished:  # in a large network, where updates are costly and so are spaced out
-                self._schedule_update()
+        if now >= self._next_update_at:
+            return self._advance(running, self._context, now)
+        if self._lifecycle.state != "finished":
+            return []
+        # A finished peer updates after every event, except in a large network, where updates are costly.
+        if self._components.table.is_large:
+            self._schedule_update()
             return []
         return self._advance(running, self._context, now)
 
@@ -416,17 +456,19 @@ class Agreement(ProtocolExtension):
         """Update the agreement or, after a run without one, the comparison. Poll again while it is in progress."""
         self._last_update_at = now
         self._merge_runs(running)
-        self._next_update_at = NEVER
-        effects: list[Effect] = []
         if self.ending is not None:
             effects = self._update_ending(self.ending, now)
+            deadline = self.ending.voter.deadline
         elif self.delays_end():
             if self.comparison is None:
                 self.comparison = HashComparison(self._components, context, self._board, self._config)
             effects = self.comparison.update(now)
-            self._next_update_at = min(now + _POLL_S, self.comparison.deadline)
-        if not self.delays_end():
-            self._next_update_at = NEVER
+            deadline = self.comparison.deadline
+        else:
+            effects = []
+            deadline = NEVER
+        is_still_in_progress = self.delays_end()
+        self._next_update_at = min(now + _POLL_S, deadline) if is_still_in_progress else NEVER
         return effects + self._board.flush()
 
     def _post_lobby_status(self, running: RunDescriptor) -> None:
@@ -446,7 +488,6 @@ class Agreement(ProtocolExtension):
             states.append(end.state)
         ending.voter.learn(states, self._board.votes)
         effects = ending.update(now)
-        self._next_update_at = min(now + _POLL_S, ending.voter.deadline)
         if ending.needed_links != self._needed_links:
             self._needed_links = ending.needed_links
             self._components.overlay.invalidate(is_urgent=True)

@@ -1,7 +1,5 @@
 """Stores a run's identity in checkpoints and its end in the model file, and reads both for `--resume`."""
 
-from contextlib import suppress
-
 import msgspec
 from msgspec.structs import replace
 
@@ -39,15 +37,20 @@ def read_folder(checkpoint: CheckpointMetadata, result: ModelMetadata | None, ro
         result: The metadata of the folder's model, if there is one.
         rounds: The number of rounds if the user has stated one.
     """
-    has_result = result is not None and checkpoint.ends_with(result)
-    end = None
-    if result is not None and has_result:
-        with suppress(msgspec.ValidationError):  # an earlier release stores no end
-            end = msgspec.convert(result.run_end, RunEnd)
     run = msgspec.convert(checkpoint.run_state, CheckpointedRun)
-    if checkpoint.run_id or has_result:
-        return ResumedFolder(run, end, rounds)
+    if result is not None and checkpoint.ends_with(result):  # the model is the result of the checkpoint's run
+        return ResumedFolder(run, end=_read_end(result), requested_rounds=rounds)
+    if checkpoint.run_id:
+        return ResumedFolder(run, end=None, requested_rounds=rounds)
     # An earlier release has stored this unfinished run, with only the ID of its agreement and the number of voters.
     return ResumedFolder(
         run, end=None, requested_rounds=rounds, legacy_voters=checkpoint.voters, legacy_run=checkpoint.agreement
     )
+
+
+def _read_end(result: ModelMetadata) -> RunEnd | None:
+    """Return the end of the run that is stored with its agreed model. An earlier release stores none."""
+    try:
+        return msgspec.convert(result.run_end, RunEnd)
+    except msgspec.ValidationError:
+        return None

@@ -132,13 +132,17 @@ class SavedVotes(RunMemory):
     def save_end(self, run: str, end: RunEnd | None) -> None:
         self._write_locked(partial(self._write_end, run, end), "this peer will not remember that the run has ended")
 
+    def _write_final_state(self, run: str, end: RunEnd) -> None:
+        """Store a run's final state in the file of votes, which keeps it after the details of old ends are dropped."""
+        blank_vote = Vote(run, end.state.slot)  # each entry needs a vote; this one promises and accepts nothing
+        self._write_vote(SavedVote(end.state, blank_vote))
+
     def _write_end(self, run: str, end: RunEnd | None) -> None:
         """Store that a run has ended, with its result if it has one, and delete the weights that nobody needs."""
-        entry = None
-        if end is not None:
-            # The details of old ends are dropped, but votes are not. A blank vote therefore preserves the final state.
-            blank_vote = Vote(run, end.state.slot)
-            self._write_vote(SavedVote(end.state, blank_vote))
+        if end is None:
+            entry = None
+        else:
+            self._write_final_state(run, end)
             entry = _StoredEnd(end, self._terms(run))
         self._set_ends({**self._stored, run: entry})
         atomic_files.write(self._path("ends.msgpack"), msgspec.msgpack.encode(self._stored), mode=0o600)

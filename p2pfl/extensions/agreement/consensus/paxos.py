@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from p2pfl.extensions.agreement.consensus.notices import State, Tag, Vote, is_majority
+from p2pfl.extensions.agreement.consensus.notices import Ballot, State, Tag, Vote, is_majority
 
 
 def decided_value(votes: Collection[Vote], voter_count: int) -> State | None:
@@ -48,16 +48,30 @@ def next_vote(
         is_viable: Whether a value can still be accepted. An earlier value that cannot is dropped if that is safe.
     """
     ballot = max(vote.promised for vote in votes)
-    _number, leader = ballot
     promise = replace(own, promised=ballot)
-    value = next((vote.value for vote in votes if vote.accepted == ballot), None)
-    promises = [vote for vote in votes if vote.promised == ballot]
-    may_propose = leader == me and is_majority(len(promises), voter_count)
-    if value is None and may_propose:
-        value = _choose_value(promises, voter_count, proposal, is_viable)
+    value = _ballot_value(me, ballot, votes, voter_count, proposal, is_viable)
     if value is None or own.accepted == ballot:
         return promise, promise
     return promise, replace(promise, accepted=ballot, value=value)
+
+
+def _ballot_value(
+    me: Tag,
+    ballot: Ballot,
+    votes: Collection[Vote],
+    voter_count: int,
+    proposal: State | None,
+    is_viable: Callable[[State], bool],
+) -> State | None:
+    """Return the value of a ballot, or None if it has none yet. Its leader chooses one once a majority has promised."""
+    already_accepted = next((vote.value for vote in votes if vote.accepted == ballot), None)
+    if already_accepted is not None:
+        return already_accepted
+    _number, leader = ballot
+    promises = [vote for vote in votes if vote.promised == ballot]
+    if leader == me and is_majority(len(promises), voter_count):
+        return _choose_value(promises, voter_count, proposal, is_viable)
+    return None
 
 
 def _choose_value(
@@ -72,5 +86,6 @@ def _choose_value(
         return proposal
     # A decided value stays with a majority in all later ballots. Any other value may safely be replaced.
     dissenters = sum(vote.value != accepted for vote in promises)
-    may_be_decided = is_majority(voter_count - dissenters, voter_count)
+    possible_supporters = voter_count - dissenters  # includes the voters that have not promised
+    may_be_decided = is_majority(possible_supporters, voter_count)
     return accepted if may_be_decided or is_viable(accepted) else proposal

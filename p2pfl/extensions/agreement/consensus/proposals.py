@@ -11,6 +11,7 @@ from p2pfl.extensions.agreement.consensus.notices import (
     State,
     Status,
     Tag,
+    Tags,
     blocks_majority,
     is_majority,
     join_tags,
@@ -131,7 +132,7 @@ def _last_useful_round(rounds: Mapping[Tag, int], offers: Mapping[Tag, Status]) 
     if are_most_of_run:
         return latest_round
     rounds_alone = max(offers[tag].rounds_alone for tag in rounds if rounds[tag] == latest_round)
-    were_mostly_alone = is_majority(rounds_alone, extra_rounds)
+    were_mostly_alone = 2 * rounds_alone > extra_rounds
     return second_latest_round if were_mostly_alone else latest_round
 
 
@@ -161,25 +162,34 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
     candidates = _candidate_models(state, statuses)
     if not candidates:
         return None
-    round_counts = Counter(model.round for model in candidates.values())
-    chosen_round = max(round_counts, key=lambda round: (round_counts[round], round))
+    chosen_round = _most_offered_round(candidates.values())
     models = {tag: model for tag, model in candidates.items() if model.round == chosen_round}
     models_differ = len({model.hash for model in models.values()}) > 1
-    if models_differ and may_average and not state.closers:
-        closers = list(models)[:MAX_VOTERS]
-        if not all(statuses[tag].closes_by_seat for tag in closers):
-            closers.sort()  # earlier releases sort the closers by tag, and all must use the same order
-        return state.followed_by(closers="".join(closers))
+    has_had_closing_rounds = bool(state.closers)
+    if models_differ and may_average and not has_had_closing_rounds:
+        return state.followed_by(closers=_encode_closers(models.keys(), statuses))
     chosen = _choose_model(models.values())
     return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))
+
+
+def _most_offered_round(models: Collection[Record]) -> int:
+    """Return the round that most models are from, or the later one in a tie."""
+    counts = Counter(model.round for model in models)
+    return max(counts, key=lambda round: (counts[round], round))
+
+
+def _encode_closers(members: Collection[Tag], statuses: Mapping[Tag, Status]) -> Tags:
+    """Concatenate the tags of the members that average in the closing rounds, in an order that all of them use."""
+    closers = list(members)[:MAX_VOTERS]
+    all_keep_order = all(statuses[tag].closes_by_seat for tag in closers)  # earlier releases sort by tag
+    return "".join(closers if all_keep_order else sorted(closers))
 
 
 def _candidate_models(state: State, statuses: Mapping[Tag, Status]) -> dict[Tag, Record]:
     """Return the offers to choose from. Averages from closing rounds take precedence, and mere copies come last."""
     closed = {tag: status for tag, status in statuses.items() if status.phase == "closed" and status.model}
-    if state.closers and closed:
-        statuses = closed
-    models = {tag: status.model for tag, status in statuses.items() if status.model and status.model.run == state.run}
+    eligible = closed if state.closers and closed else statuses
+    models = {tag: status.model for tag, status in eligible.items() if status.model and status.model.run == state.run}
     originals = {tag: model for tag, model in models.items() if model.contributors}  # a copy lists no contributors
     return originals or models
 

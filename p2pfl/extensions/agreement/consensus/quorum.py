@@ -64,14 +64,20 @@ class Quorum:
         if not self.is_active(tag):
             return False
         peer = self.members[tag].peer
-        since_disconnection = self._disconnection_timers.get(peer)
-        if since_disconnection is not None:
-            since_disconnection.start_if_stopped(now)
+        is_recently_disconnected = self._is_recently_disconnected(peer, now)
         if self._components.detector.suspects(peer):
             return False
-        if since_disconnection is None or since_disconnection.has_run_for(_DETECTION_S, now):
-            return True  # had the member failed, the failure detector would have noticed by now
-        return self._components.links.is_connected(peer)
+        if is_recently_disconnected:  # the failure detector may not have noticed a failure yet
+            return self._components.links.is_connected(peer)
+        return True
+
+    def _is_recently_disconnected(self, peer: PeerId, now: float) -> bool:
+        """Return whether a peer's link was lost less than `_DETECTION_S` ago, counted from the first such check."""
+        timer = self._disconnection_timers.get(peer)
+        if timer is None:
+            return False
+        timer.start_if_stopped(now)  # `on_disconnected` creates the timer, but does not know the time
+        return not timer.has_run_for(_DETECTION_S, now)
 
     def is_any_voter_unresponsive(self, state: State, now: float) -> bool:
         """Return whether a voter shows signs of failure, but has not been declared dead yet."""
@@ -88,13 +94,17 @@ class Quorum:
         finished.
         """
         voters = split_tags(state.voters)
-        if self._components.lifecycle.state == "running":
-            absent = [tag for tag in voters if not self._is_taking_part(tag, now)]
-        else:
-            absent = [tag for tag in voters if not self.is_present(tag, now)]
-        if self._is_isolated(now):
-            absent = [tag for tag in voters if tag != tag_of(self._components.table.me.peer)]
+        absent = self._absent_voters(voters, now)
         return absent if blocks_majority(len(absent), len(voters)) else []
+
+    def _absent_voters(self, voters: tuple[Tag, ...], now: float) -> list[Tag]:
+        """Return the voters that this peer cannot count on. For an isolated peer, these are all others."""
+        is_training = self._components.lifecycle.state == "running"
+        is_available = self._is_taking_part if is_training else self.is_present
+        unavailable = [tag for tag in voters if not is_available(tag, now)]  # also starts the disconnection timers
+        if self._is_isolated(now):
+            return [tag for tag in voters if tag != tag_of(self._components.table.me.peer)]
+        return unavailable
 
     def _is_isolated(self, now: float) -> bool:
         """Return whether this peer has no links, or has received no message for several ping periods.

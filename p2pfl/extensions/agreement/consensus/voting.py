@@ -72,17 +72,23 @@ class Voter:
 
     def learn(self, states: Sequence[State], votes: Mapping[Tag, Vote]) -> None:
         """Adopt the latest state that a member reports or that the votes decide, and publish it."""
-        if self.state.record is None:  # a result is final
-            reported = [state for state in states if state.run == self.state.run]
-            self.state = max([self.state, *reported], key=lambda state: state.slot)
-        while self.state.record is None:
-            decided = self._decided_state(votes)
-            if decided is None:
-                break
-            self.state = decided
+        self._catch_up(states, votes)
+        # `advance` sets these two again if they still apply.
         self.deadline = NEVER
         self.awaiting_weights = None
         self._post(STATE_TOPIC, msgspec.msgpack.encode(self.state))
+
+    def _catch_up(self, states: Sequence[State], votes: Mapping[Tag, Vote]) -> None:
+        """Move forward in the log of agreed states, in which `slot` is the position. A result (`record`) ends it."""
+        if self.state.record is not None:
+            return
+        reported = [state for state in states if state.run == self.state.run]
+        self.state = max([self.state, *reported], key=lambda state: state.slot)
+        while self.state.record is None:
+            decided = self._decided_state(votes)
+            if decided is None:
+                return
+            self.state = decided
 
     def _decided_state(self, votes: Mapping[Tag, Vote]) -> State | None:
         """Return the next state if a majority of the voters has accepted it, or else None."""
@@ -120,33 +126,41 @@ class Voter:
             is_viable: Whether a majority could still accept a state.
         """
         voters = split_tags(self.state.voters)
-        if self._me not in voters or self._is_saving or now < self._save_failed_at + _SAVE_RETRY_S:
+        can_save = not self._is_saving and now >= self._save_failed_at + _SAVE_RETRY_S
+        if self._me not in voters or not can_save:
             return []
         current = self._current_votes(votes)
-        own = current.setdefault(self._me, Vote(self.state.run, self.state.slot))
+        if self._me not in current:
+            current[self._me] = Vote(self.state.run, self.state.slot)  # a blank vote, with the ballot number 0
+        own = current[self._me]
         ballot_number, _leader = own.promised
         if ballot_number > 0:  # after a restart, the stored vote has not been published yet
             self._post(VOTE_TOPIC, msgspec.msgpack.encode(own))
         promise, acceptance = next_vote(self._me, own, current.values(), len(voters), proposal, is_viable)
         vote = self._accept_if_possible(promise, acceptance, has_weights)
-        if vote == own:  # the current ballot needs nothing from this member, which may start its own
-            self._schedule_ballot(current, proposal, leaders, now)
-            if now >= self.deadline:
-                vote = start_ballot(self._me, own, current.values())
-                self.deadline = NEVER
-        if vote == own:
+        if vote != own:
+            return self._cast(vote, now)
+        # The current ballot needs nothing from this member, which may start its own.
+        self._schedule_ballot(current, proposal, leaders, now)
+        if now < self.deadline:
             return []
+        self.deadline = NEVER
+        return self._cast(start_ballot(self._me, own, current.values()), now)
+
+    def _cast(self, vote: Vote, now: float) -> list[Effect]:
+        """Write a vote to disk, after which it is published."""
         self._is_saving = True
         return [Compute(partial(self._save, SavedVote(self.state, vote)), partial(self._on_saved, vote, now))]
 
     def _accept_if_possible(self, promise: Vote, acceptance: Vote, has_weights: Callable[[State], bool]) -> Vote:
         """Return `acceptance`, unless it accepts a new value whose weights this member lacks. Then only promise."""
-        new_value = None if acceptance == promise else acceptance.value
-        if new_value is None or has_weights(new_value):
-            self.awaiting_weights = None
-            return acceptance
-        self.awaiting_weights = new_value
-        return promise
+        value = acceptance.value
+        is_new = acceptance != promise
+        if is_new and value is not None and not has_weights(value):
+            self.awaiting_weights = value
+            return promise
+        self.awaiting_weights = None
+        return acceptance
 
     def _schedule_ballot(
         self, votes: Mapping[Tag, Vote], proposal: State | None, leaders: Sequence[Tag], now: float
@@ -161,9 +175,7 @@ class Voter:
             self._progress = progress
             self._progress_at = now
         if wants_to_lead:
-            ballot_number, leader = votes[self._me].promised
-            is_leader_present = leader in leaders
-            timeout_s = min(ballot_number * _BALLOT_S, _MAX_BALLOT_S) if is_leader_present else 0.0
+            timeout_s = _ballot_timeout_s(votes[self._me].promised, leaders)
             own_turn_s = leaders.index(self._me) * _STAGGER_S  # so that candidates do not interrupt each other
             self.deadline = self._progress_at + timeout_s + own_turn_s
 
@@ -175,3 +187,11 @@ class Voter:
             self._post(VOTE_TOPIC, msgspec.msgpack.encode(vote))
         else:
             self._save_failed_at = started_at
+
+
+def _ballot_timeout_s(ballot: Ballot, present_leaders: Sequence[Tag]) -> float:
+    """Return how long a ballot may make no progress. Later ballots get more time, and one without its leader none."""
+    number, leader = ballot
+    if leader not in present_leaders:
+        return 0.0
+    return min(number * _BALLOT_S, _MAX_BALLOT_S)

@@ -5,7 +5,7 @@ models use groups of four, which saves rounds. Large models use pairs, so that a
 sends and the one that it receives. As in training, the weight of a missing model goes to the peer itself.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -18,6 +18,7 @@ from p2pfl.graphs.mixing import mixing_weights
 from p2pfl.graphs.schedules import base
 from p2pfl.protocol.participant import Compute, Effect
 from p2pfl.types import PeerId
+from p2pfl.vectors.layout import Vector
 
 _GROUP_SIZE = 4
 _LARGE_MODEL_BYTES = 1 << 23
@@ -75,6 +76,7 @@ class ClosingRounds:
         closers = split_tags(state.closers)
         self._in_pairs = in_pairs and len(closers) >= _GROUP_SIZE  # with fewer members, pairs would save no memory
         self._mixing = _neighbor_weights(closers, me, group_size=2 if self._in_pairs else _GROUP_SIZE)
+        # Prefixes the model names, so that only members with the same schedule exchange models.
         self._id = short_digest(state.run, closers, "pairs") if self._in_pairs else short_digest(state.run, closers)
         self._closers = closers
         self._me = me
@@ -112,7 +114,8 @@ class ClosingRounds:
     def discard_delivered(self, transfers: Transfers, present: Mapping[Tag, ClosingNeighbor]) -> None:
         """Free the models of the rounds that their present receivers have completed."""
         for round in self._retained_rounds:
-            if all(present[tag].has_completed(round) for tag in self._mixing[round] if tag in present):
+            receivers = [present[tag] for tag in self._mixing[round] if tag in present]
+            if all(receiver.has_completed(round) for receiver in receivers):
                 del self._models[round]
                 transfers.discard(self._model_name(round, self._me))
 
@@ -122,11 +125,9 @@ class ClosingRounds:
             return []
         self._round_timer.start_if_stopped(now)
         mixing = self._mixing[self.round]
-        is_waiting = False
-        for tag in mixing:
-            if tag in present:
-                is_waiting |= self._request_and_keep_waiting(transfers, tag, present[tag], now)
-        if is_waiting:
+        neighbors = {tag: present[tag] for tag in mixing if tag in present}
+        awaited = self._request_models(transfers, neighbors, now)
+        if awaited:
             return []
         self._is_mixing = True
         names = {tag: self._model_name(self.round, tag) for tag in mixing}
@@ -139,49 +140,62 @@ class ClosingRounds:
         self._memory_timer.run_while(is_retaining, now)
         return is_retaining and now < self._memory_timer.deadline(_MEMORY_WAIT_S)
 
-    def _request_and_keep_waiting(self, transfers: Transfers, tag: Tag, neighbor: ClosingNeighbor, now: float) -> bool:
-        """Ask for a neighbor's model of the current round, and return whether to keep waiting for it."""
-        name = self._model_name(self.round, tag)
-        if name in transfers.received or name in transfers.unavailable or neighbor.peer in transfers.withholding:
-            return False
-        transfers.request(name, [neighbor.peer], now)
-        if neighbor.is_working_before(self.round):  # its downloads may take long, and have their own limits
-            self._round_timer.restart(now)
-        wait_s = _OFFER_WAIT_S if neighbor.is_linked else _LINK_WAIT_S
-        return transfers.is_downloading(name) or now < self._round_timer.deadline(wait_s)
+    def _request_models(self, transfers: Transfers, neighbors: Mapping[Tag, ClosingNeighbor], now: float) -> list[Tag]:
+        """Ask for the current round's missing models, and return the neighbors that are still worth waiting for."""
+        awaited = []
+        for tag, neighbor in neighbors.items():
+            name = self._model_name(self.round, tag)
+            is_refused = name in transfers.unavailable or neighbor.peer in transfers.withholding
+            if name in transfers.received or is_refused:
+                continue
+            transfers.request(name, [neighbor.peer], now)
+            is_behind = neighbor.is_working_before(self.round)
+            if is_behind:  # its downloads for the earlier round may take long, and have their own timeouts
+                self._round_timer.restart(now)
+            wait_s = _OFFER_WAIT_S if neighbor.is_linked else _LINK_WAIT_S
+            if transfers.is_downloading(name) or now < self._round_timer.deadline(wait_s):
+                awaited.append(tag)
+        return awaited
 
     def _prepare_received(self, own: NamedModel, received: Mapping[Tag, NamedModel]) -> Mapping[Tag, NamedModel]:
         """Return the received models that may be averaged, after filling in this peer's local tensors in place."""
         # A member that has restarted may offer the model of another round.
-        received = {tag: model for tag, model in received.items() if model.round == own.round}
-        for model in received.values():
+        same_round = {tag: model for tag, model in received.items() if model.round == own.round}
+        for model in same_round.values():
             self._weights.copy_private(own.vector, model.vector)
         if self._is_robust:
-            received = {tag: model for tag, model in received.items() if is_near(model.vector, own.vector)}
-        return received
+            return {tag: model for tag, model in same_round.items() if is_near(model.vector, own.vector)}
+        return same_round
 
     def _average(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> NamedModel:
-        """Return the weighted average of this peer's model and the usable received ones, as a new `NamedModel`.
-
-        To save memory, the average overwrites the vector of a received model.
-        """
-        received = self._prepare_received(own, received)
-        if not received:
+        """Return the weighted average of this peer's model and the usable received ones, as a new `NamedModel`."""
+        usable = self._prepare_received(own, received)
+        if not usable:
             return NamedModel(own.vector, own.round, own.contributors)  # only a new object counts as a new offer
+        average = self._weighted_sum(own, mixing, usable)
+        self._weights.round_to_dtypes(average)
+        self._weights.copy_private(own.vector, average)
+        contributors = (tag for model in (own, *usable.values()) for tag in split_tags(model.contributors))
+        return NamedModel(average, own.round, join_tags(contributors))
+
+    def _weighted_sum(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> Vector:
+        """Return the weighted sum of the models. To save memory, it overwrites the last received one."""
+        terms = {tag: (mixing[tag], model.vector) for tag, model in received.items()}
         own_weight = 1 - sum(mixing[tag] for tag in received)
-        terms = {self._me: (own_weight, own.vector)}
-        terms |= {tag: (mixing[tag], model.vector) for tag, model in received.items()}
-        # Members that add in the same order get the same bits, and need not download the result.
-        # The sum of only two terms is the same in either order.
-        order = sorted(terms, key=self._closers.index) if len(terms) > 2 else list(terms)
-        first_weight, first = terms[order[0]]
-        last_received = max(received, key=order.index)
-        out = received[last_received].vector
-        mix(first, first_weight, [terms[tag] for tag in order[1:]], out)
-        self._weights.round_to_dtypes(out)
-        self._weights.copy_private(own.vector, out)
-        contributors = (tag for model in (own, *received.values()) for tag in split_tags(model.contributors))
-        return NamedModel(out, own.round, join_tags(contributors))
+        terms[self._me] = (own_weight, own.vector)
+        first, *rest = self._summation_order(received.keys())
+        first_weight, first_vector = terms[first]
+        last_sender = max(received, key=self._closers.index)
+        out = received[last_sender].vector
+        mix(first_vector, first_weight, [terms[tag] for tag in rest], out)
+        return out
+
+    def _summation_order(self, senders: Collection[Tag]) -> list[Tag]:
+        """Order this member and the senders so that all get the same bits, and need not download the result."""
+        members = [self._me, *senders]
+        if len(members) == 2:  # the sum of two terms is the same in either order
+            return members
+        return sorted(members, key=self._closers.index)
 
     def _on_averaged(self, model: NamedModel) -> None:
         """Complete the current closing round, whose average is the input to the next."""

@@ -73,9 +73,14 @@ class Confirmation:
             if status.signature and status.run == self.end.lineage.id and tag in known
         }
         end = replace(self.end, members=self._final_members(others)).with_signatures(signatures)
-        unnamed = (end.members - end.names.keys()) & known.keys()
-        new_names = {tag: self._components.table.display_name(known[tag].peer) for tag in unnamed}
-        self.end = replace(end, names=end.names | new_names)
+        self.end = self._with_missing_names(end)
+
+    def _with_missing_names(self, end: RunEnd) -> RunEnd:
+        """Return `end` with names for its unnamed members, as far as the member table knows them."""
+        known = self._quorum.members
+        unnamed = end.members - end.names.keys()
+        new_names = {tag: self._components.table.display_name(known[tag].peer) for tag in unnamed & known.keys()}
+        return replace(end, names=end.names | new_names)
 
     def _final_members(self, others: Mapping[Tag, Status]) -> frozenset[Tag]:
         """Return the members at the end of the run, including those that have left after its last round."""
@@ -92,17 +97,23 @@ class Confirmation:
     ) -> None:
         """Set `is_complete`, which lets this peer leave, once the present members have signed or time is up."""
         self._wait_timer.start_if_stopped(now)
-        voters = split_tags(self.end.state.voters)
         unable_to_sign = [tag for tag, status in others.items() if status.cannot_save]
         settled = {self._me, *self.end.signatures, *unable_to_sign}
         self.awaited = self._find_awaited(others, settled, has_just_entered=has_just_entered)
-        # A majority behind a network partition is bound to this result too, so wait for it to reconnect.
-        cut_off = [tag for tag in voters if tag not in settled and self._is_cut_off(tag)]
-        self.is_satisfied = not self.awaited and not is_majority(len(cut_off), len(voters))
+        self.is_satisfied = not self.awaited and not self._is_majority_cut_off(settled)
+        # This peer's signature is no longer passed on once it leaves, so it stays until nobody waits for a signature.
+        are_all_satisfied = self.is_satisfied and all(status.is_satisfied for status in others.values())
         timeout_s = self._timeout_s(others, settled, max_wait_s)
-        # A notice is dropped when its author leaves, so stay until this peer's signature has arrived everywhere.
-        is_known_everywhere = self.is_satisfied and all(status.is_satisfied for status in others.values())
-        self.is_complete = is_known_everywhere or self._wait_timer.has_run_for(timeout_s, now)
+        self.is_complete = are_all_satisfied or self._wait_timer.has_run_for(timeout_s, now)
+
+    def _is_majority_cut_off(self, settled: set[Tag]) -> bool:
+        """Return whether a majority of the voters has yet to sign, and may be behind a network partition.
+
+        Such a majority is bound to this result too, so this peer waits for it to reconnect.
+        """
+        voters = split_tags(self.end.state.voters)
+        cut_off = [tag for tag in voters if tag not in settled and self._is_cut_off(tag)]
+        return is_majority(len(cut_off), len(voters))
 
     def _timeout_s(self, others: Mapping[Tag, Status], settled: set[Tag], max_wait_s: float) -> float:
         """Return how long to wait for signatures. Nothing more is expected from the members in `settled`."""
@@ -117,13 +128,13 @@ class Confirmation:
 
     def _find_awaited(self, others: Mapping[Tag, Status], settled: set[Tag], *, has_just_entered: bool) -> list[Tag]:
         """Return the members whose signatures may still arrive. Nothing more is expected from those in `settled`."""
-        known = self._quorum.members
         active_voters = [tag for tag in split_tags(self.end.state.voters) if self._quorum.is_active(tag)]
-        awaited = sorted({*others, *active_voters} - settled)
-        if has_just_entered:  # a resumed run can end before all of its members have started again
-            awaited += [tag for tag in self.end.unsigned if tag not in known]
-        restarted = [tag for tag in self.end.unsigned if tag in known and known[tag].state == "lobby"]
-        return awaited + [tag for tag in restarted if tag not in awaited and tag not in settled]
+        in_run = {*others, *active_voters}
+        # A resumed run can end before all of its members have started again, or while some are still in the lobby.
+        known = self._quorum.members
+        not_started = [tag for tag in self.end.unsigned if tag not in known] if has_just_entered else []
+        in_lobby = {tag for tag in self.end.unsigned if tag in known and known[tag].state == "lobby"}
+        return sorted(in_run - settled) + not_started + sorted(in_lobby - in_run - settled)
 
     def _is_cut_off(self, tag: Tag) -> bool:
         """Return whether a member was declared dead, but may still be running behind a network partition."""

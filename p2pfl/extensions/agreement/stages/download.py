@@ -65,11 +65,15 @@ class ResultDownload:
         withholding = self._transfers.withholding
         if not withholding:
             return set()
-        offered = {status.model.hash for status in others.values() if status.model}
-        if agreed is not None and self._holders(agreed.hash, others):
-            offered.add(agreed.hash)
-        missing = offered - self._models.by_hash.keys()
-        return {digest for digest in missing if withholding.issuperset(self._holders(digest, others))}
+        wanted = {status.model.hash for status in others.values() if status.model}
+        if agreed is not None:
+            wanted.add(agreed.hash)
+        withheld = set()
+        for digest in wanted - self._models.by_hash.keys():
+            holders = self._holders(digest, others)
+            if holders and withholding.issuperset(holders):
+                withheld.add(digest)
+        return withheld
 
     def _would_reveal_one_model(self, record: Record, statuses: Mapping[Tag, Status]) -> bool:
         """Return whether this peer could work out one member's model from a result and its own secure sums.
@@ -121,19 +125,23 @@ class ResultDownload:
             return DISTANT_RESULT
         if self._would_reveal_one_model(record, statuses):
             return REVEALING_RESULT
-        refusing = self._transfers.withholding | self._other_run_receiver.refusing
-        known = [self._quorum.members[tag] for tag in members if tag in self._quorum.members]
-        willing = [member for member in known if member.peer not in (self._context.me, *refusing)]
-        willing_holders = set(self._holders(record.hash, statuses)) - refusing
-        if willing_holders or self._other_run_receiver.sources:
-            wait_s = max(limit_s, 2 * LINGER_S)
-            problem = f"no agreed model arrived within {wait_s:g} s"
-        elif all(member.state == "left" for member in willing):
-            wait_s = SEARCH_S if willing else 0.0  # a member that has left may be in its next run
-            problem = "the members have left or may not send the agreed model to this peer"
-        else:
-            wait_s = limit_s
-            problem = f"no member with the agreed model was present for {limit_s:g} s"
+        wait_s, problem = self._timeout_and_reason(record, members, statuses, limit_s)
         is_busy = self._transfers.is_busy or self._other_run_receiver.is_busy or bool(self._models.unchecked)
         self._idle_timer.run_while(not is_busy, now)
         return problem if self._idle_timer.has_run_for(wait_s, now) else ""
+
+    def _timeout_and_reason(
+        self, record: Record, members: Iterable[Tag], statuses: Mapping[Tag, Status], limit_s: float
+    ) -> tuple[float, str]:
+        """Return how many seconds to wait for the agreed model, and what to report if it has not arrived by then."""
+        refusing = self._transfers.withholding | self._other_run_receiver.refusing
+        present_sources = set(self._holders(record.hash, statuses)) - refusing
+        if present_sources or self._other_run_receiver.sources:
+            wait_s = max(limit_s, 2 * LINGER_S)
+            return wait_s, f"no agreed model arrived within {wait_s:g} s"
+        known = [self._quorum.members[tag] for tag in members if tag in self._quorum.members]
+        possible_sources = [member for member in known if member.peer not in (self._context.me, *refusing)]
+        if any(member.state != "left" for member in possible_sources):
+            return limit_s, f"no member with the agreed model was present for {limit_s:g} s"
+        search_s = SEARCH_S if possible_sources else 0.0  # a member that has left may be found in its next run
+        return search_s, "the members have left or may not send the agreed model to this peer"

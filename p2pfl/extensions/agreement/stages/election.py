@@ -121,10 +121,8 @@ class Election:
         """Return why no result will be agreed, or an empty string if one still may."""
         state = self._voter.state
         is_idle = all(status.phase in ("lobby", "finished", "closed") for status in statuses.values())
-        closing_deadline = self._straggler_timer.deadline(self._rules.max_wait_s)
-        is_closing = is_anyone_busy(state, statuses) and now < closing_deadline
-        is_transferring = is_downloading or is_closing
-        is_stalled = self._quorum.has_majority and is_idle and not is_transferring
+        is_progressing = not is_idle or is_downloading or self._awaits_busy_member(statuses, now)
+        is_stalled = self._quorum.has_majority and not is_progressing
         self._stall_timer.run_while(is_stalled, now)
         stall_s = max(limit_s, 2 * LINGER_S)
         if self._stall_timer.has_run_for(stall_s, now):
@@ -133,9 +131,15 @@ class Election:
             return problem
         are_all_offers_made = is_idle and has_majority_finished(state, statuses)
         if are_all_offers_made and not self._has_candidate(statuses):
-            need = "most others find near their own" if self._rules.is_robust else "it may send"
-            return f"no member has a model that {need}"
+            if self._rules.is_robust:
+                return "no member has a model that most others find near their own"
+            return "no member has a model that it may send"
         return ""
+
+    def _awaits_busy_member(self, statuses: Mapping[Tag, Status], now: float) -> bool:
+        """Return whether a member still works on the model that it will offer, and has time left to do so."""
+        deadline = self._straggler_timer.deadline(self._rules.max_wait_s)
+        return is_anyone_busy(self._voter.state, statuses) and now < deadline
 
     def _has_candidate(self, statuses: Mapping[Tag, Status]) -> bool:
         """Return whether any model that is offered, held or being checked could still become the result."""

@@ -36,7 +36,7 @@ class FinalModels:
     def __init__(self, context: RoundContext, weights: SharedWeights, accepted: Record | None = None) -> None:
         """Start without models. `accepted` is a result that this peer has voted for before a restart."""
         self._record_to_restore = accepted
-        self._offered: NamedModel | None = None
+        self._last_sent_to_hashing: NamedModel | None = None
         self._context = context
         self._weights = weights
         self._local: RoundModel | None = None
@@ -91,18 +91,17 @@ class FinalModels:
         model = context.history.of_complete_sums(local) if context.rules.secure else local
         if model is None or model.round == 0:
             return []
-        is_copy = (
-            model.vector is context.history.downloaded
-        )  # taken over from a member, so its contributors are unknown
         self._is_smoothed = model.is_smoothed
+        # A model that was downloaded from a member has unknown contributors.
+        is_copy = model.vector is context.history.downloaded
         contributors = () if is_copy else context.history.contributors(model.round, context.me)
         return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, contributors))))
 
     def offer(self, model: NamedModel) -> list[Effect]:
         """Replace the model that this peer offers, once its hash is known."""
-        if model is self._offered:
+        if model is self._last_sent_to_hashing:
             return []
-        self._offered = model
+        self._last_sent_to_hashing = model
 
         def on_hashed(digest: bytes) -> None:
             self.own = model

@@ -68,6 +68,11 @@ class _Upload:
         return bool(self.offer.payload)
 
 
+def _encode_reply(reply: _Message) -> Extension:
+    """Return the answer to a request for a model, which names the model's contributors or refuses the request."""
+    return Extension(MODEL_ORIGIN, msgspec.msgpack.encode(reply))
+
+
 def _model_name(token: str) -> str:
     """Return the name of the model that a download token refers to."""
     return token.removeprefix(EXTENSION_TOKEN).partition(".")[0]
@@ -212,24 +217,27 @@ class Transfers:
             del self._requests[peer, request.name]
             is_withheld = self._context.withholds(peer)
             if model is None or is_withheld:
-                reply = _Message(request.name, is_withheld=is_withheld, is_discarded=model is None)
-                refusal = msgspec.msgpack.encode(reply)
-                self._effects += self._context.send(peer, Extension(MODEL_ORIGIN, refusal))
+                refusal = _Message(request.name, is_withheld=is_withheld, is_discarded=model is None)
+                self._effects += self._context.send(peer, _encode_reply(refusal))
             else:
                 self._start_upload(peer, request, model)
         effects = self._effects
         self._effects = []
         return effects
 
+    def _upload_token(self, name: str, *, includes_frozen: bool) -> str:
+        """Return the token under which this process serves a model. `_model_name` reads the name back from it."""
+        return f"{EXTENSION_TOKEN}{name}.{includes_frozen:d}.{self._context.instance}"
+
     def _start_upload(self, peer: PeerId, request: _Message, model: NamedModel) -> None:
         """Ask the release gate whether a peer may download a model. For a repeated request, resend the offer."""
         includes_frozen = request.needs_frozen and bool(self._context.prepared.frozen.digest)
-        token = f"{EXTENSION_TOKEN}{request.name}.{includes_frozen:d}.{self._context.instance}"
+        token = self._upload_token(request.name, includes_frozen=includes_frozen)
         if (token, peer) in self._uploads:
             self._send_offer(token, peer)
             return
-        origin = msgspec.msgpack.encode(_Message(request.name, contributors=model.contributors))
+        reply = _encode_reply(_Message(request.name, contributors=model.contributors))
         offer = snapshot_offer(self._context.prepared, model.round, token, complete=includes_frozen)
-        self._uploads[token, peer] = _Upload(Extension(MODEL_ORIGIN, origin), offer)
+        self._uploads[token, peer] = _Upload(reply, offer)  # both are sent once the gate has answered `AllowSnapshot`
         self._effects.append(Serve(token, model.vector, include_frozen=includes_frozen))
         self._effects.append(AllowSnapshot(token, peer, model.round))
