@@ -125,7 +125,7 @@ def check_release_limits(run: ApprovedRunState) -> str:
     if run.released.models >= approval_limit:
         return f"the approval allows {approval_limit} model releases, and all of them have been used"
     if run.total_updates >= policy_limit:
-        return f"the policy allows {policy_limit} model releases per proposer, and all of them have been used"
+        return f"the policy allows {policy_limit} model releases, and all of them have been used"
     return ""
 
 

@@ -229,10 +229,11 @@ def _explain_protection(policy: DatasetPolicy) -> Iterator[str]:
         )
     else:
         yield "The other participating owners see your individual model updates, not just a sum."
+    proposers = "one member" if policy.noise else "all members"
     yield (
         f"A training run is limited to {pluralize(policy.rounds, 'round')} of {pluralize(policy.epochs, 'epoch')} "
         "each, with a batch size of at "
-        f"least {policy.min_batch} rows. At most {policy.releases} models are released over all runs of one member."
+        f"least {policy.min_batch} rows. At most {policy.releases} models are released over all runs of {proposers}."
     )
     if policy.metrics:
         yield (
