@@ -347,3 +347,10 @@ def test_resume_rejects_other_indices(tmp_path):
 def test_invalid_clients_are_rejected_with_the_cause(arguments, kind, facts):
     with pytest.raises(kind, match=naming(*facts)):
         alone(**arguments)
+
+
+def test_boolean_masks_select_from_two_samples():
+    train = (X[:2], torch.tensor([0, 2]))
+    by_mask = alone(train=train, test=(X, Y), clients={"a": [False, True], "b": [True, False]})
+    by_index = alone(train=train, test=(X, Y), clients={"a": [1], "b": [0]})
+    assert by_mask.rounds["train_loss"].tolist() == by_index.rounds["train_loss"].tolist()

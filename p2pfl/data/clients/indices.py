@@ -159,8 +159,8 @@ def _to_indices(selection: Any, size: int, description: str) -> Indices:
         selection = list(selection)
     numbers = np.asarray(selection)
     has_flag_per_sample = len(numbers) == size and np.isin(numbers, (0, 1)).all()
-    is_mask = has_flag_per_sample and size > 2  # with up to two samples, 0 and 1 are read as indices
-    if is_mask:
+    could_be_indices = size <= 2 and numbers.dtype != np.bool_
+    if has_flag_per_sample and not could_be_indices:
         return np.flatnonzero(numbers)
     is_numeric = numbers.dtype.kind in "iuf"  # signed, unsigned or floating-point
     is_valid = np.isin(numbers, np.arange(size)) if is_numeric else np.zeros(len(numbers), np.bool_)
