@@ -60,6 +60,9 @@ class MemoryHistory:
     def record(self, subsets):
         self.subsets = list(dict.fromkeys((*self.subsets, *subsets)))
 
+    def columns_of_earlier_releases(self):
+        return set()
+
     def draw(self, patients):
         codes = pd.factorize(pd.Series(patients))[0]
         return np.random.default_rng([self._seed, 99]).random(len(codes))[codes]
