@@ -10,6 +10,7 @@ import pytest
 
 from p2pfl.bench import averaging
 from p2pfl.bench.harness.chromium import find_chromium
+from p2pfl.bench.live import memory
 from p2pfl.errors import UsageError
 from tests.support import programs
 from tests.support.messages import naming
@@ -134,9 +135,23 @@ def test_memory_bench_shows_idle_peer_within_60_mb_of_imports(tmp_path: Path) ->
         assert metrics["idle_over_import_mb"] <= 60  # measured 54 MB, without scipy or networkx imported
 
 
+# A checkpoint that is written for longer than a round keeps one more model in memory. This makes the disk irrelevant.
+WAIT_FOR_EVERY_CHECKPOINT = """
+import asyncio
+from p2pfl.live.driver.checkpoint_writer import CheckpointWriter
+
+async def wait_for_all(writer):
+    while writer._pending or writer._is_writing:
+        await asyncio.sleep(0.01)
+
+CheckpointWriter.wait_for_first = wait_for_all
+"""
+
+
 @pytest.mark.exhaustive
-def test_memory_bench_shows_training_peer_holds_four_model_copies(tmp_path: Path) -> None:
-    metrics = bench_metrics(tmp_path, "memory", "--model-mb", "64")
+def test_memory_bench_shows_training_peer_holds_four_model_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "_TRAINING_SCRIPT", WAIT_FOR_EVERY_CHECKPOINT + memory._TRAINING_SCRIPT)
+    metrics = memory.measure_training(64)
     assert metrics["model_mb"] == pytest.approx(64, rel=1e-3)
     assert metrics["peak_over_import_mb"] == pytest.approx(metrics["peak_mb"] - metrics["import_mb"])
     assert metrics["ratio"] == pytest.approx(metrics["peak_over_import_mb"] / metrics["model_mb"])
