@@ -404,8 +404,7 @@ def test_page_shows_progress_and_stays_available_until_ctrl_c(tmp_path: Path) ->
             assert process.wait(TIMEOUT_S) == 0
             stream.close()
             reader.join()
-    states.pop(("running", False), None)  # the stream merges updates, so it can skip these two brief rounds
-    assert list(states) == [("starting", False), ("running", True), ("finished", False)]
+    assert list(states) == [("starting", False), ("running", False), ("running", True), ("finished", False)]
     assert [peers[index]["name"] for index in ("0", "1")] == ["alice", "bob"]
     assert sum(sum(peer["classes"].values()) for peer in peers.values()) == 8000
     summary = p2pfl.load_run(tmp_path / "run").summary
