@@ -27,7 +27,7 @@ def can_borrow(tensor: Tensor) -> bool:
     """Return whether any thread can read a tensor as a flat vector, and no other process can change it."""
     if type(tensor.detach()) is not Tensor or tensor.device.type != "cpu":
         return False
-    return tensor.is_contiguous() and not tensor.is_shared()  # type: ignore[no-untyped-call]
+    return tensor.is_contiguous() and not tensor.is_shared()  # type: ignore[no-untyped-call]  # untyped in torch
 
 
 class Loan:
@@ -56,7 +56,7 @@ class Loan:
         with self._read_lock:
             if not self._has_ended:
                 values = self._copy_into(self._empty(len(span)), span.start)
-                if not self._has_ended:  # otherwise, the tensors may have changed meanwhile
+                if not self._has_ended:  # otherwise, the tensors may have changed during the copy
                     return values
         return self._kept_values().numpy()[span.start : span.stop]
 
@@ -140,7 +140,7 @@ class BorrowedVector(Tensor):
     @classmethod
     def __torch_function__(cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func.__name__ in _METADATA_METHODS:
-            result = Tensor.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]
+            result = Tensor.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]  # untyped in torch
             if not isinstance(result, Tensor):
                 return result
         keywords = {name: cls._with_values(value) for name, value in (kwargs or {}).items()}

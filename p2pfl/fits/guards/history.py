@@ -177,7 +177,7 @@ class SubsetHistory:
         self.subsets = (self._file.read() or {}).get(dataset, [])
 
     def record(self, subsets: Iterable[Subset]) -> None:
-        """Store further subsets. Raises `FitError` if another request has meanwhile described one of their columns."""
+        """Store further subsets. Raises `FitError` if a concurrent request has described one of their columns."""
         new = list(subsets)
         with self._file.locked() as stored:
             on_disk = (stored or {}).get(self._dataset, [])

@@ -78,7 +78,7 @@ class OtherRuns:
             return []
         resumes_ended_run = own.is_bound and own.id in other.ended
         if resumes_ended_run:
-            return []  # the user is told when the other peer offers that run's result
+            return []  # this is reported when the other peer offers that run's result
         self._reported.add(key)
         text = _describe_separation(own, contact)
         if _differing_settings(own, other):
