@@ -33,7 +33,7 @@ from p2pfl.live.processes.pool import (
 )
 from p2pfl.runtime.signals import HANGUP
 from p2pfl.storage.models.model_files import read_model_metadata
-from tests.support import forked, programs
+from tests.support import forked, programs, stepped_demo
 from tests.support.messages import line_mentions, mentions
 from tests.support.namespaces import lan, namespace_blocker
 from tests.support.page_client import EventStreamClient
@@ -380,7 +380,7 @@ def test_page_responds_before_torch_is_imported(tmp_path: Path) -> None:
 def test_page_shows_progress_and_stays_available_until_ctrl_c(tmp_path: Path) -> None:
     master, slave = os.openpty()
     small = ("--peers", "2", "--steps", "5", "--rounds", "2", "--out", str(tmp_path / "run"))
-    command = demo_command(*small, python=forked.python())
+    command = [forked.python(), "-m", stepped_demo.__name__, str(tmp_path), "demo", *small]
     env = environment(CI="1", COLUMNS="200", P2PFL_HOME=str(tmp_path / "home"))  # CI prevents opening a browser
     with subprocess.Popen(command, stdin=slave, stdout=slave, stderr=slave, env=env) as process:
         os.close(slave)
@@ -398,6 +398,7 @@ def test_page_shows_progress_and_stays_available_until_ctrl_c(tmp_path: Path) ->
                 run |= update.get("run", {})
                 peers |= update.get("peers", {})
                 states[run["state"], bool(run.get("headline"))] = None
+                stepped_demo.seen_file(tmp_path, run).touch()
             assert stays.wait(TIMEOUT_S)
             assert process.poll() is None
             process.send_signal(signal.SIGINT)

@@ -8,6 +8,7 @@ import pytest
 
 from p2pfl.errors import FetchError, Unreachable
 from p2pfl.network.addresses.host_port import indirect_address
+from p2pfl.network.http import admission
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.dialing import connect_to_peer
@@ -63,14 +64,19 @@ def test_hidden_peer_calls_back_once_for_downloads_that_are_far_apart():
     run(scenario())
 
 
-def test_download_connection_closes_after_the_last_link():
+def test_download_connection_closes_after_the_last_link(monkeypatch):
+    # The short idle time applies only while the test waits for it. Otherwise, it could close a new connection.
+    monkeypatch.setattr(admission, "extra_time_s", lambda: TransportLimits().idle_s)
+
     async def scenario():
         async with members() as start:
             owner, former = await start(limits=TransportLimits(idle_s=0.05)), await start()
             link = await former.link_to(owner)
             assert await former.download(owner, b"model") == b"model"
             await link.close("link unneeded")
-            await until(lambda: not owner.transport._acceptor.connections)
+            with monkeypatch.context() as waiting:
+                waiting.setattr(admission, "extra_time_s", lambda: 0.0)
+                await until(lambda: not owner.transport._acceptor.connections)
             assert await former.download(owner, b"model") == b"model"
 
     run(scenario())
