@@ -1,13 +1,15 @@
-"""Measures one average of a large model with `p2pfl.gossip`, with gloo, and the transfer alone over bare TLS.
+"""Measures one average of a large model with `p2pfl.gossip`, with gloo, and with two encrypted baselines.
 
     python -m tests.benchmarks.large_average [--peers 2] [--mb 100] [--topology complete] [--only p2pfl] [--mbit 200]
 
 Each peer is a process with one PyTorch thread. gloo computes the exact average, without encryption. With bare TLS, each
-process sends the bytes of an exact average to the next, on a blocking socket, and computes nothing. Memory is the peak
-above the model itself. Needs Linux, and root for `--mbit`.
+process sends the bytes of an exact average to the next, on a blocking socket, and computes nothing. The baseline
+`asyncio` is the exact average of `plain_average`. Memory is the peak above the model itself. Needs Linux, and root for
+`--mbit`.
 """
 
 import argparse
+import asyncio
 import multiprocessing
 import os
 import resource
@@ -21,7 +23,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import cycle, islice
+from itertools import combinations, cycle, islice
 from pathlib import Path
 
 import psutil
@@ -34,6 +36,7 @@ from p2pfl.live.processes.child import enter_namespace
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.trust.identity import Identity
 from p2pfl.trust.network_key import KeyRing, NetworkKey
+from tests.benchmarks.plain_average import PlainAverager
 
 WARM_UP_ROUNDS = 2
 LAYER_MB = 4
@@ -110,7 +113,26 @@ def with_bare_tls(model: nn.Module, rank: int, setup: Setup) -> Iterator[Callabl
             yield exchange
 
 
-METHODS = {"gloo": with_gloo, "tls": with_bare_tls, "p2pfl": with_p2pfl}
+@contextmanager
+def with_asyncio(model: nn.Module, rank: int, setup: Setup) -> Iterator[Callable[[], None]]:
+    credentials = TlsCredentials(Identity(os.urandom(32)), KeyRing(setup.key))
+    ports = distributed.FileStore(str(setup.folder / "store"))
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach()
+    nn.utils.vector_to_parameters(weights, model.parameters())  # the parameters become views of the vector
+    averager = PlainAverager(weights, rank, setup.peers)
+    with asyncio.Runner() as runner:
+        for first, second in combinations(range(setup.peers), 2):
+            if rank == first:
+                with socket.create_server((setup.address(first), 0)) as server:
+                    ports.set(f"{first}-{second}", str(server.getsockname()[1]))
+                    runner.run(averager.add_peer(second, server.accept()[0], credentials))
+            elif rank == second:
+                connection = socket.create_connection((setup.address(first), int(ports.get(f"{first}-{second}"))))
+                runner.run(averager.add_peer(first, connection, credentials))
+        yield lambda: runner.run(averager.average())
+
+
+METHODS = {"gloo": with_gloo, "tls": with_bare_tls, "asyncio": with_asyncio, "p2pfl": with_p2pfl}
 
 
 def measure_peer(method: str, rank: int, setup: Setup) -> Measurement:
@@ -153,7 +175,7 @@ def measure(method: str, setup: Setup) -> Measurement:
 
 
 @contextmanager
-def shaped_hosts(count: int, mbit: int | None) -> Iterator[list[Host]]:
+def shaped_hosts(count: int, mbit: int | None, congestion: str | None) -> Iterator[list[Host]]:
     """Provide a host with a limited uplink for each peer, or no hosts if there is no limit."""
     if mbit is None:
         yield []
@@ -161,6 +183,9 @@ def shaped_hosts(count: int, mbit: int | None) -> Iterator[list[Host]]:
     with virtual_lan(count) as hosts:
         for host in hosts:
             host.run(*f"tc qdisc replace dev eth0 root tbf rate {mbit}mbit burst 128kb latency 20ms".split())
+            if congestion is not None:
+                for other in hosts:
+                    host.run(*f"ip route replace {other.address} dev eth0 congctl {congestion}".split())
         yield hosts
 
 
@@ -172,13 +197,17 @@ def main() -> None:
     parser.add_argument("--topology", default="complete")
     parser.add_argument("--only", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--mbit", type=int, help="rate of each uplink in Mbit/s (default: loopback)")
+    parser.add_argument("--congestion", help="TCP congestion control with --mbit, e.g. cubic (default: the kernel's)")
     options = parser.parse_args()
     for method in options.only:
-        with tempfile.TemporaryDirectory() as folder, shaped_hosts(options.peers, options.mbit) as hosts:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            shaped_hosts(options.peers, options.mbit, options.congestion) as hosts,
+        ):
             key = NetworkKey("benchmark", os.urandom(32))
             setup = Setup(options.peers, options.mb, options.rounds, options.topology, Path(folder), key, hosts)
             result = measure(method, setup)
-        print(f"{method:6} {result.wall_s:.3f} s, CPU {result.cpu_s:.3f} s per peer, memory {result.memory:.2f} models")
+        print(f"{method:7} {result.wall_s:.3f} s, CPU {result.cpu_s:.3f} s per peer, memory {result.memory:.2f} models")
 
 
 if __name__ == "__main__":
