@@ -142,7 +142,8 @@ class Unreachable(NetworkError):
     """Raised when a connection to a peer cannot be established.
 
     Args:
-        detail: The error message.
+        detail: The error message, without the address.
+        address: The address that was dialed, with which the message then starts.
         refused: Whether the remote machine refused the connection because nothing is listening on the port.
         answered: Whether a program other than the expected peer answered at the address.
         reason: The reason code under which the failure is counted (see `p2pfl.reasons`).
@@ -153,16 +154,23 @@ class Unreachable(NetworkError):
         self,
         detail: str,
         *,
+        address: str = "",
         refused: bool = False,
         answered: bool = False,
         reason: str = "unreachable",
         symptom: ConnectionSymptom = "",
     ) -> None:
-        super().__init__(detail)
+        super().__init__(f"{address}: {detail}" if address else detail)
+        self.detail = detail
+        self.address = address
         self.refused = refused
         self.answered = answered
         self.reason = reason
         self.symptom = symptom
+
+    def describe_at(self, address: str) -> str:
+        """Return the message for a context that already names `address`, which is therefore not repeated."""
+        return self.detail if address == self.address else str(self)
 
 
 class IdentityTaken(NetworkError):

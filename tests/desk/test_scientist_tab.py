@@ -35,6 +35,7 @@ from p2pfl.grid.client import Network
 from p2pfl.grid.messages.training import ProposalStatus
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.policy.decision import ReleaseHistory, RequestTerms, decide_request
+from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.policy import DatasetPolicy
 from p2pfl.grid.policy.presets import PRESETS
 from p2pfl.grid.policy.reason_codes import ReasonCode
@@ -230,10 +231,10 @@ def test_every_policy_denial_is_explained_with_fix():
         assert phrase in "; ".join(decision.reasons)
         for reason in decision.reasons:
             assert mentions(explain_denial(reason), "To fix this"), reason
-    message = "no owner accepted the proposal:\nnorth: nothing leaves this data set\nsouth: it is away"
-    _, north, south = explain_all_denials(message).splitlines()
+    error = OwnersRefused("no owner accepted:", [("north", "nothing leaves this data set"), ("south", "it is away")])
+    _, north, south = explain_all_denials(error).splitlines()
     assert mentions(north, "north:", "allows no requests", "deselect")
-    assert south == message.splitlines()[-1]  # an unknown reason is passed on unchanged
+    assert south == str(error).splitlines()[-1]  # an unknown reason is passed on unchanged
 
 
 # Training runs

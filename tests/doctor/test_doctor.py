@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
@@ -198,9 +199,11 @@ def test_unresolvable_host_name_is_not_reported_as_firewall(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(("status", "fix"), [(403, "administrator"), (407, "HTTPS_PROXY"), (502, "running")])
-def test_proxy_error_is_split_into_problem_and_fix(status: int, fix: str) -> None:
+def test_proxy_error_is_split_into_problem_and_fix(monkeypatch: pytest.MonkeyPatch, status: int, fix: str) -> None:
     error = Proxy("proxy.example:3128")._status_error(status, 7470)
-    [finding] = check_reachability([PeerProbeResult("10.0.0.2:7470", tcp="proxy", why=str(error))], LOCAL_TAGS)
+    monkeypatch.setattr("p2pfl.live.probes.reachability.proxy_for", AsyncMock(return_value=True))
+    monkeypatch.setattr("p2pfl.live.probes.reachability.open_socket", AsyncMock(side_effect=error))
+    [finding] = check_reachability([asyncio.run(probe_peer("10.0.0.2:7470", []))], LOCAL_TAGS)
     assert mentions(finding.text, "proxy.example:3128")
     assert mentions(finding.mend, fix)
 

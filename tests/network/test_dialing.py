@@ -55,7 +55,7 @@ class ScriptedTransport:
         after_s, answer = self._answers[address]
         await asyncio.sleep(after_s)
         if answer in ("refused", "silent"):
-            raise Unreachable(f"{address}: {answer}", refused=answer == "refused")
+            raise Unreachable(answer, address=address, refused=answer == "refused")
         self.opened.append(FakeLink(address, answer))
         return self.opened[-1]
 

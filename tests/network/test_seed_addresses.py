@@ -44,7 +44,7 @@ def test_invalid_address_is_rejected(address: str, facts: tuple[str, ...]) -> No
 def test_persistent_failure_is_reported_once() -> None:
     warnings: list[str] = []
     reporter = SeedFailureReporter(warnings.append)
-    refused = Unreachable("192.0.2.7:7470: Connection refused", refused=True)
+    refused = Unreachable("Connection refused", address="192.0.2.7:7470", refused=True)
     for time_s in (0.0, 1.0, 2.9):
         reporter.record_failure("192.0.2.7:7470", refused, time_s, time_s)
     assert warnings == []  # the other peer may still be starting
@@ -57,14 +57,19 @@ def test_persistent_failure_is_reported_once() -> None:
 def test_each_failure_cause_has_specific_message() -> None:
     warnings: list[str] = []
     reporter = SeedFailureReporter(warnings.append)
-    reporter.record_failure("192.0.2.7:7470", Unreachable("192.0.2.7:7470: no answer", symptom="no answer"), 0.0, 5.0)
-    reporter.record_failure("192.0.2.8:7470", Unreachable("192.0.2.8:7470: No route to host"), 0.0, 5.0)
-    reporter.record_failure("192.0.2.7:22", Unreachable("192.0.2.7:22: speaks no TLS", answered=True), 0.0, 5.0)
     reporter.record_failure(
-        "192.0.2.7:7471", Unreachable("192.0.2.7:7471: of another network", reason="other key"), 0.0, 5.0
+        "192.0.2.7:7470", Unreachable("no answer", address="192.0.2.7:7470", symptom="no answer"), 0.0, 5.0
+    )
+    reporter.record_failure("192.0.2.8:7470", Unreachable("No route to host", address="192.0.2.8:7470"), 0.0, 5.0)
+    reporter.record_failure(
+        "192.0.2.7:22", Unreachable("speaks no TLS", address="192.0.2.7:22", answered=True), 0.0, 5.0
+    )
+    reporter.record_failure(
+        "192.0.2.7:7471", Unreachable("of another network", address="192.0.2.7:7471", reason="other key"), 0.0, 5.0
     )
     reporter.report_self_connection("192.0.2.1:7470")
     assert len(warnings) == 5
+    assert all(warning.count("192.0.2.") == 1 for warning in warnings)
     assert mentions(warnings[0], "--peer 192.0.2.7:7470", "does not respond", "TCP port 7470", "firewall")
     assert not mentions(warnings[0], "No route to host")
     assert not mentions(warnings[0], "no answer")

@@ -72,11 +72,17 @@ def _report_to_json(report: Any) -> dict[str, Any]:
             for nic in report.nics
         ],
         "announced": [asdict(entry) for entry in report.candidates],
-        "answers": [asdict(entry) for entry in report.answers],
+        "answers": [_answer_to_json(entry) for entry in report.answers],
         "reachability": report.reachability and asdict(report.reachability),
         "device": report.device,
         "findings": [asdict(entry) for entry in report.findings],
     }
+
+
+def _answer_to_json(answer: Any) -> dict[str, Any]:
+    fields = asdict(answer)
+    del fields["cause"], fields["fix"]  # "why" contains both
+    return fields
 
 
 def _print_report(report: Any, console: Console) -> None:

@@ -32,6 +32,7 @@ from p2pfl.errors import P2pflError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.comparison import DIFFERENCE_FIXES, schema_differences
 from p2pfl.grid.catalog.schemas import Schema
+from p2pfl.grid.policy.owner_errors import OwnersError
 from p2pfl.grid.training.common_schema import compatible_schema
 from p2pfl.printable import printable
 from p2pfl.runtime.poller import Poller
@@ -240,9 +241,11 @@ class ScientistTab:
             )
         except MissingRanges as error:
             fix = "enter a range for each of these columns, and send the proposal again"
-            raise UsageError(f"{explain_all_denials(error.problem)}\n{fix}") from error
+            raise UsageError(f"{explain_all_denials(error)}\n{fix}") from error
+        except OwnersError as error:
+            raise UsageError(explain_all_denials(error)) from error
         except P2pflError as error:
-            raise UsageError(explain_all_denials(str(error))) from error
+            raise UsageError(str(error)) from error
         self._status_poller.keep_alive(poll_now=True)
         return {"id": run.id}
 

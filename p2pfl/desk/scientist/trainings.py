@@ -92,6 +92,7 @@ def describe_owner_status(answer: OwnerReply, has_ended: bool = False) -> str:
     """Describe one owner's status in a training run, as a phrase that follows the owner's name."""
     status = answer.standing
     reason_suffix = f": {explain_denial(display_reason(status.why))}" if status.why else ""
+    # Owners of all releases send this reason only as text, in which the code is a fixed phrase.
     pending_reason = status.why.replace(
         ReasonCode.UNLISTED_PROPOSER, "its policy requires manual approval for this proposer"
     )

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from p2pfl.grid.policy.owner_errors import OwnersError
 from p2pfl.grid.policy.reason_codes import ReasonCode, decode_reason
 
 
@@ -66,7 +67,6 @@ def explain_denial_to_owner(reason: str) -> str:
     return ", and ".join(dict.fromkeys(refusal.why for refusal in _matching_explanations(reason))) or reason
 
 
-def explain_all_denials(message: str) -> str:
-    """Rewrite the denial reasons in an error message that has one "OWNER: REASON" line per owner."""
-    parts = (line.partition(": ") for line in message.splitlines())
-    return "\n".join(f"{owner}{colon}{explain_denial(reason)}" for owner, colon, reason in parts)
+def explain_all_denials(error: OwnersError) -> str:
+    """Return an error's summary and each owner's reason in plain language, without the fix for the command line."""
+    return "\n".join([error.summary, *(f"{owner}: {explain_denial(reason)}" for owner, reason in error.reasons)])

@@ -31,6 +31,7 @@ from p2pfl.grid.messages.questions import (
 )
 from p2pfl.grid.node.node import GridNode
 from p2pfl.grid.node.requests import Request
+from p2pfl.grid.policy.owner_errors import OwnersFailed, OwnersRefused
 from p2pfl.grid.questions.columns import build_column_query, merge_spelled_counts, undeclared_categories_reason
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
 from p2pfl.grid.questions.plan_check import check_plan, plan_mismatch_reason
@@ -158,11 +159,6 @@ class _QueryState:
                     "only the largest dataset of each owner is used"
                 )
 
-    @property
-    def exclusion_summary(self) -> str:
-        """The excluded owners and the reasons for excluding them, one per line."""
-        return "\n".join(f"{name}: {reason}" for name, reason in self.exclusion_reasons.items())
-
     async def run(
         self,
         make_request: Callable[[tuple[QueryParticipant, ...], bytes], Request[_T]],
@@ -176,7 +172,7 @@ class _QueryState:
                     raise NetworkError("the owners returned different totals, so at least one of them is dishonest")
                 return answers, tuple(sorted(self.names[part.owner] for part in parts))
         failure = f"the owners returned no answer: {self.last_failure or 'try again'}"
-        raise NetworkError("\n".join(filter(None, (failure, self.exclusion_summary))))
+        raise OwnersFailed(failure, self.exclusion_reasons.items())
 
     async def select_group(self) -> tuple[QueryParticipant, ...]:
         """Select the owners that may answer the query together, raising `UsageError` if there are too few."""
@@ -199,7 +195,7 @@ class _QueryState:
         if not parts:
             reason = explain_no_group(ready, self.names)
             message = f"no group of owners can provide {self._subject}: {reason}"
-            raise UsageError("\n".join(filter(None, (message, self.exclusion_summary))))
+            raise OwnersRefused(message, self.exclusion_reasons.items())
         if self._fits:
             _check_revisions({part.name: ready[part].revision for part in parts})
         for part in ready.keys() - set(parts):

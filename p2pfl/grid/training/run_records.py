@@ -18,6 +18,7 @@ from p2pfl.errors import Denied, NetworkError, P2pflError, UsageError
 from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.messages.training import Ask, Hand, ProposalStatus, Propose
 from p2pfl.grid.node.node import GridNode
+from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.training.contributions import Contributions
 from p2pfl.grid.training.training_records import ENDED_BEFORE_DECISION, ENDED_BEFORE_JOINING, display_reason
@@ -225,8 +226,8 @@ async def propose_to_owners(
 
     answers = await asyncio.gather(*map(send, entries))
     if all(answer.standing.state in ("denied", "failed") or not answer.asked for answer in answers):
-        reasons = (f"{answer.name}: {answer.unheard or display_reason(answer.standing.why)}" for answer in answers)
-        raise UsageError("\n".join(("no owner accepted the proposal:", *reasons)))
+        reasons = [(answer.name, answer.unheard or display_reason(answer.standing.why)) for answer in answers]
+        raise OwnersRefused("no owner accepted the proposal:", reasons)
     run = RunRecord(
         id=proposal.request_id(node.id),
         network=node.network,

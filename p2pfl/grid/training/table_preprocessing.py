@@ -18,6 +18,7 @@ from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.catalog.schema_inference import Moments, build_preprocessing
 from p2pfl.grid.catalog.schemas import Schema
 from p2pfl.grid.catalog.source import relabel
+from p2pfl.grid.policy.owner_errors import OwnersRefused
 from p2pfl.grid.policy.proposal import Proposal
 from p2pfl.grid.questions.scientist import request_statistics
 from p2pfl.grid.training.common_schema import effective_schema
@@ -29,16 +30,8 @@ if TYPE_CHECKING:
     from p2pfl.grid.node.node import GridNode
 
 
-class MissingRanges(UsageError):
-    """Raised when columns have no declared range, and the owners did not answer the query for their scale.
-
-    Attributes:
-        problem: The message without the fix, which names command-line flags.
-    """
-
-    def __init__(self, problem: str, fix: str = "") -> None:
-        super().__init__(f"{problem}\n{fix}" if fix else problem)
-        self.problem = problem
+class MissingRanges(OwnersRefused):
+    """Raised when columns have no declared range, and the owners did not answer the query for their scale."""
 
 
 def proposal_preprocessing(proposal: Proposal, schema: Schema) -> "Mapping[str, JSON] | None":
@@ -101,9 +94,11 @@ async def measure_moments(
     try:
         answer = await request_statistics(node, entries, dict.fromkeys(to_query))
     except UsageError as error:
+        refusal = error if isinstance(error, OwnersRefused) else OwnersRefused(str(error))
         raise MissingRanges(
             f"cannot scale {format_names(to_query)} consistently across owners, because no range is declared and the "
-            f"query for the overall mean and standard deviation failed:\n{error}",
+            f"query for the overall mean and standard deviation failed:\n{refusal.summary}",
+            refusal.reasons,
             f"Specify the ranges with {range_spec} (ranges= in Python). Alternatively, the owners can declare the "
             f"ranges with p2pfl dataset update NAME --column {shell_quote(f'{to_query[0]}=LOW:HIGH')}, or allow "
             "statistics in their policies.",

@@ -16,13 +16,14 @@ from p2pfl.errors import ConnectionSymptom, Unreachable
 from p2pfl.live.access.reported_status import ReportedLink
 from p2pfl.live.probes.findings import Finding, note, problem
 from p2pfl.live.probes.transfer import PACKET_SIZE_FIX, Direction, check_transfers, find_failing_directions
-from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure, look_up
+from p2pfl.network.addresses.dns import UNKNOWN_NAME, UNKNOWN_NAME_FIX, describe_dns_failure, look_up
 from p2pfl.network.addresses.host_port import parse_host, split_address
 from p2pfl.network.addresses.port_probe import PortState, firewall_instructions, probe_tcp_port
 from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.addresses.setup_times import extra_time_s
 from p2pfl.network.addresses.sockets import open_socket, proxy_for, setup_time_s
 from p2pfl.network.addresses.source_binding import is_lan_host, is_on_local_subnet
+from p2pfl.network.http.connect_errors import UnreachableThroughProxy
 from p2pfl.network.http.tls import TlsCredentials
 from p2pfl.network.http.transport import fetch_status
 from p2pfl.network.paths.reachability import Reachability
@@ -63,6 +64,8 @@ class PeerProbeResult:
         clock_off_s: Seconds by which the peer's clock is ahead of the local clock, or None if unknown.
         failed_transfers: The directions in which a large transfer with a member has failed.
         symptom: The code for `why`, if the port is open.
+        cause: `why` without its fix, if `tcp` is "unknown name" or "proxy".
+        fix: The fix that `why` suggests, if `tcp` is "proxy".
     """
 
     address: str
@@ -76,6 +79,8 @@ class PeerProbeResult:
     status: MemberStatus = MemberStatus()  # the class is frozen
     failed_transfers: tuple[Direction, ...] = ()
     symptom: ConnectionSymptom = ""
+    cause: str = ""
+    fix: str = ""
 
 
 async def probe_peers(
@@ -100,9 +105,11 @@ async def probe_peer(
         try:
             (await open_socket(address, interface, is_user_address=not peer)).close()
         except ProxyError as error:
-            return PeerProbeResult(address, peer, tag, "proxy", why=str(error))
+            return _proxy_failure(address, peer, tag, error)
     elif dns_error := await _check_host_name(parse_host(address)):
-        return PeerProbeResult(address, peer, tag, UNKNOWN_NAME, why=dns_error)
+        return PeerProbeResult(
+            address, peer, tag, UNKNOWN_NAME, why=f"{dns_error}. {UNKNOWN_NAME_FIX}", cause=dns_error
+        )
     elif (tcp := await probe_tcp_port(address, interface)) != "open":
         return PeerProbeResult(
             address, peer, tag, tcp, why="nothing is listening on this port" if tcp == "closed" else "no answer"
@@ -117,15 +124,17 @@ async def probe_peer(
     for attempt in (*(matching or credentials), None):
         try:
             document = await fetch_status(address, _STATUS_TIMEOUT_S, attempt, interface)
+        except UnreachableThroughProxy as error:
+            if attempt is None:  # the attempt without TLS does not replace the explanation
+                return PeerProbeResult(address, peer, tag, "proxy", why=explanation, cause=explanation)
+            return _proxy_failure(address, peer, tag, error.proxy_error)
         except Unreachable as error:
             if attempt is not None or (not credentials and error.symptom == "no answer"):
-                explanation = str(error).removeprefix(f"{address}: ")
+                explanation = error.describe_at(address)
                 symptom = error.symptom
             elif error.symptom in ("other program", "bad response"):
                 explanation = "another program is listening on this port"
                 symptom = "other program"
-            if error.reason == "proxy":
-                return PeerProbeResult(address, peer, tag, "proxy", why=explanation)
             continue
         status = MemberStatus()
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -136,12 +145,16 @@ async def probe_peer(
     return PeerProbeResult(address, peer, tag, tcp, why=explanation, symptom=symptom)
 
 
+def _proxy_failure(address: str, peer: str, tag: str, error: ProxyError) -> PeerProbeResult:
+    return PeerProbeResult(address, peer, tag, "proxy", why=str(error), cause=error.problem, fix=error.fix)
+
+
 async def _check_host_name(host: str) -> str:
     """Return the reason why a host name cannot be resolved, or "" if it resolves or is an IP address."""
     try:
         await look_up(host, 0)
     except (OSError, UnicodeError) as error:
-        return explain_dns_failure(host, error if isinstance(error, socket.gaierror) else None)
+        return describe_dns_failure(host, error if isinstance(error, socket.gaierror) else None)
     return ""
 
 
@@ -219,12 +232,10 @@ def check_reachability(
         host, port = split_address(best.address)
         seed_prefix = "" if best.peer else f"{_SEED_ORIGIN}, "
         if best.tcp == UNKNOWN_NAME:
-            text = best.why.partition(". ")[0]  # the second sentence is the fix, which is reported separately
             fix = "check the spelling of the host name, or use the IP address instead"
-            findings.append(problem("unknown name", best.address, f"{seed_prefix}but {text}", fix))
+            findings.append(problem("unknown name", best.address, f"{seed_prefix}but {best.cause}", fix))
         elif best.tcp == "proxy":
-            text, _, fix = best.why.partition(". ")
-            findings.append(problem("proxy", best.address, text, fix))
+            findings.append(problem("proxy", best.address, best.cause, best.fix))
         elif seed_prefix and best.tcp == "closed" and parse_host(best.address) in local_addresses:
             text = f"{_SEED_ORIGIN}, but it belongs to this machine, and nothing is listening on port {port}"
             findings.append(problem("own address", best.address, text, _OWN_ADDRESS_FIX))

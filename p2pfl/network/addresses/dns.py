@@ -8,6 +8,7 @@ from typing import Final
 from aiohappyeyeballs import AddrInfoType
 
 UNKNOWN_NAME: Final = "unknown name"
+UNKNOWN_NAME_FIX: Final = "Check the spelling, or use the IP address instead."
 _LOOKUP_TIMEOUT_S = 12.0  # resolvers wait 5 s for each DNS server, so the third one may still answer
 _LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # Linux dials these, but Windows rejects a wildcard
 
@@ -26,16 +27,13 @@ async def look_up(host: str, port: int) -> Sequence[AddrInfoType]:
         raise socket.gaierror(socket.EAI_AGAIN, "no DNS server responds") from None
 
 
-def explain_dns_failure(host: str, error: OSError | None) -> str:
-    """Return an error message that explains why a host name cannot be resolved and suggests a fix.
-
-    The first sentence states the problem, and the second states the fix.
+def describe_dns_failure(host: str, error: OSError | None) -> str:
+    """Return why a host name cannot be resolved, as a sentence without a period.
 
     Args:
         host: Host name that was looked up.
         error: Error raised by the system resolver, or None if the lookup timed out.
     """
-    fix = "Check the spelling, or use the IP address instead."
     if error is None or error.errno == socket.EAI_AGAIN:
-        return f"the host name {host!r} cannot be resolved because no DNS server responds. {fix}"
-    return f"the host name {host!r} cannot be resolved. {fix}"
+        return f"the host name {host!r} cannot be resolved because no DNS server responds"
+    return f"the host name {host!r} cannot be resolved"

@@ -24,7 +24,17 @@ _PROXY_URL = re.compile(
 
 
 class ProxyError(OSError):
-    """The error raised when a connection through the proxy fails. The message states the cause and the fix."""
+    """The error raised when a connection through the proxy fails.
+
+    Attributes:
+        problem: The cause, as a sentence without a period.
+        fix: What the user can do, in full sentences.
+    """
+
+    def __init__(self, problem: str, fix: str = "") -> None:
+        super().__init__(f"{problem}. {fix}" if fix else problem)
+        self.problem = problem
+        self.fix = fix
 
 
 class LoginRejected(ProxyError):
@@ -64,8 +74,8 @@ class Proxy:
         """Return the error for a TLS handshake through the proxy that a program other than p2pfl has answered."""
         return ProxyError(
             f"the proxy {self} intercepts TLS, or no p2pfl member accepts connections at this address: the handshake "
-            "was cut off or answered by another program. Ask your administrator to exempt this address from TLS "
-            "inspection."
+            "was cut off or answered by another program",
+            "Ask your administrator to exempt this address from TLS inspection.",
         )
 
     async def open_tunnel(self, sock: socket.socket, address: str) -> None:
@@ -86,7 +96,7 @@ class Proxy:
             response += received
         status = re.match(rb"HTTP/1\.[01] ([0-9]{3})", response)
         if status is None:
-            raise ProxyError(f"{self} is not an HTTP proxy. Correct HTTPS_PROXY.")
+            raise ProxyError(f"{self} is not an HTTP proxy", "Correct HTTPS_PROXY.")
         if not status[1].startswith(b"2"):
             raise self._status_error(int(status[1]), port)
 
@@ -94,13 +104,13 @@ class Proxy:
         if status in (401, 407):
             problem = "rejected the user name or password" if self.login else "requires a password"
             return LoginRejected(
-                f"the proxy {self} {problem}. Set HTTPS_PROXY=http://USER:PASSWORD@{self} (only Basic authentication "
-                "is supported)."
+                f"the proxy {self} {problem}",
+                f"Set HTTPS_PROXY=http://USER:PASSWORD@{self} (only Basic authentication is supported).",
             )
         if status >= 500:
             return ProxyError(
-                f"the proxy {self} cannot reach this address (HTTP status {status}). Check the address, and that the "
-                "member there is running."
+                f"the proxy {self} cannot reach this address (HTTP status {status})",
+                "Check the address, and that the member there is running.",
             )
         fix = "Ask"
         if port != 443:
@@ -110,7 +120,7 @@ class Proxy:
                 + ", or ask"
             )
         return ProxyError(
-            f"the proxy {self} refused the connection (HTTP status {status}). {fix} your administrator to allow it."
+            f"the proxy {self} refused the connection (HTTP status {status})", f"{fix} your administrator to allow it."
         )
 
 

@@ -19,6 +19,7 @@ class _Login:
     is_accepted: bool = False
     trial_until: float = 0.0
     rejection: str = ""
+    rejection_fix: str = ""
     rejection_count: int = 0
     paused_until: float = 0.0
 
@@ -34,7 +35,7 @@ async def open_tunnel(proxy: Proxy, sock: socket.socket, address: str) -> None:
     while not login.is_accepted and time.monotonic() < login.trial_until:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_INTERVAL_S)
     if time.monotonic() < login.paused_until:
-        raise LoginRejected(login.rejection)
+        raise LoginRejected(login.rejection, login.rejection_fix)
     login.trial_until = login.trial_until or time.monotonic() + _TRIAL_S  # silent addresses do not add up
     try:
         await proxy.open_tunnel(sock, address)
@@ -43,7 +44,8 @@ async def open_tunnel(proxy: Proxy, sock: socket.socket, address: str) -> None:
         if time.monotonic() >= login.paused_until:  # concurrent rejections count once
             login.paused_until = time.monotonic() + _FIRST_PAUSE_S * 2**login.rejection_count
             login.is_accepted = False
-            login.rejection = str(error)
+            login.rejection = error.problem
+            login.rejection_fix = error.fix
             login.rejection_count += 1
         raise
     finally:

@@ -48,7 +48,7 @@ class SeedFailureReporter:
 def explain_seed_failure(address: str, error: Unreachable) -> str:
     """Return a message that explains why no peer was reached at an address and suggests a fix."""
     host, port = split_address(address)
-    explanation = str(error).removeprefix(f"{address}: ")
+    explanation = error.describe_at(address)
     if error.reason != "unreachable":  # the messages for other reasons already include a fix
         return explanation
     if error.refused and is_local_address(host):

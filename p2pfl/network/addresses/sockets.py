@@ -152,7 +152,7 @@ async def resolve_host(address: str) -> str:
 
 async def _connect_through(proxy: Proxy, address: str, interface: str | None, is_user_address: bool) -> socket.socket:
     if not proxy.address:
-        raise ProxyError("HTTPS_PROXY does not name an HTTP proxy. Use the form http://USER:PASSWORD@HOST:PORT.")
+        raise ProxyError("HTTPS_PROXY does not name an HTTP proxy", "Use the form http://USER:PASSWORD@HOST:PORT.")
     loop, expected_s = asyncio.get_running_loop(), expected_setup_s(address, uses_proxy=True)
     # A slow proxy looks like a silent address. Only addresses that other peers have announced are given up early.
     timeout_s = CONNECT_S + (MAX_EXTRA_S if is_user_address or expected_s is None else extra_time_s(expected_s))
@@ -167,10 +167,10 @@ async def _connect_through(proxy: Proxy, address: str, interface: str | None, is
         if isinstance(error, ProxyError) or not isinstance(error, OSError):
             raise
         if sock is None:
-            raise ProxyError(f"the proxy {proxy} cannot be reached. Check HTTPS_PROXY.") from error
+            raise ProxyError(f"the proxy {proxy} cannot be reached", "Check HTTPS_PROXY.") from error
         raise ProxyError(
-            f"no answer through the proxy {proxy} after {loop.time() - start_time:.0f} s. Check that the proxy is not "
-            "overloaded, that the address is correct, and that its port is open."
+            f"no answer through the proxy {proxy} after {loop.time() - start_time:.0f} s",
+            "Check that the proxy is not overloaded, that the address is correct, and that its port is open.",
         ) from error
     record_setup(address, True, loop.time() - start_time)
     return sock

@@ -340,14 +340,14 @@ async def fetch_status(
         path = f"status?size={receive_bytes}" if receive_bytes else "status"
         async with session.get(options.url(address, path), allow_redirects=False, **options.settings) as response:
             if credentials is not None and response.status == BANNED_STATUS:
-                raise Unreachable(f"{address}: the remote peer has banned this peer", reason="banned there")
+                raise Unreachable("the remote peer has banned this peer", address=address, reason="banned there")
             if response.status != 200 or "Content-Encoding" in response.headers:
-                raise Unreachable(f"{address}: {NOT_A_PEER}", symptom="other program")
+                raise Unreachable(NOT_A_PEER, address=address, symptom="other program")
             status = bytearray()
             async for chunk in response.content.iter_any():
                 status += chunk
                 if len(status) > MAX_STATUS_BYTES:
-                    raise Unreachable(f"{address}: {NOT_A_PEER}", symptom="other program")
+                    raise Unreachable(NOT_A_PEER, address=address, symptom="other program")
             return bytes(status)
 
     padding = {f"Padding-{index}": "x" * _PADDING_BYTES for index in range(send_bytes // _PADDING_BYTES)}

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import aiohttp
 
 from p2pfl.errors import ConnectionSymptom, Unreachable
-from p2pfl.network.addresses.dns import UNKNOWN_NAME, explain_dns_failure
+from p2pfl.network.addresses.dns import UNKNOWN_NAME, UNKNOWN_NAME_FIX, describe_dns_failure
 from p2pfl.network.addresses.proxy import ProxyError
 from p2pfl.network.transport import BANNED_STATUS
 from p2pfl.wording import worded
@@ -29,6 +29,14 @@ class WrongPeerError(Exception):
     """The error raised when the peer that answers a connection is banned or is not the expected peer."""
 
 
+class UnreachableThroughProxy(Unreachable):
+    """The error raised when a peer is unreachable because the connection through the proxy fails."""
+
+    def __init__(self, address: str, proxy_error: ProxyError) -> None:
+        super().__init__(str(proxy_error), address=address, reason="proxy")
+        self.proxy_error = proxy_error
+
+
 @asynccontextmanager
 async def translate_connection_errors(address: str, encrypted: bool) -> AsyncIterator[None]:
     """Convert any connection error raised in the context to an `Unreachable` error that explains the cause."""
@@ -36,33 +44,33 @@ async def translate_connection_errors(address: str, encrypted: bool) -> AsyncIte
         yield
     except aiohttp.ClientConnectorError as error:
         if isinstance(error.os_error, socket.gaierror):
-            text = explain_dns_failure(error.host, error.os_error)
-            raise Unreachable(f"{address}: {text}", reason=UNKNOWN_NAME) from error
+            text = f"{describe_dns_failure(error.host, error.os_error)}. {UNKNOWN_NAME_FIX}"
+            raise Unreachable(text, address=address, reason=UNKNOWN_NAME) from error
         if isinstance(error.os_error, ProxyError):
-            raise Unreachable(f"{address}: {error.os_error}", reason="proxy") from error
+            raise UnreachableThroughProxy(address, error.os_error) from error
         answered = isinstance(error.os_error, ssl.SSLError | ConnectionResetError)
         refused = is_connection_refused(error.os_error)
         reason = "other key" if is_unknown_key_error(error.os_error) else "unreachable"
         text, symptom = _explain_connect_error(error.os_error)
         raise Unreachable(
-            f"{address}: {text}", refused=refused, answered=answered, reason=reason, symptom=symptom
+            text, address=address, refused=refused, answered=answered, reason=reason, symptom=symptom
         ) from error
     except TimeoutError as error:
-        raise Unreachable(f"{address}: no answer", symptom="no answer") from error
+        raise Unreachable("no answer", address=address, symptom="no answer") from error
     except WrongPeerError as error:
-        raise Unreachable(f"{address}: {error}", answered=True) from error
+        raise Unreachable(str(error), address=address, answered=True) from error
     except (aiohttp.ServerDisconnectedError, ConnectionError) as error:
         text, symptom = _explain_missing_response(error, encrypted)
-        raise Unreachable(f"{address}: {text}", answered=True, symptom=symptom) from error
+        raise Unreachable(text, address=address, answered=True, symptom=symptom) from error
     except aiohttp.ClientResponseError as error:
         reason = "banned there" if encrypted and error.status == BANNED_STATUS else "unreachable"
         text, symptom = _explain_error_response(error)
-        raise Unreachable(f"{address}: {text}", answered=True, reason=reason, symptom=symptom) from error
+        raise Unreachable(text, address=address, answered=True, reason=reason, symptom=symptom) from error
     except (aiohttp.ClientError, OSError, ValueError) as error:
         text, symptom = _explain_missing_response(error, encrypted)
         if encrypted and _is_certificate_date_error(error):
-            raise Unreachable(f"{address}: {text}", answered=True, reason="wrong clock") from error
-        raise Unreachable(f"{address}: {text}", symptom=symptom) from error
+            raise Unreachable(text, address=address, answered=True, reason="wrong clock") from error
+        raise Unreachable(text, address=address, symptom=symptom) from error
 
 
 def is_connection_refused(error: OSError) -> bool:

@@ -47,7 +47,7 @@ async def accept_guests(
             try:
                 greeting = (await paths.connect_to_forwarder(address)).greeting
                 if greeting is None or not greeting.forwards:
-                    raise Unreachable(f"{address}: the member does not forward connections")
+                    raise Unreachable("the member does not forward connections", address=address)
                 reached[address] = greeting.addresses
             except Unreachable as error:
                 on_failure(str(error))

@@ -345,14 +345,14 @@ class HttpTransport:
                 await fetch_status(address, self._limits.connect_s, credentials, self.interface)
             except Unreachable:
                 return
-            raise Unreachable(f"{address}: {_OTHER_MODE}", answered=True, reason="other mode")
+            raise Unreachable(_OTHER_MODE, address=address, answered=True, reason="other mode")
 
     def _raise_if_other_mode(self, address: str) -> None:
         link = self.paths.forwarder_link(address) if self.paths is not None else None
         greeting = link.greeting if link is not None else None
         if greeting is not None and self.credentials is not None and greeting.network != self.credentials.ring.name:
             use = ", so it only forwards connections to the other members" if greeting.forwards else ""
-            raise Unreachable(f"{address}: {_OTHER_MODE}{use}", answered=True, reason="other mode")
+            raise Unreachable(f"{_OTHER_MODE}{use}", address=address, answered=True, reason="other mode")
 
     async def _open_stream(self, peer: str) -> socket.socket:
         if self.paths is None:

@@ -123,9 +123,12 @@ async def connect_to_any(
         reason = next((failure.reason for failure in failures if failure.reason != "unreachable"), "unreachable")
         refused = all(failure.refused for failure in failures)
         answered = any(failure.answered for failure in failures)
-        detail = "; ".join(map(str, failures)).replace(".; ", "; ")  # some of the messages end with a period
-        symptom: ConnectionSymptom = failures[0].symptom if len(failures) == 1 else ""
-        raise Unreachable(detail, refused=refused, answered=answered, reason=reason, symptom=symptom)
+        first, *others = failures
+        detail = "; ".join([first.detail, *map(str, others)]).replace(".; ", "; ")  # some end with a period
+        symptom: ConnectionSymptom = "" if others else first.symptom
+        raise Unreachable(
+            detail, address=first.address, refused=refused, answered=answered, reason=reason, symptom=symptom
+        )
     return link
 
 
@@ -155,7 +158,7 @@ async def _connect_and_verify(transport: Transport, address: str, expected_peer:
     link = await transport.connect(address)
     if expected_peer and link.authenticated_peer and link.authenticated_peer != expected_peer:
         await link.close("wrong peer id")
-        raise Unreachable(f"{address}: a different peer than expected is listening at this address", answered=True)
+        raise Unreachable("a different peer than expected is listening at this address", address=address, answered=True)
     return link
 
 

@@ -206,7 +206,7 @@ class PathFinder(PathTable):
             await asyncio.wait_for(link.registered.wait(), link.timeout_s(self._limits))
         except TimeoutError:
             await websocket.close("said nothing")
-            raise Unreachable(f"{address}: no answer", answered=True, symptom="no answer") from None
+            raise Unreachable("no answer", address=address, answered=True, symptom="no answer") from None
         self.use_forwarders((address,))
         return link
 
@@ -331,7 +331,7 @@ class PathFinder(PathTable):
             async with asyncio.timeout(link.timeout_s(self._limits)):
                 sock = await open_with_ticket(link.address, ticket, link.interface)
         except ProxyError as error:
-            await link.send(Declined(ticket, str(error).partition(". ")[0][:MAX_REASON_LENGTH]))
+            await link.send(Declined(ticket, error.problem[:MAX_REASON_LENGTH]))
             return
         if not self.tickets.redeem(ticket, sock, is_incoming=False):
             self._endpoint.adopt(sock, link.websocket.remote)
