@@ -97,10 +97,12 @@ class RecipeError(UsageError):
         reason: Why the network rejected the settings, as a `protocol.participant.SettingsMismatch` value. Empty for
             other errors.
         setting: The name of the setting to change. Empty if no single setting is responsible.
+        query_detail: The message to show if the settings are those of a statistics query. By default, it is the same.
     """
 
-    def __init__(self, detail: str, reason: str = "", setting: str = "") -> None:
+    def __init__(self, detail: str, reason: str = "", setting: str = "", *, query_detail: str = "") -> None:
         super().__init__(detail)
+        self.query_detail = query_detail or detail
         self.reason = reason
         self.setting = setting
 

@@ -47,6 +47,7 @@ def measure(
             "random-k."
         )
     if objection := robust_rule.objection(neighbors):
+        # The public `Rule.objection` returns only text, also in custom rules.
         problem = objection.partition(". ")[0]  # the fixes that follow apply to training runs only
         raise UsageError(f"--robust {robust}: {problem}. Increase --neighbors.")
     generator = torch.Generator().manual_seed(0)

@@ -331,6 +331,7 @@ class LivePeerRun:
             self._discovery.mark_verified(event.other)
         elif isinstance(event, Refusal) and event.reason == "other run":
             if event.detail and not self._has_named_other_run:
+                # The event is stored in this form, which has no field for the name of the other run.
                 self._other_runs[event.detail.rpartition(" was started ")[2]] = event.detail
                 asyncio.get_running_loop().call_later(_OTHER_RUN_HINT_S, self._warn_about_other_runs)
             if paths := paths_of(self.transport):  # a member of any run can introduce the peers that it knows
@@ -378,7 +379,8 @@ class LivePeerRun:
         if self._lockout.banned:
             raise NetworkError(self._lockout.message)
         if outcome.mismatch is not None:
-            raise RecipeError(outcome.error, outcome.mismatch)
+            query_detail = outcome.conflict.describe_for_query() if outcome.conflict else ""
+            raise RecipeError(outcome.error, outcome.mismatch, query_detail=query_detail)
         if outcome.error == DUPLICATE_IDENTITY_ERROR:
             raise IdentityTaken(DUPLICATE_IDENTITY_ERROR)
         if outcome.error:

@@ -17,6 +17,7 @@ from p2pfl.averaging.timetable import RoundPlan
 from p2pfl.events import RunEvent
 from p2pfl.protocol.messages import AdmissionRecord, KeyChange, Message, ModelOffer, Settings, SliceHeader
 from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.recipe_agreement import SettingConflict
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.types import PeerId
 
@@ -577,11 +578,13 @@ class Terminated:
         round: Number of completed rounds.
         error: Error message for the user, or an empty string if no error occurred.
         mismatch: Why the settings that this peer requested were rejected, or None if it stopped for another reason.
+        conflict: The setting that differs, if that is the cause.
     """
 
     round: int
     error: str = ""
     mismatch: SettingsMismatch | None = None
+    conflict: SettingConflict | None = None
 
 
 Effect: TypeAlias = (

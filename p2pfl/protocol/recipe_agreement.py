@@ -22,19 +22,33 @@ class SettingConflict:
     local_value: Setting
     verb: str = "asked for"
 
+    @property
+    def _lacks_privacy(self) -> bool:
+        return self.local_setting in _PRIVACY_SETTINGS and not self.agreed_value
+
+    def describe_for_query(self) -> str:
+        """Return the message for a statistics query, which is sent as the setting `model` and cannot be left out."""
+        if self._lacks_privacy:
+            return str(self)
+        if self.setting == "model":
+            return f"{self.requested_by} {self.verb} {self.agreed_value}, but you asked for {self.local_value}"
+        return self._describe_difference()
+
+    def _describe_difference(self) -> str:
+        return (
+            f"{self.requested_by} {self.verb} {self.setting}={self.agreed_value}, but you asked for "
+            f"{self.local_setting}={self.local_value}"
+        )
+
     def __str__(self) -> str:
-        if self.local_setting in _PRIVACY_SETTINGS and not self.agreed_value:
+        if self._lacks_privacy:
             return f"{self.requested_by} trains without {self.local_setting}, which you requested. " + worded(
                 f"Start all peers with --{self.local_setting}, or add --run NAME to train separately.",
                 in_loop=f'Start all peers with `{self.local_setting}`, or add run_name="NAME" to train separately.',
             )
-        return (
-            f"{self.requested_by} {self.verb} {self.setting}={self.agreed_value}, but you asked for "
-            f"{self.local_setting}={self.local_value}; "
-            + worded(
-                f"leave out --{self.local_setting.replace('_', '-')}, or add --run NAME to train separately",
-                in_loop=f'leave out `{self.local_setting}`, or add run_name="NAME" to train separately',
-            )
+        return f"{self._describe_difference()}; " + worded(
+            f"leave out --{self.local_setting.replace('_', '-')}, or add --run NAME to train separately",
+            in_loop=f'leave out `{self.local_setting}`, or add run_name="NAME" to train separately',
         )
 
 

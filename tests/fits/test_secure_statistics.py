@@ -84,7 +84,9 @@ def test_peer_with_different_query_is_rejected_and_others_continue(
         assert first.result() == others[0].result()
         return str(rejection.value)
 
-    assert mentions(asyncio.run(query_all()), "a asked", *facts)
+    message = asyncio.run(query_all())
+    assert mentions(message, "a asked", *facts)
+    assert "--run" not in message
 
 
 def test_canceled_peer_leaves_and_others_wait_for_replacement(query: Callable[..., Any]) -> None:

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import numpy as np
@@ -12,7 +13,8 @@ import pytest
 
 from p2pfl.data.scales import scale_from_range
 from p2pfl.data.tables.encoding.preprocessing import NumericColumn, decode_table_preprocessing
-from p2pfl.errors import ProtocolError, UsageError
+from p2pfl.errors import Denied, ProtocolError, UsageError
+from p2pfl.grid.catalog.cards import DatasetCard
 from p2pfl.grid.catalog.dataset_publication import make_dataset_source, publish_dataset
 from p2pfl.grid.catalog.schemas import ColumnSchema, Schema
 from p2pfl.grid.messages.questions import ColumnQuery, ParticipationOffer, QueryParticipant, TakePart
@@ -27,7 +29,7 @@ from p2pfl.grid.questions.columns import (
 )
 from p2pfl.grid.questions.grouping import explain_no_group, largest_safe_group
 from p2pfl.grid.questions.worker import load_column_values
-from p2pfl.grid.training.table_preprocessing import measure_moments, proposal_preprocessing
+from p2pfl.grid.training.table_preprocessing import MissingRanges, measure_moments, proposal_preprocessing
 from p2pfl.privacy.aggregation.differencing import are_safe_to_compare
 from p2pfl.privacy.aggregation.totals import merge_small_bins
 from tests.support.messages import mentions, naming
@@ -267,3 +269,13 @@ def test_query_modules_do_not_import_torch() -> None:
     program = "import sys, p2pfl.grid.training.owner, p2pfl.grid.questions.scientist; print('torch' in sys.modules)"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert (result.stdout, result.stderr) == ("False\n", "")
+
+
+def test_refused_query_for_scales_keeps_the_reason_of_each_owner() -> None:
+    node = AsyncMock()
+    node.ask.side_effect = Denied("not allowed", "ask tomorrow")
+    card = AsyncMock(DatasetCard, owner="a" * 52, owner_name="north", schema=PATIENTS, samples=200)
+    with pytest.raises(MissingRanges, match=naming("age", "north: ask tomorrow", "--range")) as raised:
+        asyncio.run(measure_moments(node, [card], PATIENTS, {}, is_private=False))
+    assert raised.value.reasons == (("north", "ask tomorrow"),)
+    assert "--range" not in raised.value.summary

@@ -62,6 +62,7 @@ from p2pfl.protocol.participant import (
     Tick,
     TrainRound,
 )
+from p2pfl.protocol.recipe_agreement import SettingConflict
 from p2pfl.protocol.schema_types import MaskScales
 from p2pfl.runtime.tasks import NamedTaskGroup, run_uncancelable
 from p2pfl.types import PeerId
@@ -97,6 +98,7 @@ class RunOutcome:
     mismatch: SettingsMismatch | None = None
     failures: dict[str, int] = field(default_factory=dict)  # counts of rejected or lost model shares, by reason
     exception: Exception | None = None  # the exception raised during setup or training, if any
+    conflict: SettingConflict | None = None  # the setting that caused `mismatch`, if any
 
 
 class PeerDriver:
@@ -187,7 +189,9 @@ class PeerDriver:
         try:
             async with self._serving():
                 done = await self._drive(on_start, self._done)
-                outcome = RunOutcome(done.round, done.error, done.mismatch, dict(self.reporter.failures), self._error)
+                outcome = RunOutcome(
+                    done.round, done.error, done.mismatch, dict(self.reporter.failures), self._error, done.conflict
+                )
                 await self._finish_work()
                 try:
                     if on_finish is not None:

@@ -166,10 +166,9 @@ async def _retry_while_busy(
         except RecipeError as error:
             if error.reason not in ("others differ", "run differs"):
                 raise
-            mismatch = str(error).partition("; leave out")[0].replace("model=", "")
             if error.reason == "others differ":
-                raise RecipeError(f"{mismatch}. All peers must run the same query.") from None
-            busy_message = f"{mismatch}. All peers must run the same query."
+                raise RecipeError(f"{error.query_detail}. All peers must run the same query.") from None
+            busy_message = f"{error.query_detail}. All peers must run the same query."
         else:
             if result.history:
                 return result, tracker

@@ -35,6 +35,7 @@ from p2pfl.protocol.peer.newcomer import OLDER_MODEL_WARNING, RUN_ENDED_ERROR, R
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
+from p2pfl.protocol.recipe_agreement import SettingConflict
 from p2pfl.protocol.rounds.early_offers import EarlyOffers
 from p2pfl.protocol.rounds.frontier import RoundFrontier
 from p2pfl.protocol.rounds.model_history import RoundModel
@@ -551,13 +552,20 @@ class Lifecycle:
         self.state = "finished"
         return self.leave("rounds")
 
-    def leave(self, reason: str, error: str = "", mismatch: SettingsMismatch | None = None) -> list[Effect]:
+    def leave(
+        self,
+        reason: str,
+        error: str = "",
+        mismatch: SettingsMismatch | None = None,
+        conflict: SettingConflict | None = None,
+    ) -> list[Effect]:
         """Leave the network from any state, and emit the final events.
 
         Args:
             reason: The reason reported in the `Finished` event.
             error: Error message for the user, or an empty string.
             mismatch: Why the requested settings were rejected, if that is the cause.
+            conflict: The setting that differs, if that is the cause.
         """
         if reason == "rounds" and self.attached.delays_end():
             self.is_end_delayed, self._linger_until = True, None
@@ -575,9 +583,11 @@ class Lifecycle:
             *self._messenger.disconnect_all(self._lobby.schema_negotiation.own_refusal),
             Emit(StateChanged(peer=self._id, state="left", round=rounds_done)),
             Emit(Finished(peer=self._id, round=rounds_done, reason=reason)),
-            Terminated(rounds_done, error, mismatch),
+            Terminated(rounds_done, error, mismatch, conflict),
         ]
 
-    def fail(self, error: str, mismatch: SettingsMismatch | None = None) -> list[Effect]:
+    def fail(
+        self, error: str, mismatch: SettingsMismatch | None = None, conflict: SettingConflict | None = None
+    ) -> list[Effect]:
         """Leave the network because of an error that the user has to fix."""
-        return self.leave("stopped", error, mismatch)
+        return self.leave("stopped", error, mismatch, conflict)

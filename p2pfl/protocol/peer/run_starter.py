@@ -147,8 +147,8 @@ class RunStarter:
     ) -> list[Effect]:
         """Convert the lobby's decision into effects: fail, build a model, announce readiness or start the run."""
         match decision:
-            case LobbyConflict(message):
-                return self._lifecycle.fail(message, "others differ")
+            case LobbyConflict(message, conflict):
+                return self._lifecycle.fail(message, "others differ", conflict)
             case Prepare() | MaskScales():
                 return [decision]
             case ModelReady():
@@ -257,8 +257,8 @@ class RunStarter:
         self._needed_links.reset()
         self._layer.overlay.invalidate(is_urgent=True)
         match decision:
-            case LobbyConflict(message):
-                return self._lifecycle.fail(message, "run differs")
+            case LobbyConflict(message, conflict):
+                return self._lifecycle.fail(message, "run differs", conflict)
             case Prepare():
                 return [*map(Emit, self._lobby.pop_warnings()), decision]
             case None:

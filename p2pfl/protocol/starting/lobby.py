@@ -150,7 +150,7 @@ class Lobby:
         requests = [(member.name, peer_settings) for member, peer_settings in accepted]
         settings = merge_settings(requests)
         if conflict := find_conflict(self._config.required_settings, settings, requests):
-            return LobbyConflict(str(conflict))
+            return LobbyConflict(str(conflict), conflict)
         if request := self._request_model(settings, now, run_has_started, has_legacy_peer):
             return request
         prepared = self.prepared
@@ -474,7 +474,8 @@ class Lobby:
         setting_conflict = find_conflict(self._config.required_settings, running.settings, [])
         if setting_conflict is not None:
             subject = f"{sender} in network {self._network!r}"
-            return LobbyConflict(str(replace(setting_conflict, requested_by=subject, verb="runs with")))
+            conflict = replace(setting_conflict, requested_by=subject, verb="runs with")
+            return LobbyConflict(str(conflict), conflict)
         self.running = running
         if self.prepared is not None and self._model_matches_run(self.prepared, running):
             return None

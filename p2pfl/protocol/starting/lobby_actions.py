@@ -5,6 +5,7 @@ from typing import TypeAlias
 
 from p2pfl.protocol.messages import ModelReady, RunDescriptor
 from p2pfl.protocol.participant import Prepare
+from p2pfl.protocol.recipe_agreement import SettingConflict
 from p2pfl.protocol.schema_types import MaskScales
 from p2pfl.types import PeerId
 
@@ -19,6 +20,7 @@ class LobbyConflict:
     """This peer's settings, code or data conflict with those of the others, so the peer must leave."""
 
     message: str
+    conflict: SettingConflict | None = None  # set if a setting is the cause
 
 
 @dataclass(frozen=True)
