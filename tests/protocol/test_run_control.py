@@ -4,7 +4,7 @@ import pytest
 
 from p2pfl.events import Told
 from p2pfl.extensions.classroom.protocol import RUN_TOPIC
-from p2pfl.protocol.participant import PostNotice
+from p2pfl.protocol.participant import PostNotice, Stop
 from tests.support.messages import mentions
 from tests.support.virtual import VirtualNetwork
 from tests.support.virtual_peer import VirtualPeer
@@ -188,3 +188,25 @@ def test_latecomer_takes_partition_of_sleeping_pupil_only_if_none_is_unused(part
         is_shared = latecomer.control.part == net[1].control.part
         assert is_shared == (parts == 3)
         assert was_told(latecomer, "n0", "same partition") == is_shared
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("awake_s", [0, 0.5, 3])
+@pytest.mark.parametrize("asleep_s", [6, 20])
+def test_teacher_who_ends_the_run_on_waking_reports_the_round_of_her_model(asleep_s: float, awake_s: float) -> None:
+    net = start_class(2, 3)
+    teacher = net[0]
+    net.suspend(teacher, asleep_s)
+    wait(net, asleep_s + awake_s)
+    teacher.control.give_order("ended")
+    wait(net, 5)
+    assert teacher.done.round == teacher.rounds()[-1] + 1
+
+
+def test_peer_that_stops_before_its_first_model_arrives_reports_no_rounds() -> None:
+    net = start_class(2, 4)
+    late = add_pupil(net, 5)
+    net.run(until=net.now + 30, when=lambda: late.core.state == "joining" and late.core.round > 0)
+    assert late.core.state == "joining"
+    net.feed(late, Stop())
+    assert late.done.round == 0

@@ -89,7 +89,7 @@ class Classroom(LiveExtension):
             return scores.to_score(last, None, is_final)
         while not run.driver.is_idle:  # noqa: ASYNC110 (rare: the opener has ended the run during a training step)
             await asyncio.sleep(0.1)
-        outcome = RunOutcome(core.round, "", failures=dict(run.driver.reporter.failures))
+        outcome = RunOutcome(core.final_round_count, "", failures=dict(run.driver.reporter.failures))
         stopped, deadline = threading.Event(), time.monotonic() + scores.MAX_ALONE_S
 
         def compare() -> ScoreShared:

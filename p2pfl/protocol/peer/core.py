@@ -139,6 +139,11 @@ class PeerCore:
         return self._components.lifecycle.rounds_done
 
     @property
+    def final_round_count(self) -> int:
+        """The number of rounds to report if the peer stops now."""
+        return self._components.lifecycle.final_round_count
+
+    @property
     def model(self) -> Vector | None:
         """The parameter vector with which the current round starts, or None if no model has been built."""
         return self._components.lifecycle.model

@@ -101,6 +101,7 @@ class Lifecycle:
         self.is_end_delayed = False  # whether the peer would have left, had its result not been open
         self.has_reached_end = False  # whether the run has had its last round, or was ended for all members
         self._is_rejoining = False  # whether this peer is rejoining a run for which it already has a model
+        self._rounds_before_gap: int | None = None  # set while the model is from before some skipped rounds
         self.warnings = WarningDeduplicator(self._id)
         self.rounds: RoundMachine | None = None  # None until the peer enters a run
         self.state = "lobby"
@@ -130,6 +131,13 @@ class Lifecycle:
             return self.round
         is_in_final_exchange = isinstance(self.rounds, SynchronousRound) and self.rounds.is_in_progress
         return rules.rounds - 1 if is_in_final_exchange else rules.rounds
+
+    @property
+    def final_round_count(self) -> int:
+        """The number of rounds to report if the peer stops now. Skipped rounds count once its model has caught up."""
+        if self.rounds is None or self.rounds.finished or self._rounds_before_gap is None:
+            return self.rounds_done
+        return self._rounds_before_gap
 
     @property
     def final_model(self) -> RoundModel | None:
@@ -265,6 +273,8 @@ class Lifecycle:
             text = _ALREADY_COMPLETE_WARNING.format(prepared.rules.rounds)
             return [*dropped, Emit(Warned(peer=self._id, text=text)), *self.leave("rounds")]
         self.state = "joining"
+        if self._rounds_before_gap is None:
+            self._rounds_before_gap = rounds_done
         state: list[Effect] = [Emit(StateChanged(peer=self._id, state="joining", round=running.start))]
         if prepared.frozen.digest != running.frozen and not self.attached.model_source(self._lobby.running):
             state.append(Emit(Warned(peer=self._id, text=FROZEN_MISMATCH_WARNING)))
@@ -357,6 +367,7 @@ class Lifecycle:
         round = max(0, event.offer.round - event.offer.steps)
         history.discard_rounds_alone()
         history.round, history.downloaded = self._lobby.prepared.rules.completed(round - 1), event.vector
+        self._rounds_before_gap = None
         return self._start_training(event.offer.round, event.vector, now)
 
     def handle_snapshot_failure(self, reason: str, now: float) -> list[Effect]:
@@ -452,6 +463,8 @@ class Lifecycle:
         assert self.rounds is not None  # created by `enter_run`
         assert self._lobby.running is not None
         self.state = "running"
+        if isinstance(self.rounds, PairwiseRounds):  # each peer counts its own rounds, with or without an exchange
+            self._rounds_before_gap = None
         self._members.mark_caught_up()
         self._joiner.cancel_retry()
         view = self._table.view(round)
@@ -469,8 +482,10 @@ class Lifecycle:
     def handle_mixed(self, event: Mixed, now: float) -> list[Effect]:
         """End a round with its averaged model. If extensions review it, `run_timers` does so once they have decided."""
         assert self.rounds is not None  # only rounds request averaging
-        if not self.attached.reviewers():
+        if isinstance(self.rounds, PairwiseRounds):
             return self.after_round(self.rounds.on_mixed(event, now), now)
+        if not self.attached.reviewers():
+            return self._end_round(event, now)
         if self.state == "running" and event.round == self.rounds.round:
             self.attached.start_review(event, now)
         return []
@@ -481,9 +496,19 @@ class Lifecycle:
         effects = review.advance(now)
         if review.undecided:
             return effects
-        assert isinstance(self.rounds, SynchronousRound)  # only common rounds can be reviewed
         self.attached.review = None
-        return self.after_round(effects + self.rounds.on_mixed(review.event, now, ends_run=review.ends_run), now)
+        return effects + self._end_round(review.event, now, ends_run=review.ends_run)
+
+    def _end_round(self, event: Mixed, now: float, *, ends_run: bool = False) -> list[Effect]:
+        """Continue with an averaged model, and note whether the peer skips rounds to do so."""
+        assert isinstance(self.rounds, SynchronousRound)
+        round = self.round
+        effects = self.rounds.on_mixed(event, now, ends_run=ends_run)
+        if self.round > round + 1:
+            self._rounds_before_gap = round + 1
+        elif self.round > round:
+            self._rounds_before_gap = None
+        return self.after_round(effects, now)
 
     def handle_member_finished(self, peer: PeerId, rounds: int) -> list[Effect]:
         """Record that a member has finished, and give up joining a run that has ended early without this peer."""
@@ -578,7 +603,8 @@ class Lifecycle:
         until = None if me.since is None else max(me.since, self.earliest_change_round())
         self._table.update(self._id, state="left", until=until)
         self.state = "left"
-        rounds_done = self._resumed_round if self.rounds is None and self._lobby.prepared is None else self.rounds_done
+        has_model = self.rounds is not None or self._lobby.prepared is not None
+        rounds_done = self.final_round_count if has_model else self._resumed_round
         return [
             *self._messenger.disconnect_all(self._lobby.schema_negotiation.own_refusal),
             Emit(StateChanged(peer=self._id, state="left", round=rounds_done)),
