@@ -125,8 +125,6 @@ async def probe_peer(
         try:
             document = await fetch_status(address, _STATUS_TIMEOUT_S, attempt, interface)
         except UnreachableThroughProxy as error:
-            if attempt is None:  # the attempt without TLS does not replace the explanation
-                return PeerProbeResult(address, peer, tag, "proxy", why=explanation, cause=explanation)
             return _proxy_failure(address, peer, tag, error.proxy_error)
         except Unreachable as error:
             if attempt is not None or (not credentials and error.symptom == "no answer"):
