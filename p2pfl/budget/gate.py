@@ -464,10 +464,13 @@ def model_refusal_reason(source: ReleaseSource, ledger: Ledger, log: Sequence[Re
     """Return the reason why a stored model must not be sent to any peer, or an empty string if it may be sent.
 
     A model may be sent if its dataset has no privacy budget, or if its run is recorded in the privacy ledger. No run
-    that it comes from may have trained without noise on a dataset that has a budget.
+    that it comes from may have trained without noise on a dataset that has a budget. An outdated ledger cannot tell
+    what a private model costs.
     """
     if reason := provenance_refusal_reason(source, ledger, log):
         return reason
+    if ledger.missing_releases_error and _uses_privacy_budget(source, ledger):
+        return ledger.missing_releases_error
     if ledger.limit(source.data) is None or any(
         release.run and release.run == source.run for release in ledger.releases_for(source.data)
     ):
@@ -476,6 +479,16 @@ def model_refusal_reason(source: ReleaseSource, ledger: Ledger, log: Sequence[Re
         f"{source.data} has a privacy budget, but the training of this model is not recorded in the privacy ledger. "
         "Use a model that was trained by p2pfl start with --epsilon."
     )
+
+
+def _uses_privacy_budget(source: ReleaseSource, ledger: Ledger) -> bool:
+    """Return whether a stored model's dataset has a budget, or the model comes from a run that the ledger lists."""
+    if ledger.limit(source.data) is not None:
+        return True
+    runs = {source.run}
+    if source.provenance is not None:
+        runs.update(source.provenance.runs)
+    return any(release.run and release.run in runs for release in ledger.releases)
 
 
 def totals_refusal_reason(data: str) -> str:

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from p2pfl.budget.account import Account
+from p2pfl.budget.gate import ReleaseGate, ReleaseSource
 from p2pfl.budget.ledger import Ledger, Limit, limits, remember_shown, set_limit
 from p2pfl.budget.ledger_rebuild import rebuild_ledger
+from p2pfl.budget.log import open_release_log
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
 from p2pfl.protocol.membership.ledgers import LedgerTracker
@@ -55,6 +57,15 @@ def test_outdated_ledger_blocks_releases_under_any_peer_name(other: LedgerTracke
     for name in ("me", "another"):
         assert mentions(account(name).refusal(), "outdated copy")
         assert "p2pfl privacy rebuild" in account(name).refusal()
+
+
+def test_outdated_ledger_blocks_stored_models_of_datasets_with_a_budget(other: LedgerTracker) -> None:
+    latest = other.known_heads[ME.peer]
+    remember_shown(latest.count, latest.head)
+    with pytest.raises(BudgetError, match=naming("outdated copy")):  # it would be charged for two of its five rounds
+        ReleaseGate(ReleaseSource("scans", "run of me")).release_model("upload", {OTHER.peer: "other"})
+    ReleaseGate(ReleaseSource("public rows", "plain run")).release_model("upload", {OTHER.peer: "other"})
+    assert [entry.data for entry in open_release_log().entries] == ["public rows"]
 
 
 def test_restoring_latest_ledger_unblocks_releases() -> None:

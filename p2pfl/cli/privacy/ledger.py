@@ -262,7 +262,8 @@ def rebuild() -> None:
     )
     if not (ledger_problem or log_problem):
         raise UsageError(
-            "the privacy ledger and the release log show no missing entries, so there is nothing to rebuild"
+            "the privacy ledger and the release log are not damaged, and no peer has reported missing entries, so "
+            "there is nothing to rebuild"
         )
     for problem in filter(None, (ledger_problem, log_problem)):
         printing.print_line(console, printable(problem))
