@@ -469,7 +469,7 @@ def model_refusal_reason(source: ReleaseSource, ledger: Ledger, log: Sequence[Re
     """
     if reason := provenance_refusal_reason(source, ledger, log):
         return reason
-    if ledger.missing_releases_error and _uses_privacy_budget(source, ledger):
+    if ledger.missing_releases_error and _uses_privacy_budget(source, ledger, log):
         return ledger.missing_releases_error
     if ledger.limit(source.data) is None or any(
         release.run and release.run == source.run for release in ledger.releases_for(source.data)
@@ -481,14 +481,16 @@ def model_refusal_reason(source: ReleaseSource, ledger: Ledger, log: Sequence[Re
     )
 
 
-def _uses_privacy_budget(source: ReleaseSource, ledger: Ledger) -> bool:
-    """Return whether a stored model's dataset has a budget, or the model comes from a run that the ledger lists."""
-    if ledger.limit(source.data) is not None:
+def _uses_privacy_budget(source: ReleaseSource, ledger: Ledger, log: Sequence[ReleaseLogEntry] | None) -> bool:
+    """Return whether a stored model's dataset has a budget, or the model may come from a run with noise."""
+    if source.run or ledger.limit(source.data) is not None:  # a named run may be one that the ledger has lost
         return True
-    runs = {source.run}
-    if source.provenance is not None:
-        runs.update(source.provenance.runs)
-    return any(release.run and release.run in runs for release in ledger.releases)
+    if source.provenance is None:
+        return False
+    if log is None:
+        log = open_release_log().entries
+    private_runs = {release.run for release in ledger.releases} | {entry.run for entry in log if entry.noise}
+    return not private_runs.isdisjoint(source.provenance.runs)
 
 
 def totals_refusal_reason(data: str) -> str:

@@ -13,6 +13,7 @@ from p2pfl.budget.ledger_rebuild import rebuild_ledger
 from p2pfl.budget.log import open_release_log
 from p2pfl.errors import BudgetError, UsageError
 from p2pfl.privacy.differential import PrivacyPlan, PrivacySettings
+from p2pfl.privacy.provenance import Provenance
 from p2pfl.protocol.membership.ledgers import LedgerTracker
 from p2pfl.protocol.messages import MemberRecord
 from p2pfl.trust.identity import Identity
@@ -59,12 +60,20 @@ def test_outdated_ledger_blocks_releases_under_any_peer_name(other: LedgerTracke
         assert "p2pfl privacy rebuild" in account(name).refusal()
 
 
-def test_outdated_ledger_blocks_stored_models_of_datasets_with_a_budget(other: LedgerTracker) -> None:
+@pytest.mark.parametrize(
+    "source",
+    [
+        ReleaseSource("scans", "run of me"),  # the ledger lists two of its five rounds
+        ReleaseSource("new scans", "run after the backup"),
+        ReleaseSource("public rows", provenance=Provenance(("run of me",))),
+    ],
+)
+def test_outdated_ledger_blocks_stored_private_models(other: LedgerTracker, source: ReleaseSource) -> None:
     latest = other.known_heads[ME.peer]
     remember_shown(latest.count, latest.head)
-    with pytest.raises(BudgetError, match=naming("outdated copy")):  # it would be charged for two of its five rounds
-        ReleaseGate(ReleaseSource("scans", "run of me")).release_model("upload", {OTHER.peer: "other"})
-    ReleaseGate(ReleaseSource("public rows", "plain run")).release_model("upload", {OTHER.peer: "other"})
+    with pytest.raises(BudgetError, match=naming("outdated copy")):
+        ReleaseGate(source).release_model("upload", {OTHER.peer: "other"})
+    ReleaseGate(ReleaseSource("public rows")).release_model("upload", {OTHER.peer: "other"})
     assert [entry.data for entry in open_release_log().entries] == ["public rows"]
 
 
