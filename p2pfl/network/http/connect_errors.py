@@ -36,6 +36,9 @@ class UnreachableThroughProxy(Unreachable):
         super().__init__(str(proxy_error), address=address, reason="proxy")
         self.proxy_error = proxy_error
 
+    def __reduce__(self) -> tuple[type["UnreachableThroughProxy"], tuple[str, ProxyError]]:
+        return type(self), (self.address, self.proxy_error)
+
 
 @asynccontextmanager
 async def translate_connection_errors(address: str, encrypted: bool) -> AsyncIterator[None]:
