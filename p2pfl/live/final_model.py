@@ -54,7 +54,9 @@ def save_before_leaving(run: RunState, vector: Vector, metadata: ModelMetadata) 
 def _build_result(run: RunState, outcome: RunOutcome) -> Result:
     peer, learner = run.config, run.driver.learner
     vector, evaluation = _final_model(run, outcome)
-    saved_model = _save(run, vector, outcome.round)
+    # Like the checkpoint, the file records how far the run has come, which includes skipped rounds.
+    reached_round = outcome.round if run.core is None or not run.history else run.core.round
+    saved_model = _save(run, vector, reached_round)
     run.model_file = saved_model.file
     for extension in run.extensions.values():
         extension.on_model_saved(vector, outcome)

@@ -111,3 +111,11 @@ def test_scores_are_kept_exactly_if_the_model_is_the_same(own_rounds, model_hash
     summary = agreed_summary(3, model_hash, loss=None)
     _copy_previous_results(summary, previous)
     assert summary == (previous if model_hash == "same" else agreed_summary(3, "other", loss=None))
+
+
+@pytest.mark.parametrize(("rounds_trained", "expected"), [(4, (4, 0.9)), (20, (20, None))])
+def test_resumed_peer_keeps_its_results_if_its_checkpoint_only_skipped_rounds(rounds_trained, expected):
+    previous = {"rounds": 4, "rounds_trained": 4, "wall_s": 9.0, "accuracy": 0.9}
+    summary = {"rounds": 20, "rounds_trained": rounds_trained, "wall_s": 1.0, "accuracy": None}
+    _copy_previous_results(summary, previous, is_at_checkpoint=True)
+    assert (summary["rounds"], summary["accuracy"]) == expected

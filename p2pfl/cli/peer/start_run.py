@@ -117,7 +117,9 @@ class ForegroundRun:
             extension.on_summary(self.summary, result)
         folder = RunFolder(self._files.folder)
         if result.resumed and not result.history:
-            _copy_previous_results(self.summary, folder.summary_or_empty())
+            _, checkpoint_round = self._peer.resumed_from or (None, None)
+            is_at_checkpoint = result.round == checkpoint_round
+            _copy_previous_results(self.summary, folder.summary_or_empty(), is_at_checkpoint=is_at_checkpoint)
         if result.error and result.file is not None:
             self._printer.print_message(
                 f"the run was aborted. The model from round {result.round} is saved in {result.file}."
@@ -142,7 +144,9 @@ class ForegroundRun:
         return not is_complete and (self._files.folder / CHECKPOINTS_DIR).is_dir()
 
 
-def _copy_previous_results(summary: PeerSummary, previous: Mapping[str, Any]) -> None:
+def _copy_previous_results(
+    summary: PeerSummary, previous: Mapping[str, Any], *, is_at_checkpoint: bool = False
+) -> None:
     """Copy the previous summary's results into the new summary if the resumed peer finished no new round."""
     with suppress(AttributeError, KeyError, TypeError):  # the previous summary is missing or has a foreign format
         outcome, previous_outcome = summary.get("common_model") or {}, previous.get("common_model") or {}
@@ -150,6 +154,8 @@ def _copy_previous_results(summary: PeerSummary, previous: Mapping[str, Any]) ->
         if outcome.get("agreed") and not has_new_model:  # the peer has only served the result
             summary["stopped_by"] = previous["stopped_by"]
             summary["rounds"] = previous["rounds"]  # the members of a stopped run may have completed different rounds
+        if is_at_checkpoint and not has_new_model and previous.get("rounds_trained") == summary["rounds_trained"]:
+            summary["rounds"] = min(previous["rounds"], summary["rounds"])  # a checkpoint also counts skipped rounds
         if previous["rounds"] == summary["rounds"] and not has_new_model:
             summary["wall_s"] = max(previous["wall_s"], summary["wall_s"])
             for key in (*_RESULT_KEYS, *_VERDICT_KEYS, *_ROUND_KEYS):

@@ -134,7 +134,10 @@ class Lifecycle:
 
     @property
     def final_round_count(self) -> int:
-        """The number of rounds to report if the peer stops now. Skipped rounds count once its model has caught up."""
+        """The number of rounds to report if the peer stops now.
+
+        Skipped rounds count only once the model has caught up, or the run has finished.
+        """
         if self.rounds is None or self.rounds.finished or self._rounds_before_gap is None:
             return self.rounds_done
         return self._rounds_before_gap
