@@ -200,6 +200,8 @@ class Refusal(_Event, frozen=True):
         round: The round of the rejected model if `what` is "offer", otherwise 0.
         detail: Additional free-text information about this particular case.
         times: The number of occurrences, if repeated rejections are combined into one event.
+        run_name: The name of the other peer's run, if it differs from that of this peer's run. Empty otherwise, or if
+            that run has no name.
     """
 
     what: str
@@ -210,6 +212,7 @@ class Refusal(_Event, frozen=True):
     round: int = 0
     detail: str = ""
     times: int = 1
+    run_name: str = ""
 
 
 class RoundsSkipped(_Event, frozen=True):
@@ -333,10 +336,12 @@ class Warned(_Event, frozen=True):
             "gpu unusable" (the GPU cannot run, so the peer trains on the CPU),
             "earlier release" (a member's release miscalculates the recipe) or
             "check data" (a note about the data, or a suspicious difference between peers). Empty for other warnings.
+        member: The name of the member whose data is "incompatible". Empty for other warnings.
     """
 
     text: str
     reason: str = ""
+    member: str = ""
 
 
 class Finished(_Event, frozen=True):
@@ -392,9 +397,11 @@ class Told(_Event, frozen=True):
 
     Attributes:
         text: The message, such as a sentence about the progress of a training run or the admission of a new member.
+        auto_choices: The settings that `auto` has chosen, as a phrase, if the message reports them. Empty otherwise.
     """
 
     text: str
+    auto_choices: str = ""
 
 
 RunEvent: TypeAlias = (

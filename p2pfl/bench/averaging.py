@@ -10,6 +10,7 @@ from p2pfl.averaging.compression.named import make_compressor
 from p2pfl.averaging.mixing.kernel import mix
 from p2pfl.averaging.robust.apply import aggregate_vectors
 from p2pfl.averaging.robust.named import make_rule
+from p2pfl.averaging.robust.tolerance import MajorityCheck
 from p2pfl.bench.harness.repetitions import make_timer, measure_interleaved
 from p2pfl.errors import UsageError
 from p2pfl.runtime.worker_pool import single_threaded
@@ -47,8 +48,11 @@ def measure(
             "random-k."
         )
     if objection := robust_rule.objection(neighbors):
-        # The public `Rule.objection` returns only text, also in custom rules.
-        problem = objection.partition(". ")[0]  # the fixes that follow apply to training runs only
+        # Omit the fixes in the objection, which apply to training runs only.
+        if isinstance(robust_rule.objection, MajorityCheck):
+            problem = robust_rule.objection.problem(neighbors)
+        else:
+            problem = objection.partition(". ")[0]  # a user's rule provides only its own text
         raise UsageError(f"--robust {robust}: {problem}. Increase --neighbors.")
     generator = torch.Generator().manual_seed(0)
     local_model, *neighbor_models = (torch.randn(layout.size, generator=generator) for _ in range(neighbors + 1))

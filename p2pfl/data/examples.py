@@ -206,6 +206,7 @@ class Data:
         measured: The schema properties that were inferred from the samples.
         public_classes: The class folder names or declared classes, if `labels` were inferred.
         left_out: The samples of classes that the network does not use. Its labels continue those of this dataset.
+        option_hints: The notes about a table that suggest a command-line option.
     """
 
     name: str
@@ -224,6 +225,7 @@ class Data:
     measured: frozenset[Measured] = frozenset()
     public_classes: tuple[str, ...] = ()
     left_out: "Data | None" = None
+    option_hints: tuple[str, ...] = ()
 
     def for_owner(self, name: str) -> "Data":
         """Return the training and test samples that belong to the data owner `name`."""

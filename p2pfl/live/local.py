@@ -87,7 +87,7 @@ class LocalNetwork:
         self._lan = MemoryLan()
         self._idle_polls = 0
         self._has_started = False
-        self._warnings: dict[str, str] = {}  # the reason code of each warning before the first round
+        self._warnings: dict[str, Warned] = {}  # the warnings before the first round, by text
         self._modules: list[object] = []
         self.peers: dict[str, Peer] = {}
 
@@ -183,7 +183,7 @@ class LocalNetwork:
         try:
             return await self.peers[name].run(rounds)
         except (RecipeError, SchemaMismatch) as error:
-            others = (text for text in self._conflicts if not text.startswith(f"{name} "))
+            others = (text for text in self._conflicts if self._warnings[text].member != name)
             error.args = ("\n".join([f"{name}: {error}", *others]),)
             raise
 
@@ -206,7 +206,7 @@ class LocalNetwork:
 
     @property
     def _conflicts(self) -> list[str]:
-        return [text for text, reason in self._warnings.items() if reason == INCOMPATIBLE]
+        return [text for text, warning in self._warnings.items() if warning.reason == INCOMPATIBLE]
 
     def _observe(self, name: str, logs_warnings: bool, event: RunEvent) -> None:
         if isinstance(event, Started) and not self._is_graph_checked:
@@ -217,7 +217,8 @@ class LocalNetwork:
         self._has_started |= isinstance(event, Started)
         if isinstance(event, Warned) and event.text not in self._warnings:
             if not self._has_started:
-                self._idle_polls, self._warnings[event.text] = 0, event.reason
+                self._idle_polls = 0
+                self._warnings[event.text] = event
             if logs_warnings and event.reason != INCOMPATIBLE:  # a conflict is raised instead
                 log_data_warning(name, event)
         if self._display is not None:

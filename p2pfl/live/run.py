@@ -113,7 +113,7 @@ class LivePeerRun:
         self._discovery: DiscoveryService | None = None
         self._activity = "waiting"
         self._has_named_other_run = False
-        self._other_runs: dict[str, str] = {}  # a description of one peer of each run, by the run's option
+        self._other_runs: dict[str, str] = {}  # a description of one peer of each run, by the run's name
         self._available_threads = torch.get_num_threads() if config.share_cores else 0
         self._threads = 0  # compute threads, 0 for PyTorch's default
         self._earlier_addresses = self._load_known_addresses()
@@ -331,8 +331,7 @@ class LivePeerRun:
             self._discovery.mark_verified(event.other)
         elif isinstance(event, Refusal) and event.reason == "other run":
             if event.detail and not self._has_named_other_run:
-                # The event is stored in this form, which has no field for the name of the other run.
-                self._other_runs[event.detail.rpartition(" was started ")[2]] = event.detail
+                self._other_runs[event.run_name] = event.detail
                 asyncio.get_running_loop().call_later(_OTHER_RUN_HINT_S, self._warn_about_other_runs)
             if paths := paths_of(self.transport):  # a member of any run can introduce the peers that it knows
                 paths.use_forwarders(self._access.origins.user_addresses_for(event.other))

@@ -21,7 +21,7 @@ from p2pfl.protocol.participant import LoadInitialWeights, Prepare, PrepareDefer
 from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.schema_types import MaskScales, ScalesMasked
 from p2pfl.protocol.starting.scale_sum import empty_contribution
-from p2pfl.recipe.auto import describe_choices, is_auto
+from p2pfl.recipe.auto import describe_choices, format_choices, is_auto
 from p2pfl.recipe.from_settings import build_network_recipe, custom_code_flags
 from p2pfl.specs import is_function_reference
 from p2pfl.storage import column_scales
@@ -154,7 +154,8 @@ class RunBuilder:
             run.warn(note, CHECK_DATA)
         if self._is_auto:
             self._is_auto = False
-            run.driver.reporter.emit(Told(peer=run.access.peer, text=describe_choices(run.settings)))
+            text = describe_choices(run.settings)
+            run.driver.reporter.emit(Told(peer=run.access.peer, text=text, auto_choices=format_choices(run.settings)))
 
     def close_gate(self) -> None:
         if self._run.gate is not None:

@@ -55,6 +55,7 @@ class SchemaAgreement:
         refused: The members that cannot take part, each with a reason. The reason is appended to the member's name to
             form a sentence. It is empty for a member whose data the others are asked to adapt to.
         differences: The reasons in `refused`, each preceded by the member's name.
+        differing_members: The member that each entry of `differences` is about.
         remarks: Warnings about things that the members should check.
     """
 
@@ -66,6 +67,7 @@ class SchemaAgreement:
     refused: Mapping[int, str] = field(default_factory=dict)
     remarks: tuple[str, ...] = ()
     differences: tuple[str, ...] = ()
+    differing_members: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)

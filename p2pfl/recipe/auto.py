@@ -184,6 +184,11 @@ def explicit_settings(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_choices(resolved: Mapping[str, Any]) -> str:
     """Return a sentence that lists the value of every setting that `auto` is responsible for."""
+    return f"auto: the run uses {format_choices(resolved)}"
+
+
+def format_choices(resolved: Mapping[str, Any]) -> str:
+    """Return the settings that `auto` is responsible for as a phrase, such as "model mlp, lr 0.01"."""
     unused = ("epochs" if resolved.get("steps") else "steps", "" if _is_private(resolved) else "clip")
     names = [name for name in ("model", *AUTOMATIC_SETTINGS, "algorithm") if name not in unused]
     values = {name: resolved.get(name, SETTINGS[name].default) for name in names}
@@ -192,7 +197,7 @@ def describe_choices(resolved: Mapping[str, Any]) -> str:
         for name, value in values.items()
         if value and value != MAX_COUNT
     )
-    return f"auto: the run uses {', '.join(listed)}"
+    return ", ".join(listed)
 
 
 def suggest_auto(settings: Mapping[str, Any], losses: Sequence[float]) -> str:

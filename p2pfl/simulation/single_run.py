@@ -143,7 +143,9 @@ def _run_once(problem: Problem, options: SimulationOptions, records: list[Simula
     if is_replay:
         # The replay counts the failures again, except for divergence, which depends on the model values.
         divergence_counts = {
-            reason: count for reason, count in previous_summary.get("failures", {}).items() if "exploded" in reason
+            reason: count
+            for reason, count in previous_summary.get("failures", {}).items()
+            if reason in ("exploded", "exploded sum")
         }
         previous_summary = {**previous_summary, "failures": divergence_counts}
         if options.log is not None:

@@ -2,10 +2,12 @@
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from p2pfl.cli.options.table_options import infer_table_options, suggest_table_options
 from p2pfl.data.sources.load import load_data
+from p2pfl.data.tables.interpreting.reading import read_with_schema
 from p2pfl.errors import DataError
 from p2pfl.printable import shell_join
 from p2pfl.recipe.read_options import read_arguments
@@ -87,3 +89,10 @@ def test_error_repeats_only_the_notes_that_name_a_flag(tmp_path: Path) -> None:
     assert len(load_data(file, target="ill", missing="mean").notes) > 1
     _, note = str(raised.value).splitlines()
     assert mentions(note, "'weight'", "--missing-code")
+
+
+def test_notes_that_name_a_flag_can_be_encoded(tmp_path: Path) -> None:
+    file = write_table(tmp_path, weight=[-999 if row % 8 == 0 else 60 + row % 23 for row in ROWS])
+    data = load_data(str(file), target="ill")
+    for notes in (data.notes, data.option_hints, read_with_schema(file, {"target": "ill"}).notes):
+        assert b"--missing-code" in msgspec.json.encode(notes)

@@ -234,15 +234,16 @@ def test_finished_peer_shows_verdict_then_form_with_unit_and_warning(browser: "B
 
     view = demo_view(me=0, resumed=[1])
     summary = {"verdict": peer_verdict(notes=[BOLD], command="p2pfl evaluate --alone"), "best": {"round": 2}}
-    summary["common_model"] = {"text": "model 3fa9c2, the same at 4 of 4 members"}
-    view.update_run(kind="peer", **parse_peer_results(summary))
+    summary["common_model"] = {"text": "model 3fa9c2, the same at 4 of 4 members", "agreed": True}
+    view.update_run(kind="peer", auto_choices="lr 0.01", **parse_peer_results(summary))
     with serve_page(Site(view)) as address, open_tab(browser, viewport=PHONE_VIEWPORT) as page:
         page.goto(address)
         page.get_by_label("weight (kg)").fill("120")
         page.locator("#try").get_by_text("Unusually high").wait_for()
         assert [section.get_attribute("id") for section in page.locator("section:visible").all()[:2]] == ["now", "try"]
         assert mentions(page.locator("#now").inner_text(), "0.910", "0.840", "0.020", "evaluate --alone", BOLD)
-        assert mentions(page.locator("#now").inner_text(), "3fa9c2", "4 of 4 members")
+        assert mentions(page.locator("#now").inner_text(), "result is model 3fa9c2", "4 of 4 members", "lr 0.01")
+        assert page.locator("#verdict .lead").inner_text() == "Training together was worth it."
         assert mentions(page.locator(".legend").first.inner_text(), "resumed after round 1", "best round: 2")
         assert page.locator("#times .chart:visible").count() == 0
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

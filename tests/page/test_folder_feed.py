@@ -245,3 +245,11 @@ def test_idle_peer_counts_as_running_while_folder_is_locked(tmp_path) -> None:
         assert load_snapshot(folder).run["state"] == "running"
     assert load_snapshot(folder).run["state"] == "broken off"
     sink.close()
+
+
+@pytest.mark.parametrize("fields", ['"text":"auto: the run uses lr 0.01"', '"text":"","auto_choices":"lr 0.01"'])
+def test_choices_of_auto_are_read_from_earlier_and_current_releases(tmp_path, fields) -> None:
+    start_live_run(tmp_path, "alice").close()
+    with (tmp_path / "events.jsonl").open("ab") as file:
+        file.write(f'{{"event":"Told","peer":"id-alice",{fields}}}\n'.encode())
+    assert load_snapshot(tmp_path).run["auto_choices"] == "lr 0.01"

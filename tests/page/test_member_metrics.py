@@ -80,3 +80,16 @@ def test_verdict_is_formatted_as_printable_text() -> None:
 def test_missing_or_edited_verdict_is_omitted(verdict: object) -> None:
     results = parse_peer_results({"verdict": verdict, "best": 3, "common_model": 3})
     assert results == {"best_round": None, "common_model": None, "verdict": None}
+
+
+@pytest.mark.parametrize(
+    ("outcome", "expected"),
+    [
+        ({"agreed": True, "hash": "3f", "same_at": 2, "members": 3}, "The result is TEXT."),
+        ({"agreed": False, "hash": "3f", "same_at": 3, "members": 3}, "The result is TEXT."),
+        ({"agreed": False, "hash": "3f", "same_at": 2, "members": 3}, "TEXT"),
+        ({"agreed": False, "hash": "", "same_at": 1, "members": 1}, "TEXT"),
+    ],
+)
+def test_only_agreed_or_identical_models_are_called_the_result(outcome: dict, expected: str) -> None:
+    assert parse_peer_results({"common_model": {**outcome, "text": "TEXT"}})["common_model"] == expected

@@ -34,5 +34,5 @@ def test_lone_peer_names_the_other_run_and_keeps_few_bridges() -> None:
         net.feed_later(lone, PeerDiscovered("", (other.address,)))
     net.run(until=net.now + 2)
     assert sum(end.open for end in lone.ends.values()) == 2
-    # `live.run` groups the peers by the text after "was started".
+    assert lone.find_events(Refusal)[0].run_name == "monday"
     assert mentions(lone.find_events(Refusal)[0].detail, "was started with --run monday")

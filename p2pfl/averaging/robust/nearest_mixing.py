@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 
 from p2pfl.averaging.robust.rule import Rule, RuleInputs, lowest_k_mask, renormalize_selected
-from p2pfl.averaging.robust.tolerance import make_majority_check
+from p2pfl.averaging.robust.tolerance import MajorityCheck
 from p2pfl.lazy_torch import Tensor
 
 
@@ -35,7 +35,7 @@ def after_mixing(rule: Rule) -> Rule:
 
     name, check_neighbors = f"nnm+{rule.name}", rule.objection
     if rule.tolerates_any:
-        check_neighbors = make_majority_check(name, rule.attackers)
+        check_neighbors = MajorityCheck(name, rule.attackers)
     return replace(rule, name=name, objection=check_neighbors, coefficients=coefficients, tolerates_any=False)
 
 

@@ -1,6 +1,7 @@
 """Determines how many Byzantine neighbors a robust rule assumes, and how many neighbors it needs in total."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from p2pfl.averaging.robust.rule import NeighborCountCheck
 from p2pfl.errors import RecipeError
@@ -30,31 +31,46 @@ def make_tolerance_functions(
     def assumed_attackers(neighbors: int) -> int:
         return max(1, (neighbors - extra_neighbors) // 2) if attackers is None else attackers
 
-    return assumed_attackers, make_majority_check(name, assumed_attackers, extra_neighbors)
+    return assumed_attackers, MajorityCheck(name, assumed_attackers, extra_neighbors)
 
 
-def make_majority_check(
-    name: str, assumed_attackers: Callable[[int], int], extra_neighbors: int = 0
-) -> NeighborCountCheck:
-    """Return a function that gives an error message if a peer has too few neighbors for an honest majority."""
+@dataclass(frozen=True)
+class MajorityCheck:
+    """A `NeighborCountCheck` that requires enough neighbors for an honest majority."""
 
-    def check_neighbors(neighbors: int, peers: int | None = None) -> str:
-        attacker_count = assumed_attackers(neighbors)
-        min_neighbors = max(_MIN_NEIGHBORS, 2 * attacker_count + extra_neighbors)
-        if not neighbors or not attacker_count or neighbors >= min_neighbors:
+    name: str
+    assumed_attackers: Callable[[int], int]
+    extra_neighbors: int = 0
+
+    def __call__(self, neighbors: int, peers: int | None = None) -> str:
+        """Return the problem followed by the fixes for a training run, or an empty string."""
+        problem = self.problem(neighbors)
+        if not problem:
             return ""
+        attacker_count = self.assumed_attackers(neighbors)
+        min_neighbors = self._min_neighbors(attacker_count)
         suggestion = "a topology with more edges"
         if peers is not None and peers <= min_neighbors:
             suggestion = f"at least {min_neighbors + 1} peers " + worded(
                 "with --topology complete", in_loop='with topology="complete"'
             )
-        attackers = "attackers" if attacker_count > 1 else "attacker"
         if attacker_count > 1:
             suggestion += ", assume fewer attackers"
-        return (
-            f"{name} needs at least {min_neighbors} neighbors to tolerate {attacker_count} "
-            f"{attackers}, but a peer has only {neighbors}. Use {suggestion}, "
-            + worded("or disable the rule with --robust mean.", in_loop='or disable the rule with robust="mean".')
+        return f"{problem}. Use {suggestion}, " + worded(
+            "or disable the rule with --robust mean.", in_loop='or disable the rule with robust="mean".'
         )
 
-    return check_neighbors
+    def problem(self, neighbors: int) -> str:
+        """Return why a number of neighbors is too small, or an empty string if it suffices."""
+        attacker_count = self.assumed_attackers(neighbors)
+        min_neighbors = self._min_neighbors(attacker_count)
+        if not neighbors or not attacker_count or neighbors >= min_neighbors:
+            return ""
+        attackers = "attackers" if attacker_count > 1 else "attacker"
+        return (
+            f"{self.name} needs at least {min_neighbors} neighbors to tolerate {attacker_count} {attackers}, but a "
+            f"peer has only {neighbors}"
+        )
+
+    def _min_neighbors(self, attacker_count: int) -> int:
+        return max(_MIN_NEIGHBORS, 2 * attacker_count + self.extra_neighbors)

@@ -91,7 +91,7 @@ def _find_working_options(data: str, current: ReadOptions) -> tuple[str, tuple[s
     notes: list[str] = []
     try:
         suggested = infer_table_options(Path(data).expanduser(), current, notes)
-        notes += (note for note in load_data(data, **(current | suggested), one_class=True).notes if " --" in note)
+        notes += load_data(data, **(current | suggested), one_class=True).option_hints
     except DataError:
         return "", ()
     return shell_join(read_arguments(suggested)), tuple(notes)

@@ -86,6 +86,7 @@ def merge_schemas(
         refused=refused | dict(explained.refused),
         remarks=remarks,
         differences=explained.differences,
+        differing_members=explained.differing_members,
     )
 
 
@@ -287,6 +288,9 @@ def _explain(
             " has only one class, and all other members have the same class, so there is nothing to classify"
         ]
     refused = {index: join_reasons(reasons[index]) for index in sorted(set(order) - tiers[0])}
-    differences = (names[index] + reason for index, reason in refused.items() if reason)
+    differing = tuple(index for index, reason in refused.items() if reason)
+    differences = tuple(names[index] + refused[index] for index in differing)
     remarks = (names[index] + reason for index in order if index in tiers[0] for reason in reasons[index])
-    return SchemaAgreement(refused=refused, remarks=tuple(remarks), differences=tuple(differences))
+    return SchemaAgreement(
+        refused=refused, remarks=tuple(remarks), differences=differences, differing_members=differing
+    )

@@ -27,6 +27,7 @@ from p2pfl.data.tables.interpreting.missing_values import (
 )
 from p2pfl.data.tables.interpreting.personal import person_names_warning
 from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
+from p2pfl.data.tables.parsing.notes import OptionHint, plain_notes
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.data.tables.splitting.leakage import giveaway_warnings, repeated_id_warnings
 from p2pfl.data.tables.splitting.rows import split_rows
@@ -92,7 +93,8 @@ def load_table(
         len(encoding.labels) if encoding.task == "classification" else 1,
         encoding.labels,
         msgspec.to_builtins(encoding),
-        notes=tuple(notes),
+        notes=plain_notes(notes),
+        option_hints=plain_notes(note for note in notes if isinstance(note, OptionHint)),
         fold="" if fold is None else fold.name,
         measured=frozenset(["columns"] if table.encoding is None else []),
     )
@@ -130,7 +132,7 @@ def select_rows(
     encoding = table.encoding
     target = table.schema.target
     frame = table.frame[[column.name for column in schema.columns if column.role in ("input", "target")]]
-    notes = [*table.notes]
+    notes = [*table.typed_notes]
     if encoding is not None:
         table.check_numbers([name for name in encoding.numeric_columns if name in frame], required=True)
     else:

@@ -10,6 +10,7 @@ from typing import Final, Literal, TypeAlias
 from p2pfl.data.images.folders import find_split_folders, list_children, path_order
 from p2pfl.data.tables.parsing.decoding import is_table, read_text
 from p2pfl.data.tables.parsing.files import read_table
+from p2pfl.data.tables.parsing.notes import plain_notes
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
 from p2pfl.specs import did_you_mean_suffix
@@ -254,7 +255,7 @@ def _read_table_column(source: TextSource) -> TextCorpus:
             )
     cells = pd.concat([chunk[used_columns] for chunk in file.chunks(1 << 16)])
     complete_rows = cells.dropna()
-    notes = file.notes
+    notes = plain_notes(file.notes)
     if dropped_count := len(cells) - len(complete_rows):
         notes += (f"dropped {pluralize(dropped_count, 'row')} with an empty cell in {', '.join(used_columns)}",)
     if source.predict == "classes" and not source.target:

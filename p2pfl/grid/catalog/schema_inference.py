@@ -35,6 +35,7 @@ from p2pfl.data.tables.interpreting.reading import Table, read_with_schema
 from p2pfl.data.tables.interpreting.times import format_time, parse_days
 from p2pfl.data.tables.loading import check_target, select_rows
 from p2pfl.data.tables.parsing.decoding import is_table
+from p2pfl.data.tables.parsing.notes import plain_notes
 from p2pfl.data.tables.splitting.rows import split_rows
 from p2pfl.data.text.encoding import is_text_preprocessing
 from p2pfl.errors import DataError
@@ -92,7 +93,7 @@ def infer_schema(source: DatasetSource) -> tuple[DatasetSource, Schema, Data]:
         data = source.load(all_partitions=True)
         if schema.labels and not (source.classes or find_name(schema.target, source.values)):
             _check_rare_classes(data)
-        return source, schema, dataclasses.replace(data, notes=tuple(dict.fromkeys((*notes, *data.notes))))
+        return source, schema, dataclasses.replace(data, notes=plain_notes(dict.fromkeys((*notes, *data.notes))))
     shape, size = source.declared_shape, source.options.get("image_size")
     if shape is None and images is not None:
         shape = majority_shape(images.files)

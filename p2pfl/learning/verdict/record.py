@@ -68,6 +68,14 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         return [["", *metrics], *rows]
 
 
+class Conclusion(msgspec.Struct, frozen=True):
+    """The parts of `Verdict.sentence`. The page shows the headline and the details as separate paragraphs."""
+
+    headline: str
+    separator: str
+    details: str
+
+
 def format_metric(metric: str, value: float | None) -> str:
     """Format a value of a metric in `Verdict.scores`."""
     if value is None:
@@ -78,6 +86,12 @@ def format_metric(metric: str, value: float | None) -> str:
 
 def conclude(verdict: Verdict) -> Verdict:
     """Return the verdict with the sentence that follows from its scores and differences."""
+    conclusion = conclusion_of(verdict)
+    return msgspec.structs.replace(verdict, sentence=conclusion.headline + conclusion.separator + conclusion.details)
+
+
+def conclusion_of(verdict: Verdict) -> Conclusion:
+    """Put a verdict's scores and differences into words."""
     metric = verdict.metric
     difference = verdict.versus_alone or verdict.versus_trivial
     first = next(iter(verdict.scores))
@@ -86,19 +100,21 @@ def conclude(verdict: Verdict) -> Verdict:
     ours, theirs = (format_metric(metric, verdict.scores[name][metric]) for name in (first, other))
     groups = f" in {pluralize(verdict.groups, 'group')}" if verdict.groups < verdict.rows else ""
     scale, style, unit = {MAE: (1, "+.3g", ""), "AUC": (1, "+.3f", "")}.get(metric, (100, "+.1f", " points"))
-    detail = f"difference {scale * difference.value:{style}}{unit}"
+    estimate = f"difference {scale * difference.value:{style}}{unit}"
     if difference.low is not None and difference.high is not None:
-        detail += f", 95 % confidence interval {scale * difference.low:{style}} to {scale * difference.high:{style}}"
-    sentence = f"{finding}: {metric} {ours} against {theirs}"
+        estimate += f", 95 % confidence interval {scale * difference.low:{style}} to {scale * difference.high:{style}}"
+    details = f"{metric} {ours} against {theirs}"
     if other == "alone":
-        sentence += " alone"
-    sentence += f" on {pluralize(verdict.rows, 'test row')}{groups} ({detail})."
-    if first == "alone":
-        sentence = f"This peer averaged with no other peer, so nothing was trained together. {sentence}"
-    elif verdict.versus_alone is None:
-        sentence += " It has not been compared with training alone."
-    elif verdict.versus_trivial.outcome != "better":
-        sentence += f" {_VERSUS_TRIVIAL[verdict.versus_trivial.outcome]}."
+        details += " alone"
+    details += f" on {pluralize(verdict.rows, 'test row')}{groups} ({estimate})."
+    has_trained_together = first != "alone"
+    if has_trained_together and verdict.versus_alone is None:
+        details += " It has not been compared with training alone."
+    elif has_trained_together and verdict.versus_trivial.outcome != "better":
+        details += f" {_VERSUS_TRIVIAL[verdict.versus_trivial.outcome]}."
     if "too few rows" in (difference.outcome, verdict.versus_trivial.outcome):
-        sentence += " Test the model on more labeled rows with p2pfl evaluate."
-    return msgspec.structs.replace(verdict, sentence=sentence)
+        details += " Test the model on more labeled rows with p2pfl evaluate."
+    if has_trained_together:
+        return Conclusion(finding, ": ", details)
+    headline = "This peer averaged with no other peer, so nothing was trained together"
+    return Conclusion(headline, ". ", f"{finding}: {details}")

@@ -161,7 +161,9 @@ class EventFeed:
                     )
                 if is_global:
                     self._global_warnings.add(text)
-            case Told(text=text):
+            case Told(text=text, auto_choices=choices):
+                if choices and "auto_choices" not in self._view.run_metadata():
+                    self._view.update_run(auto_choices=printable(choices))
                 self._view.add_notice(printable(text), event.time_s, peer=local_index)
             case Finished(reason=reason):
                 self._mark_ended(local_index, "finished")

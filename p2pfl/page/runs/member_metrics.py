@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.learning.verdict.record import Verdict
+from p2pfl.learning.verdict.record import Verdict, conclusion_of
 from p2pfl.printable import printable
 
 
@@ -96,15 +96,25 @@ def parse_peer_results(summary: Mapping[str, Any]) -> dict[str, Any]:
     best = summary.get("best")
     results = {"best_round": best.get("round") if isinstance(best, Mapping) else None, "verdict": None}
     outcome = summary.get("common_model")
-    results["common_model"] = printable(str(outcome.get("text", ""))) if isinstance(outcome, Mapping) else None
-    with suppress(msgspec.ValidationError, KeyError):  # no verdict, or an edited one
+    results["common_model"] = _describe_final_models(outcome) if isinstance(outcome, Mapping) else None
+    with suppress(msgspec.ValidationError, KeyError, StopIteration):  # no verdict, or an edited one
         verdict = msgspec.convert(summary.get("verdict"), Verdict)
+        conclusion = conclusion_of(verdict)
         results["verdict"] = {
+            "headline": conclusion.headline,
+            "details": printable(conclusion.details),
             **{key: printable(getattr(verdict, key) or "") for key in ("sentence", "command", "positive_class")},
             "table": [[printable(cell) for cell in row] for row in verdict.table()],
             "notes": [printable(note) for note in verdict.notes],
         }
     return results
+
+
+def _describe_final_models(outcome: Mapping[str, Any]) -> str:
+    """Return a sentence for the entry `common_model` of a summary, whose text is a phrase if there is one result."""
+    text = printable(str(outcome.get("text", "")))
+    is_same_everywhere = bool(outcome.get("hash")) and outcome.get("same_at") == outcome.get("members")
+    return f"The result is {text}." if outcome.get("agreed") or is_same_everywhere else text
 
 
 def parse_privacy_results(summary: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -129,6 +129,7 @@ class RunView:
           left_s.
         - resumed, best_round: The rounds after which the run was resumed, and its best round, counted from 1.
         - common_model: A sentence that states whether the members have ended with the same model.
+        - auto_choices: The settings that `auto` has chosen, as a phrase.
         - verdict: See `member_metrics.parse_peer_results`. An empty string while a live peer has yet to compute it.
         - me: The index of the peer that serves the page. control: Its `RunStatus`, while it may start or end the run.
         - written: The Unix time of the last change to the run's files.

@@ -128,9 +128,8 @@ function describeProgress(run) {
 
 /** Return the sentences about what p2pfl decided by itself: when the run stops, and the settings of `auto`. */
 function describeAutomation(run) {
-  const choices = run.notices.find(({ text }) => text.startsWith("auto: ")); // see `recipe.auto.describe_choices`
-  const common = run.facts.common_model?.replace(/^model (.*)/, "The result is model $1.");
-  return [describeStopping(run), common, choices && `With ${choices.text.replace(":", ",")}.`].filter(Boolean);
+  const { auto_choices: choices, common_model: common } = run.facts;
+  return [describeStopping(run), common, choices && `With auto, the run uses ${choices}.`].filter(Boolean);
 }
 
 function describeStopping(run) {

@@ -7,14 +7,13 @@ import { capitalize } from "./format.js";
 
 /** The conclusion of a peer's run with its confidence interval, next to the scores of each model. */
 export function Verdict({ run, ending }) {
-  const { sentence, table, notes, command, positive_class: positive } = run.facts.verdict;
+  const { headline, details, table, notes, command, positive_class: positive } = run.facts.verdict;
   const [[, ...metrics], ...models] = table;
-  const [, lead, details] = sentence.match(/^(.*?)(?:[:.] (.*))?$/);
   return html`
     <div class="story" id="verdict">
       <div>
-        <p class="lead" aria-live="polite">${lead}${details && "."}</p>
-        ${details && html`<p>${capitalize(details)}</p>`}
+        <p class="lead" aria-live="polite">${headline}.</p>
+        <p>${capitalize(details)}</p>
         ${command && html`<p>To compare with training alone, run:</p><${Command} text=${command} />`}
         ${ending.map((text) => html`<p class="soft">${text}</p>`)}
       </div>

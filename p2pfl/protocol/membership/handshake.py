@@ -207,7 +207,7 @@ class PeerMessenger:
         detail = "" if hello.me.state == "observer" else f"{printable(hello.me.name)} was started {option}"
         if self._links.authenticated_peer(link) in ("", hello.me.peer):
             self.separation.add(link, self._sent_hellos[link], hello)
-        return self._open_bridge(link, run_name, _BRIDGES_PER_NAMED_RUN, detail)
+        return self._open_bridge(link, run_name, _BRIDGES_PER_NAMED_RUN, detail, run_name=printable(run_name))
 
     def _validate_hello(self, link: LinkId, hello: Hello) -> None:
         """Raise `ProtocolError` if the hello is invalid, or if its sender must not connect."""
@@ -258,8 +258,10 @@ class PeerMessenger:
             return self.report_joined(hello.me), accepted
         return [self._retire_link(redundant_link)], None if redundant_link == link else accepted
 
-    def _open_bridge(self, link: LinkId, run: str, max_bridges: int, detail: str = "") -> list[Effect]:
-        event = self.refusal_event(link, "hello", ProtocolError("other run", detail))
+    def _open_bridge(
+        self, link: LinkId, run: str, max_bridges: int, detail: str = "", *, run_name: str = ""
+    ) -> list[Effect]:
+        event = self.refusal_event(link, "hello", ProtocolError("other run", detail), run_name=run_name)
         if self.separation.may_carry_result(link):  # the bridges to other peers of that run are no substitute
             run, max_bridges = f"{run}/result", MAX_MESH_MEMBERS
         return [event] if self._links.add_bridge(link, run, max_bridges) else [event, Close(link, "other run")]
@@ -309,12 +311,20 @@ class PeerMessenger:
         }  # also suppress the remote peer's less specific report
         return [Emit(Warned(peer=self._table.me.peer, text=_DUPLICATE_IDENTITY_WARNING))]
 
-    def refusal_event(self, link: LinkId, subject: str, error: ProtocolError) -> Effect:
+    def refusal_event(self, link: LinkId, subject: str, error: ProtocolError, *, run_name: str = "") -> Effect:
         """Return an effect that emits a `Refusal` event for a rejected hello or message."""
         other = self._links.remote_peer(link) or self._links.authenticated_peer(link)
         me = self._table.me.peer
         return Emit(
-            Refusal(peer=me, what=subject, reason=error.reason, other=other, connection=link, detail=error.detail[:500])
+            Refusal(
+                peer=me,
+                what=subject,
+                reason=error.reason,
+                other=other,
+                connection=link,
+                detail=error.detail[:500],
+                run_name=run_name[:500],
+            )
         )
 
     def _retire_link(self, link: LinkId) -> Effect:

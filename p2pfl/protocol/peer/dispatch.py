@@ -151,7 +151,7 @@ def _handle_peer_message(
                 return components.messenger.reject(link, error)
         case Goodbye(me, refusal):
             if refusal:
-                components.lobby.schema_negotiation.record_refusal(me.name + refusal)
+                components.lobby.schema_negotiation.record_refusal(me.name, refusal)
             return [*map(Emit, components.lobby.pop_warnings()), *_handle_goodbye(components, link, me, now)]
         case _:  # model exchange messages; unknown ones are ignored
             return _handle_model_message(components, peer, message, now)

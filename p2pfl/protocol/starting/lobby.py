@@ -373,8 +373,9 @@ class Lobby:
 
     def pop_warnings(self) -> list[Warned]:
         """Return and clear the pending warnings about the waiting peers."""
-        pending = [*((text, "") for text in self._pending_warnings), *self.schema_negotiation.warnings]
-        warnings = [Warned(peer=self._me, text=text, reason=reason) for text, reason in pending]
+        warnings = [Warned(peer=self._me, text=text) for text in self._pending_warnings]
+        for warning in self.schema_negotiation.warnings:
+            warnings.append(Warned(peer=self._me, text=warning.text, reason=warning.reason, member=warning.member))
         self._pending_warnings, self.schema_negotiation.warnings = [], []
         return warnings
 

@@ -19,6 +19,15 @@ from p2pfl.protocol.starting.scale_sum import ScaleSum
 UNSPECIFIED_SCHEMA = b"unsaid"  # placeholder for a custom model whose inputs and outputs have no schema
 
 
+@dataclass(frozen=True)
+class SchemaWarning:
+    """A warning about the members' data, with the fields of its `Warned` event."""
+
+    text: str
+    reason: str
+    member: str
+
+
 class SchemaNegotiation:
     """A peer's state in the negotiation of a common data schema with the other waiting peers."""
 
@@ -28,8 +37,8 @@ class SchemaNegotiation:
         self._agreed_schema = b""  # schema that the waiting peers last agreed on
         self._warned: set[str] = set()
         self.is_merged = False
-        self.refusals: tuple[str, ...] = ()  # reasons why the waiting peers cannot train together
-        self.warnings: list[tuple[str, str]] = []  # pending warnings for the user, with their reason codes
+        self.refusals: dict[str, str] = {}  # each reason why the peers cannot train together, with the member's name
+        self.warnings: list[SchemaWarning] = []  # pending warnings for the user
         self.own_refusal = ""  # why this peer must leave, to follow its name
 
     @property
@@ -84,12 +93,13 @@ class SchemaNegotiation:
         agreement = _merge_schemas(local_schema, members, allow_sums=legacy_peer_name is None)
         refused = agreement.refused.keys()
         if agreement.differences or has_enough_peers:  # otherwise, keep the reasons of peers that left for the timeout
-            self.refusals = agreement.differences
+            names = [members[index][0].name for index in agreement.differing_members]
+            self.refusals = dict(zip(agreement.differences, names, strict=True))
         has_majority = len(refused) < sum(ready.meaning not in (b"", UNSPECIFIED_SCHEMA) for _, ready in members)
         own_reason = agreement.refused.get(local_index, "") if has_majority else ""
-        for text in self.refusals:
+        for text, member_name in self.refusals.items():
             if text != members[local_index][0].name + own_reason:
-                self._warn(text, INCOMPATIBLE)
+                self._warn(text, INCOMPATIBLE, member_name)
         if local_index in refused:
             self.own_refusal = own_reason
             return NegotiationStep(refusal=own_reason and f"this peer{own_reason}")
@@ -125,16 +135,17 @@ class SchemaNegotiation:
         self.is_merged, self._agreed_schema = agreement.is_merged, agreement.common
         return NegotiationStep(agreement.common, refused_indices=frozenset(refused))
 
-    def record_refusal(self, text: str) -> None:
+    def record_refusal(self, member_name: str, refusal: str) -> None:
         """Report why another peer has left, unless this peer has already reported it."""
+        text = member_name + refusal
         if not any(known.startswith(text) for known in self._warned):  # the message may be truncated
-            self.refusals = (printable(text),)
-            self._warn(self.refusals[0], INCOMPATIBLE)
+            self.refusals = {printable(text): member_name}
+            self._warn(printable(text), INCOMPATIBLE, member_name)
 
-    def _warn(self, text: str, reason: str) -> None:
+    def _warn(self, text: str, reason: str, member_name: str = "") -> None:
         if text not in self._warned:
             self._warned.add(text)
-            self.warnings.append((text, reason))
+            self.warnings.append(SchemaWarning(text, reason, printable(member_name)))
 
 
 @dataclass(frozen=True)

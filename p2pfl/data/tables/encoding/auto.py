@@ -13,6 +13,7 @@ from p2pfl.data.tables.interpreting.codes import disclosable_counts, is_clinical
 from p2pfl.data.tables.interpreting.column_types import column_kind
 from p2pfl.data.tables.interpreting.personal import is_person_id, split_column_name
 from p2pfl.data.tables.interpreting.reading import Table
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.printable import format_names
 from p2pfl.privacy.aggregation.totals import MIN_ROWS
 
@@ -109,7 +110,9 @@ def guess_notes(basic: TablePreprocessing, extended: TablePreprocessing) -> Sequ
         notes.append(f"a further input tells the model whether a cell is empty in {format_names(gaps)}")
     if basic.task != extended.task:
         notes.append(
-            f"the target {basic.target!r} is read as a quantity. If it has classes, add --task classification."
+            OptionHint(
+                f"the target {basic.target!r} is read as a quantity. If it has classes, add --task classification."
+            )
         )
     return notes
 

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.parsing.files import ignore_column_hint
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.printable import format_names, shell_quote
 from p2pfl.specs.matching import match_key
@@ -76,7 +77,7 @@ def id_or_date_warning(name: str, column: "pd.Series[Any]") -> str:
         problem = "contains dates, and each date is treated as a separate category"
     else:
         return ""
-    return f"column {name!r} {problem}. To exclude it, add --ignore {shell_quote(name)}."
+    return OptionHint(f"column {name!r} {problem}. To exclude it, add --ignore {shell_quote(name)}.")
 
 
 def merge_spellings(name: str, column: "pd.Series[Any]") -> tuple["pd.Series[Any]", str]:
@@ -92,12 +93,12 @@ def merge_spellings(name: str, column: "pd.Series[Any]") -> tuple["pd.Series[Any
         return column, ""
     if len(spellings) == 1 or all(_GENOTYPE.fullmatch(match_key(value)) for value in merged):
         old, new = next(iter(merged.items()))
-        return column, (
+        return column, OptionHint(
             f"column {name!r} has values that differ only in case or spacing, such as {new!r} and {old!r}. If they "
             f"mean the same, add --recode {shell_quote(f'{name}:{old}={new}')}."
         )
     changes = format_names([f"{old!r} as {new!r}" for old, new in merged.items()], _MAX_PAIRS_SHOWN)
-    return column.map(lambda value: merged.get(value, value)), (
+    return column.map(lambda value: merged.get(value, value)), OptionHint(
         f"column {name!r}: read {changes}. If these are different values, set match_case = true for the column in a "
         "--preparation file."
     )

@@ -9,6 +9,7 @@ from p2pfl.data.tables.interpreting.column_types import column_kind, is_categori
 from p2pfl.data.tables.interpreting.personal import find_id_columns
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.parsing.files import ignore_column_hint
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.errors import DataError
 from p2pfl.printable import format_names, pluralize
@@ -45,7 +46,7 @@ def check_rows_have_target(frame: "pd.DataFrame", table: Table) -> list[str]:
         text += "You can "
     text += f"{ignore_column_hint(names[0])}."
     if table.schema.missing == "category" and all(is_categorical(frame[name]) for name in names):
-        return [text]
+        return [OptionHint(text)]
     raise DataError(text)
 
 

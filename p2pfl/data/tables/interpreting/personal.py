@@ -11,6 +11,7 @@ from unicodedata import combining, normalize
 
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.printable import shell_quote
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def person_names_warning(name: str, column: "pd.Series[Any]") -> str:
     finding = detect_personal_data(name, column) if column_kind(column) == "category" else None
     if finding is None or finding.kind != "name":
         return ""
-    return (
+    return OptionHint(
         f"column {name!r} contains {finding.why}, and each name is treated as a category. To exclude it, add --ignore "
         f"{shell_quote(name)}."
     )

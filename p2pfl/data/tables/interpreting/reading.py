@@ -36,6 +36,7 @@ from p2pfl.data.tables.interpreting.times import date_orders, parse_days
 from p2pfl.data.tables.parsing.cleaning import MAX_CATEGORIES
 from p2pfl.data.tables.parsing.decoding import CELL_SEPARATOR, TableText, is_table
 from p2pfl.data.tables.parsing.files import TableFile, read_table
+from p2pfl.data.tables.parsing.notes import OptionHint, plain_notes
 from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.data.tables.parsing.rows import NormalizedRows
 from p2pfl.errors import DataError
@@ -60,7 +61,7 @@ class Table:
         schema: The schema with one entry for each column of `frame`, in the same order.
         encoding: The scales, categories and classes that a declaration or a saved model has fixed, if any.
         ignored: The columns that are excluded. Their cells do not affect the split by content.
-        notes: Messages about the file and about the columns in use.
+        typed_notes: Messages about the file and about the columns in use. Each may be an `OptionHint`.
         dates: The input columns that were converted to days since 1970.
         numeral_codes: The columns that contain only numbers, but were read as text because they hold codes.
         rules: The rules for reading further tables in the same way.
@@ -72,11 +73,16 @@ class Table:
     schema: TableSchema
     encoding: TablePreprocessing | None
     ignored: frozenset[str]
-    notes: tuple[str, ...]
+    typed_notes: tuple[str, ...]
     dates: tuple[str, ...] = ()
     numeral_codes: tuple[str, ...] = ()
     rules: ReadingRules | None = None
     noted_id: str | None = None
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The messages of `typed_notes` as plain strings."""
+        return plain_notes(self.typed_notes)
 
     def marker_hint(self, names: Sequence[str]) -> str:
         """Return a sentence that names the texts, such as "NA", that were read as missing in some columns, if any."""
@@ -225,7 +231,7 @@ def _find_clinical_codes(file: TableFile, columns: Sequence[Column]) -> list[Col
 
 
 def _code_as_number_note(name: str) -> str:
-    return (
+    return OptionHint(
         f"column {name!r} seems to hold codes, but it is used as a number. Use --model auto, or set "
         'kind = "category" for the column in a --preparation file.'
     )
@@ -357,11 +363,13 @@ def _with_detected_group(frame: "pd.DataFrame", columns: list[Column], name: str
     is_input = any(column.name == name and column.role == "input" for column in columns)
     may_be_category = is_input and not is_person_id(name) and frame[name].nunique() <= MAX_CATEGORIES
     if may_be_category or any(column.role == "time" for column in columns):
-        notes.append(f"{finding}. If the model is to work for new IDs, add --group {shell_quote(name)}.")
+        notes.append(OptionHint(f"{finding}. If the model is to work for new IDs, add --group {shell_quote(name)}."))
         return columns
     notes.append(
-        f"{finding}, so it is used as the group and not as an input: rows with the same ID stay together in the "
-        "training or the test set. To split single rows instead, add --group none."
+        OptionHint(
+            f"{finding}, so it is used as the group and not as an input: rows with the same ID stay together in the "
+            "training or the test set. To split single rows instead, add --group none."
+        )
     )
     return [replace(column, role="group") if column.name == name else column for column in columns]
 

@@ -11,6 +11,7 @@ import numpy.typing as npt
 
 from p2pfl.data.tables.interpreting.column_types import column_kind, is_date_column
 from p2pfl.data.tables.interpreting.personal import split_column_name
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.numbers import is_number
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import shell_quote
@@ -117,9 +118,11 @@ def time_order_warnings(frame: "pd.DataFrame", dates: Collection[str] = ()) -> l
         )
         if (is_time or name in dates) and _is_sorted(name, sample[name].dropna()):
             return [
-                f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to predict "
-                "later events, the test score may be too high. To test on the latest rows, add --time "
-                f"{shell_quote(name)}."
+                OptionHint(
+                    f"the rows are sorted by {name!r}, but the test rows are chosen at random. If the model is to "
+                    "predict later events, the test score may be too high. To test on the latest rows, add --time "
+                    f"{shell_quote(name)}."
+                )
             ]
     return []
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.numbers import MISSING_MARKERS, is_number, parse_number
 from p2pfl.printable import format_names, pluralize, shell_quote
 from p2pfl.specs.matching import match_key
@@ -149,13 +150,13 @@ def _clean_numbers(
         if distinct <= len(words) or (is_ordinal and are_levels):
             return None
         word = max(words, key=counts.__getitem__)
-        note = (
+        hint = OptionHint(
             f"column {name!r} contains {distinct} different numbers, but also {_list_cells(words, counts)}, so it is "
             f"not read as numeric. If {word!r} means 'missing', add --missing-code {shell_quote(f'{name}={word}')}. "
             f"To replace it with a number, add --recode {shell_quote(f'{name}:{word}=NUMBER')}."
         )
         is_measurement = distinct > 2 * _MAX_LEVELS and len(word) > 2 and not any(map(str.isdigit, word))
-        return Cleaning({}, (note,), word if is_measurement or len(counts) > MAX_CATEGORIES else "")
+        return Cleaning({}, (hint,), word if is_measurement or len(counts) > MAX_CATEGORIES else "")
     has_fractions = is_ordinal and any((parse_number(cell) or 0) % 1 for cell in counts)
     if levels and is_ordinal and not has_fractions:
         return None
@@ -184,7 +185,11 @@ def _clean_numbers(
     readings = {(match["bound"], match["open"], match["number"].isdigit()): cell for cell, match in amounts.items()}
     notes = []
     if {*markers} - MISSING_MARKERS:
-        notes.append(f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode.")
+        notes.append(
+            OptionHint(
+                f"column {name!r}: read {_list_cells(markers, counts)} as missing. To change that, use --recode."
+            )
+        )
     edits |= dict.fromkeys(markers if notes or amounts else (), "")
     return Cleaning(edits, tuple(notes), examples=(*readings.values(),)[:_MAX_CELLS_LISTED])
 
@@ -204,15 +209,19 @@ def _clean_classes(name: str, counts: Mapping[str, int], known: Collection[str])
     classes = {*counts} - {*markers, ""}
     is_class = {cell: (len(classes) < 2 and not known) or _belongs_to_series(cell, classes) for cell in markers}
     notes = [
-        f"the target column {name!r} has the class {cell!r}. If that means 'missing', add --missing-code "
-        f"{shell_quote(f'{name}={cell}')}."
+        OptionHint(
+            f"the target column {name!r} has the class {cell!r}. If that means 'missing', add --missing-code "
+            f"{shell_quote(f'{name}={cell}')}."
+        )
         for cell in markers
         if is_class[cell]
     ]
     if markers := [cell for cell in markers if not is_class[cell]]:
         notes.append(
-            f"the target column {name!r}: read {_list_cells(markers, counts)} as missing. To keep such a value as a "
-            "class, give it another name with --recode."
+            OptionHint(
+                f"the target column {name!r}: read {_list_cells(markers, counts)} as missing. To keep such a value as "
+                "a class, give it another name with --recode."
+            )
         )
     return Cleaning(dict.fromkeys(markers, ""), tuple(notes))
 
@@ -238,7 +247,7 @@ def _keep_stored_text(name: str, counts: Mapping[str, int], extension: str) -> C
     limit = _MAX_LEVELS if extension != ".parquet" else max(_MAX_LEVELS, sum(counts.values()) // 2)
     is_code = len({*numbers}) < len(numbers) or any(re.match(r"0\d", cell) for cell in counts) or len(counts) <= limit
     is_text = is_code and len(counts) <= MAX_CATEGORIES
-    note = (
+    note = OptionHint(
         f"column {name!r} contains numbers that are stored as text, and was read as "
         f"{'categories' if is_text else 'numbers'}. To change that, set the kind of the column with --preparation."
     )
@@ -264,7 +273,7 @@ def missing_code_notes(frame: "pd.DataFrame") -> Iterator[tuple[str, str]]:
             is_far = gap >= max(3, abs(code) / 10, high - low) and (code != 9 or count > 2)
             is_only_negative = code < 0 <= low and len(others) > _MAX_LEVELS
             if is_far or (is_only_negative and (gap > 5 * step or count > 2 * others.iloc[0])):
-                note = (
+                note = OptionHint(
                     f"column {name!r} contains {code:.12g} in {pluralize(count, 'cell')}, but its other values range "
                     f"from {low:g} to {high:g}. If that means 'missing', add --missing-code "
                     f"{shell_quote(f'{name}={code:.12g}')}."

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from xml.etree import ElementTree
 
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.errors import DataError, suppress_warnings
 from p2pfl.printable import format_names, without_period
 from p2pfl.specs.matching import find_name, match_key, unused_name
@@ -196,8 +197,10 @@ def _excel_to_csv(
                     break
             if not name and (others := [repr(sheet.title) for sheet in book.worksheets if sheet.title != sheet_title]):
                 notes.append(
-                    f"the workbook has {len(book.worksheets)} sheets, and only the sheet {sheet_title!r} was read. To "
-                    f"read {format_names(others, conjunction='or')} instead, add --sheet NAME."
+                    OptionHint(
+                        f"the workbook has {len(book.worksheets)} sheets, and only the sheet {sheet_title!r} was read. "
+                        f"To read {format_names(others, conjunction='or')} instead, add --sheet NAME."
+                    )
                 )
             book.close()
     except (ValueError, LookupError, TypeError, AttributeError, SyntaxError) as error:  # corrupt XML raises SyntaxError

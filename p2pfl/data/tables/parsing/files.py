@@ -25,6 +25,7 @@ from p2pfl.data.tables.parsing.decoding import (
     read_text,
 )
 from p2pfl.data.tables.parsing.layout import find_labeled_rows, find_summary_rows, find_text_rows
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.numbers import (
     MISSING_MARKERS,
     DecimalSeparator,
@@ -169,11 +170,11 @@ def read_table(
     column_notes = dict(cleaned.column_notes)
     found = [*missing_code_notes(cleaned.frame)]
     for name in (name for name, kind in rows.stored_types.items() if kind == "percent"):
-        note = (
+        hint = OptionHint(
             f"column {name!r} is formatted as a percentage, so 95% is read as 0.95. If the model or other peers use "
             f"95, as for '95%' in a CSV file, add --factor {shell_quote(f'{name}=100')}."
         )
-        found.append((name, note))
+        found.append((name, hint))
     for written, name in zip(rows.header.decode().lstrip("\ufeff").split(CELL_SEPARATOR), names, strict=True):
         if written != name:
             found.append((name, f"several columns are named {written!r}, so one of them was renamed to {name!r}"))
@@ -240,7 +241,9 @@ def _clean_table(
         frame[name] = cells
     for name, found in examples.items():
         read = ", ".join(f"{cell!r} as {str(frame[name][row]).removesuffix('.0')}" for cell, row in found.items())
-        note = f"column {name!r}: read {read}, and so on. To change that, use --recode, --missing-code or --factor."
+        note = OptionHint(
+            f"column {name!r}: read {read}, and so on. To change that, use --recode, --missing-code or --factor."
+        )
         notes[name] = (note, *notes.get(name, ()))
     errors = {name: message for name, message in table.column_errors.items() if name not in texts} | errors
     return replace(table, frame=frame, column_errors=errors, column_notes=notes)

@@ -8,6 +8,7 @@ import numpy as np
 from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.interpreting.codes import has_code_name
 from p2pfl.data.tables.interpreting.personal import find_id_columns, has_id_word
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.printable import shell_quote
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def giveaway_warnings(train: "pd.DataFrame", target: str, *, has_classes: bool) 
     others = len(rows) - rows[target].value_counts().max()
     for name in rows.columns.drop(target) if len(rows) >= _MIN_ROWS and others >= _MIN_CHANCE_MISMATCHES else ():
         if _neighbor_mismatch(rows[name], rows[target], has_classes) < _MAX_MISMATCH[has_classes]:
-            yield (
+            yield OptionHint(
                 f"column {name!r} alone predicts {target!r} almost perfectly. If it is derived from the target or "
                 f"recorded after it, the test score is too high. To exclude it, add --ignore {shell_quote(name)}."
             )
@@ -66,6 +67,6 @@ def repeated_id_warnings(train: SourceRows, test: SourceRows, noted: str | None)
                 f"training row. If the model is to work for new IDs, the test score may be too high. To keep the rows "
                 f"of each ID together, add --group {shell_quote(name)}."
             )
-            yield f"{warning} {exclusion}" if name in inputs else warning
+            yield OptionHint(f"{warning} {exclusion}" if name in inputs else warning)
         elif name in inputs:
-            yield f"column {name!r} is an ID with repeated values. {exclusion}"
+            yield OptionHint(f"column {name!r} is an ID with repeated values. {exclusion}")

@@ -12,6 +12,7 @@ from p2pfl.data.source_rows import SourceRows
 from p2pfl.data.tables.interpreting.personal import find_group_column
 from p2pfl.data.tables.interpreting.reading import Table
 from p2pfl.data.tables.interpreting.times import parse_start, parse_times, time_order_warnings
+from p2pfl.data.tables.parsing.notes import OptionHint
 from p2pfl.data.tables.parsing.rows import MAX_COLUMNS_LISTED
 from p2pfl.data.tables.splitting import split
 from p2pfl.errors import DataError
@@ -61,8 +62,10 @@ def split_rows(
     may_have_group = (private or legacy) and not group and table.schema.detect_group
     if may_have_group and (name := find_group_column(cells, cells.columns)):
         notes.append(
-            f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows of "
-            f"each ID together, start a new run with --group {shell_quote(name)}."
+            OptionHint(
+                f"column {name!r} is an ID with repeated values, so the test score may be too high. To keep the rows "
+                f"of each ID together, start a new run with --group {shell_quote(name)}."
+            )
         )
     if legacy and table.ignored:
         notes.append(
