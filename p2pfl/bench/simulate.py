@@ -100,8 +100,8 @@ def measure(sizes: BenchmarkSizes) -> dict[str, Any]:
         }
 
 
-def result_rows(results: Mapping[str, Any], sizes: BenchmarkSizes) -> Iterator[tuple[str, float]]:
-    """Yield a (label, value) pair for each row of the `p2pfl bench simulate` table."""
+def result_rows(results: Mapping[str, Any], sizes: BenchmarkSizes) -> Iterator[tuple[str, str, float]]:
+    """Yield the JSON key, title and value of each row of the `p2pfl bench simulate` table."""
     generic_titles = {key: title for key, title in _LOOP_TITLES.items() if not key.startswith("vmap")}
     titles = {
         "mlp_256": _LOOP_TITLES,
@@ -126,7 +126,7 @@ def result_rows(results: Mapping[str, Any], sizes: BenchmarkSizes) -> Iterator[t
         for key, title in keys.items():
             if group in models and not key.endswith("ratio"):
                 title = f"{models[group]}: {title.format(path=path)}"
-            yield title, results[group][key]
+            yield key, title, results[group][key]
 
 
 def _measure_larger_model(data: "Data", name: str, sizes: BenchmarkSizes) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import p2pfl
 from p2pfl.data.schema.schema import decode_agreed_schema, encode_schema
 from p2pfl.errors import RecipeError
+from p2pfl.events import INCOMPATIBLE, Warned
 from p2pfl.learning.training.learner_builder import LearnerBuilder
 from p2pfl.live.driver.learner_setup import LearnerSetup
 from p2pfl.storage.models.checkpoint import CheckpointFiles
@@ -116,12 +117,29 @@ def test_renamed_column_is_reported_by_both_peers_before_training(live: Live, tm
 
 def test_local_network_raises_if_no_majority_is_compatible(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
-    network = p2pfl.LocalNetwork(rounds=1)
+    events = []
+    network = p2pfl.LocalNetwork(rounds=1, sinks=[events.append])
     for name, columns in (("a", "age,bp"), ("b", "age,weight")):
         file = write_patients(tmp_path / f"{name}.csv", columns, "low mid", (20, 61), 1)
         network.add(name, "logistic", str(file), target="ill")
     with pytest.raises(RecipeError, match=naming("start b with --rename weight=bp")):
         network.run()
+    assert {event.member for event in events if isinstance(event, Warned) and event.reason == INCOMPATIBLE} == {"b"}
+
+
+def test_refused_peer_adds_only_the_conflicts_of_other_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    network = p2pfl.LocalNetwork(rounds=1)
+    peer = network.add("a", torch.nn.Linear(1, 2), (torch.zeros(8, 1), torch.arange(8) % 2))
+
+    async def refuse(_rounds: int | None) -> None:
+        for member, text in (("a", "the columns of a differ"), ("b", "a class of b is unknown")):
+            network._observe("c", False, Warned(peer="c", text=text, reason=INCOMPATIBLE, member=member))
+        raise RecipeError("refused")
+
+    monkeypatch.setattr(peer, "run", refuse)
+    with pytest.raises(RecipeError) as raised:
+        network.run()
+    assert str(raised.value).splitlines() == ["a: refused", "a class of b is unknown"]
 
 
 def test_local_network_reports_units_together_with_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

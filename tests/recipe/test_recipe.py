@@ -342,6 +342,7 @@ def test_run_cannot_start_with_incompatible_topology_or_mixing(
     assert mentions(text, "cannot start", "5 peers")
     assert mentions(text, *facts)
     assert "\n" not in text
+    assert why_cannot_start(rules, 5, 0, peers_flag="--peers") == text.replace("--min-peers", "--peers")
     assert why_cannot_start(ProtocolRules(NetworkRecipe().build_topology, rounds=3, min_peers=5), 5, 0) == ""
 
 

@@ -384,13 +384,14 @@ def _print_results(results: Mapping[str, Any], titles: Mapping[str, str], json: 
     if json:
         print_json(results)
     else:
-        _print_result_table((title, results[key]) for key, title in titles.items())
+        _print_result_table((key, title, results[key]) for key, title in titles.items())
 
 
-def _print_result_table(labeled_values: Iterable[tuple[str, float]]) -> None:
+def _print_result_table(results: Iterable[tuple[str, str, float]]) -> None:
+    """Print a row for each (JSON key, title, value), with the ratios in bold."""
     rows = []
-    for title, value in labeled_values:
-        style = "bold" if title.startswith("ratio") else ""
+    for key, title, value in results:
+        style = "bold" if key.endswith("ratio") else ""
         rows.append((Text(title, style=style), Text(f"{value:.4g}", style=style)))
     print_table(printing.console(json=False), (text_column(), number_column("")), rows)
 

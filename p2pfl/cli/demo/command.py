@@ -299,6 +299,6 @@ def _check_topology(settings: dict[str, Setting], peers: int) -> None:
 
     recipe = build_network_recipe(settings)
     recipe.build_topology(peers)
-    blocker = why_cannot_start(build_protocol_rules(recipe), peers, 0)
+    blocker = why_cannot_start(build_protocol_rules(recipe), peers, 0, peers_flag="--peers")
     if blocker:
-        raise UsageError(blocker.replace("--min-peers", "--peers"))  # a demo starts with all of its peers
+        raise UsageError(blocker)

@@ -174,7 +174,7 @@ class PublishTab:
             dataset = _dry_run_publish(draft, notes.append)
         except RareClassesError as error:
             return {"rare": error.rare, "classes": error.classes}
-        lines = [line for line in public_summary(dataset, draft.policy) if line[0] not in ("tags", "about")]
+        lines = public_summary(dataset, draft.policy, with_free_text=False)
         advice = [*find_blockers(read_policy(draft.policy), dataset.samples), *map(printable, notes)]
         return {"told": _printable_lines(lines), "advice": advice}
 

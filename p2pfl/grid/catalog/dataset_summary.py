@@ -7,16 +7,22 @@ from p2pfl.grid.catalog.published_datasets import PublishedDataset
 from p2pfl.grid.policy.explanations import find_preset
 
 
-def public_summary(dataset: PublishedDataset, policy: str = "") -> list[tuple[str, str]]:
+def public_summary(
+    dataset: PublishedDataset, policy: str = "", *, with_free_text: bool = True
+) -> list[tuple[str, str]]:
     """Return the publicly visible properties of a dataset as (title, text) lines.
 
     The titles of table columns are indented by two spaces.
 
     Args:
         policy: The policy name to show, if the policy has not been saved yet.
+        with_free_text: Whether to include the owner's tags and description.
     """
     schema = dataset.schema
-    rows = [("tags", format_tags(dataset.tags)), ("about", dataset.description), ("data", str(schema))]
+    rows: list[tuple[str, str]] = []
+    if with_free_text:
+        rows += [("tags", format_tags(dataset.tags)), ("about", dataset.description)]
+    rows.append(("data", str(schema)))
     rows += [(f"  {column.name}", str(column)) for column in schema.columns]
     if schema.target:
         rows.append((f"  {schema.target}", "the target to predict"))
