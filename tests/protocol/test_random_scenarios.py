@@ -27,6 +27,7 @@ FOUND_FAULTS = {
     4174: "a peer that was cut off stayed a minute for members that had exited",
     4305: "a leaf of a star used up its fast rounds before it noticed that it was cut off",
     1001070: "a peer that woke ignored the hello of a second connection, and never learned that it was declared dead",
+    1002388: "a peer that slept through the end of a run trained on alone, and did not report that the models differ",
 }
 FOUND_IN_LARGE_NETWORKS = {
     398: "a peer whose run ended while it waited for validation losses spun on an expired timer",

@@ -126,6 +126,8 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
     own = comparison.own_hash if comparison else b""
     hashes = comparison.hashes if comparison else {}
     expected = {tag_of(member.peer) for member in members if _may_have_reached(member, round)}
+    if len(expected | hashes.keys()) < 2:  # all others have left earlier, perhaps because the run was ended for them
+        expected = {tag_of(member.peer) for member in members if member.since is not None}
     total = len(expected | hashes.keys())
     identical = max(1, list(hashes.values()).count(own))  # this peer counts even if its hash is unknown
     if total < 2 or round == 0:
