@@ -6,6 +6,8 @@ Each peer is a process with one PyTorch thread. gloo computes the exact average,
 process sends the bytes of an exact average to the next, on a blocking socket, and computes nothing. The baseline
 `asyncio` is the exact average of `plain_average`. Memory is the peak above the model itself. Needs Linux, and root for
 `--mbit`.
+
+The column "in asyncio" is the CPU time that the event loop spends encrypting, sending, receiving and decrypting.
 """
 
 import argparse
@@ -19,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from asyncio import selector_events, sslproto
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -60,7 +63,27 @@ class Setup:
 class Measurement:
     wall_s: float
     cpu_s: float
+    transport_cpu_s: float
     memory: float  # in model sizes
+
+
+class TransportClock:
+    """Sums the CPU time of asyncio's TLS writes and socket reads in this process. Reads include their callbacks."""
+
+    def __init__(self) -> None:
+        self.cpu_s = 0.0
+        self._wrap(sslproto._SSLProtocolTransport, "write")
+        self._wrap(selector_events._SelectorSocketTransport, "_read_ready")
+
+    def _wrap(self, owner: type, name: str) -> None:
+        method = getattr(owner, name)
+
+        def timed(*arguments: object) -> None:
+            start = time.thread_time()
+            method(*arguments)
+            self.cpu_s += time.thread_time() - start
+
+        setattr(owner, name, timed)
 
 
 @contextmanager
@@ -143,19 +166,23 @@ def measure_peer(method: str, rank: int, setup: Setup) -> Measurement:
     model = nn.ParameterList(torch.rand(LAYER_MB << 18) for _ in range(setup.mb // LAYER_MB))
     model_bytes = sum(weight.nbytes for weight in model)
     initial_bytes = psutil.Process().memory_info().rss
-    wall_s, cpu_s = [], []
+    wall_s, cpu_s, transport_cpu_s = [], [], []
+    transport = TransportClock()
     with METHODS[method](model, rank, setup) as average:
         for _ in range(WARM_UP_ROUNDS + setup.rounds):
             for weight in model:
                 weight.data += (rank + 1) / 1000
             wall_start, cpu_start = time.perf_counter(), time.process_time()
+            transport_start = transport.cpu_s
             average()
+            transport_cpu_s.append(transport.cpu_s - transport_start)
             wall_s.append(time.perf_counter() - wall_start)
             cpu_s.append(time.process_time() - cpu_start)
     peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return Measurement(
         wall_s=statistics.median(wall_s[WARM_UP_ROUNDS:]),
         cpu_s=statistics.median(cpu_s[WARM_UP_ROUNDS:]),
+        transport_cpu_s=statistics.median(transport_cpu_s[WARM_UP_ROUNDS:]),
         memory=(peak_bytes - initial_bytes) / model_bytes,
     )
 
@@ -170,6 +197,7 @@ def measure(method: str, setup: Setup) -> Measurement:
     return Measurement(
         wall_s=statistics.median(peer.wall_s for peer in peers),
         cpu_s=statistics.median(peer.cpu_s for peer in peers),
+        transport_cpu_s=statistics.median(peer.transport_cpu_s for peer in peers),
         memory=max(peer.memory for peer in peers),
     )
 
@@ -184,6 +212,7 @@ def shaped_hosts(count: int, mbit: int | None, congestion: str | None) -> Iterat
         for host in hosts:
             host.run(*f"tc qdisc replace dev eth0 root tbf rate {mbit}mbit burst 128kb latency 20ms".split())
             if congestion is not None:
+                host.run("sysctl", "-qw", "net.ipv6.conf.eth0.disable_ipv6=1")  # the routes below only apply to IPv4
                 for other in hosts:
                     host.run(*f"ip route replace {other.address} dev eth0 congctl {congestion}".split())
         yield hosts
@@ -207,7 +236,8 @@ def main() -> None:
             key = NetworkKey("benchmark", os.urandom(32))
             setup = Setup(options.peers, options.mb, options.rounds, options.topology, Path(folder), key, hosts)
             result = measure(method, setup)
-        print(f"{method:7} {result.wall_s:.3f} s, CPU {result.cpu_s:.3f} s per peer, memory {result.memory:.2f} models")
+        cpu = f"CPU {result.cpu_s:.3f} s per peer ({result.transport_cpu_s:.3f} s in asyncio)"
+        print(f"{method:7} {result.wall_s:.3f} s, {cpu}, memory {result.memory:.2f} models")
 
 
 if __name__ == "__main__":
