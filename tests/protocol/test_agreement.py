@@ -225,6 +225,17 @@ def test_each_side_of_a_split_run_without_the_setting_reports_the_other():
     assert all(mentions(outcome(node)["text"], "--common-model") for node in net.nodes)
 
 
+def test_last_member_of_a_run_without_the_setting_reports_that_the_others_left():
+    net = network(2, rounds=15)
+    net.run_to_round(2)
+    net.stop(net[1])
+    net.run()
+    result = outcome(net[0])
+    assert net[0].model_values() != net[1].model_values()
+    assert (result["same_at"], result["members"]) == (1, 2)
+    assert mentions(result["text"], "left earlier", "may differ")
+
+
 def test_minority_with_checkpoints_of_an_earlier_release_waits_for_a_majority():
     net = VirtualNetwork(min_peers=2, common_model=True)
     for index in range(3):

@@ -126,7 +126,8 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
     own = comparison.own_hash if comparison else b""
     hashes = comparison.hashes if comparison else {}
     expected = {tag_of(member.peer) for member in members if _may_have_reached(member, round)}
-    if len(expected | hashes.keys()) < 2:  # all others have left earlier, perhaps because the run was ended for them
+    have_others_left = len(expected | hashes.keys()) < 2  # perhaps because the run was ended while this peer slept
+    if have_others_left:
         expected = {tag_of(member.peer) for member in members if member.since is not None}
     total = len(expected | hashes.keys())
     identical = max(1, list(hashes.values()).count(own))  # this peer counts even if its hash is unknown
@@ -134,6 +135,10 @@ def _describe_comparison(agreement: Agreement, members: Sequence[MemberRecord]) 
         return None
     if identical == total:
         text = _describe_identical_models(own, identical, total)
+    elif have_others_left:
+        text = (
+            f"The other members left earlier, so their models may differ. This peer's is from round {round}. {_ADVICE}"
+        )
     else:
         is_close = comparison.is_close_by_member if comparison else {}
         text = _describe_differences(hashes, is_close, total, round)
