@@ -29,26 +29,26 @@ _RING_DEGREE = 2  # number of neighbors in a ring
 _PROBE_SIZE = 64  # the number of rounds, and the minimum number of members, over which distinct neighbors are counted
 
 
-def why_too_many_peers(min_peers: int, *, peers_flag: str = "--min-peers") -> str:
+def why_too_many_peers(min_peers: int, *, peers_flag: str | None = None) -> str:
     """Return why a live network can never reach `min_peers` members, or an empty string if it can."""
     if min_peers <= MAX_MEMBERS:
         return ""
     return (
         f"min_peers is {min_peers}, but a live network has at most {MAX_MEMBERS} members, so the run would never "
         "start. "
-        + worded(f"Use {peers_flag} {MAX_MEMBERS}", in_loop=f"Use min_peers={MAX_MEMBERS}")
+        + worded(f"Use {peers_flag or '--min-peers'} {MAX_MEMBERS}", in_loop=f"Use min_peers={MAX_MEMBERS}")
         + " or less, or simulate a larger network with p2pfl simulate --peers."
     )
 
 
-def why_cannot_start(rules: ProtocolRules, nodes: int, round: int, *, peers_flag: str = "--min-peers") -> str:
+def why_cannot_start(rules: ProtocolRules, nodes: int, round: int, *, peers_flag: str | None = None) -> str:
     """Return the reason why a run cannot start with `nodes` members, or an empty string if it can.
 
     Only the start of a run is refused, because the user chooses the initial number of members. Later changes of
     membership are outside the user's control and lead to a fallback topology instead.
 
     Args:
-        peers_flag: The command-line flag that sets the initial number of members.
+        peers_flag: The command-line flag that sets the initial number of members, if it is not --min-peers.
     """
     if problem := why_too_many_peers(nodes, peers_flag=peers_flag):
         return problem
@@ -66,7 +66,8 @@ def why_cannot_start(rules: ProtocolRules, nodes: int, round: int, *, peers_flag
         incompatibility = rules.incompatibility(rules.schedule(nodes)) if rules.schedule is not None else ""
     except UsageError as error:
         return f"the run cannot start with {peers}: {without_period(error)}. " + worded(
-            f"Change --topology, --mixing or {peers_flag}.", in_loop="Change `topology`, `mixing` or `min_peers`."
+            f"Change --topology, --mixing or {peers_flag or '--min-peers'}.",
+            in_loop="Change `topology`, `mixing` or `min_peers`.",
         )
     if security_problem:
         return (
@@ -75,7 +76,7 @@ def why_cannot_start(rules: ProtocolRules, nodes: int, round: int, *, peers_flag
         )
     if incompatibility:
         return f"the run cannot start with {peers}: {incompatibility.removesuffix('.')}. " + worded(
-            f"Alternatively, change {peers_flag}.", in_loop="Alternatively, change `min_peers`."
+            f"Alternatively, change {peers_flag or '--min-peers'}.", in_loop="Alternatively, change `min_peers`."
         )
     return ""
 
