@@ -23,6 +23,7 @@ class Body:
     length: int
     pieces: Callable[[], Iterator[memoryview]]
     is_expensive: bool = False  # whether generating a piece is slow enough to need a worker thread
+    phase: int | None = None  # bodies with a lower number are more urgent; None for a body that has no such order
 
 
 def body_from_blocks(*blocks: memoryview) -> Body:

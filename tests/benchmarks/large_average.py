@@ -54,7 +54,6 @@ class Setup:
     folder: Path
     key: NetworkKey
     hosts: list[Host]  # empty if the peers use loopback
-    starts_together: bool
 
     def address(self, rank: int) -> str:
         return self.hosts[rank].address if self.hosts else "127.0.0.1"
@@ -170,10 +169,6 @@ def measure_peer(method: str, rank: int, setup: Setup) -> Measurement:
     wall_s, cpu_s, transport_cpu_s = [], [], []
     transport = TransportClock()
     with METHODS[method](model, rank, setup) as average:
-        if setup.starts_together:
-            ready = distributed.FileStore(str(setup.folder / "ready"))
-            ready.set(str(rank), "ready")
-            ready.wait([str(other) for other in range(setup.peers)])
         for _ in range(WARM_UP_ROUNDS + setup.rounds):
             for weight in model:
                 weight.data += (rank + 1) / 1000
@@ -232,7 +227,6 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--mbit", type=int, help="rate of each uplink in Mbit/s (default: loopback)")
     parser.add_argument("--congestion", help="TCP congestion control with --mbit, e.g. cubic (default: the kernel's)")
-    parser.add_argument("--together", action="store_true", help="start the first round when all links are idle")
     options = parser.parse_args()
     for method in options.only:
         with (
@@ -240,9 +234,7 @@ def main() -> None:
             shaped_hosts(options.peers, options.mbit, options.congestion) as hosts,
         ):
             key = NetworkKey("benchmark", os.urandom(32))
-            setup = Setup(
-                options.peers, options.mb, options.rounds, options.topology, Path(folder), key, hosts, options.together
-            )
+            setup = Setup(options.peers, options.mb, options.rounds, options.topology, Path(folder), key, hosts)
             result = measure(method, setup)
         cpu = f"CPU {result.cpu_s:.3f} s per peer ({result.transport_cpu_s:.3f} s in asyncio)"
         print(f"{method:7} {result.wall_s:.3f} s, {cpu}, memory {result.memory:.2f} models")

@@ -148,7 +148,8 @@ class ModelTransfer:
             self._handle(ShareRequested(peer, token))
         if served.slice is not None:
             layout = slice_layout(self.averaging.shares, served.slice.index, served.slice.count)
-            return Body(layout.vector_bytes, lambda: encode_vector(layout, served.vector))
+            phase = 2 * _round_from_token(token) + (1 if served.slice.is_average else 0)
+            return Body(layout.vector_bytes, lambda: encode_vector(layout, served.vector), phase=phase)
         if peer in served.masking:
             return self._masked_body(token, peer, served.vector, served.masking[peer])
         if peer not in served.targets:

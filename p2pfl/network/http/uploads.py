@@ -3,10 +3,12 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator
+from contextlib import nullcontext
 
 from aiohttp import web
 
 from p2pfl.network.http.connection_loss import abort
+from p2pfl.network.http.upload_order import Upload, UploadOrder
 from p2pfl.network.limits import SlotLimiter, TransportLimits
 from p2pfl.network.transport import Body, Rejected, TransportHandlers
 from p2pfl.types import PeerId
@@ -30,6 +32,7 @@ class BodyUploader:
         self._limits = limits
         self._slots = SlotLimiter(limits.max_uploads, limits.max_uploads_per_peer)
         self._active_transports: set[asyncio.Transport] = set()
+        self._order = UploadOrder(max_pause_s=limits.stall_s / 20)  # a receiver must not take a pause for a stall
 
     def abort_all(self) -> None:
         """Abort all uploads in progress."""
@@ -56,7 +59,8 @@ class BodyUploader:
             response.content_length = body.length
             self._active_transports.add(transport)
             try:
-                await self._stream(body, request, response)
+                with nullcontext() if body.phase is None else self._order.track(transport, body.phase) as upload:
+                    await self._stream(body, request, response, upload)
             except (TimeoutError, ConnectionError) as error:
                 timed_out = isinstance(error, TimeoutError)
                 _log.info("the upload to %s was aborted: %s", host, "the receiver is too slow" if timed_out else error)
@@ -70,7 +74,9 @@ class BodyUploader:
         service.on_sent(token, peer, body.length)
         return response
 
-    async def _stream(self, body: Body, request: web.Request, response: web.StreamResponse) -> None:
+    async def _stream(
+        self, body: Body, request: web.Request, response: web.StreamResponse, upload: Upload | None
+    ) -> None:
         """Stream a body in chunks, producing each chunk once most of the previous one has been sent."""
         loop = asyncio.get_running_loop()
         body_deadline = loop.time() + self._timeout_s(body.length)
@@ -85,6 +91,8 @@ class BodyUploader:
                 if loop.time() >= next_step_at:
                     next_step_at = loop.time() + _TIMER_STEP_S
                     timer.reschedule(min(body_deadline, loop.time() + chunk_timeout_s))
+                if upload is not None:
+                    await self._order.wait_for_turn(upload, len(piece))
                 await response.write(piece)
             await response.write_eof()
 
