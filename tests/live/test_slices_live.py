@@ -12,12 +12,16 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.averaging.method import make_method
+from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.events import ShareReceived
 from p2pfl.graphs import slicing
+from p2pfl.live.driver.control_links import TrafficCounters
 from p2pfl.live.driver.model_transfer import ModelTransfer
 from p2pfl.live.driver.slice_buffers import SliceBuffers
 from p2pfl.network.buffers import BufferPool
 from p2pfl.protocol.messages import SliceHeader
+from p2pfl.protocol.participant import Serve
 from p2pfl.telemetry.run_folder.writer import RunFolderSink
 from p2pfl.vectors.layout import ModelLayout
 from tests.support.event_runs import problem, run, run_live
@@ -74,6 +78,18 @@ def test_served_slices_never_change(algorithm, settings, monkeypatch):
     assert served
     assert all(torch.equal(vector, offered) for vector, offered in served)
     assert torch.equal(models, run(case)[0].vectors)
+
+
+def test_parts_are_more_urgent_than_averages_and_later_rounds():
+    transfer = ModelTransfer("a", None, BufferPool(), TrafficCounters(), lambda peer: None, print, print)
+    transfer.averaging = PeerAverager(make_method(), ModelLayout((("w", (9,)),)))
+    phases = []
+    for round in (9, 10):
+        for header in (SliceHeader(b"owners", 3, 1), SliceHeader(b"owners", 3, 0, contributors=(0, 1, 2))):
+            token = f"share-{round}.slice{header.index}"
+            transfer.serve(Serve(token, torch.zeros(3), targets=("b",), slice=header))
+            phases.append(transfer.response_body(token, "b").phase)
+    assert phases == sorted(set(phases))
 
 
 def average_in_loops(dtypes, values):

@@ -4,9 +4,9 @@ Every member waits for the last upload of a phase. TCP shares a full link uneven
 that upload. Many simultaneous uploads also lengthen the interface's queue, which delays the acknowledgments of this
 peer's downloads. A member that is late once would then stay late in every phase.
 
-An upload therefore pauses while more urgent uploads have packets in that queue. The link stays busy, because an upload
-to a slow or frozen receiver leaves the queue empty. Only Linux reports the queue. On other systems, and if the
-bottleneck is a router, no upload pauses.
+An upload therefore pauses while more urgent uploads have packets in that queue, which only Linux reports. An upload to
+a slow or frozen receiver normally leaves the queue empty. It may also fill a queue of its own, so a pause ends when the
+total rate of the uploads falls to half of the highest rate that they have reached.
 """
 
 import asyncio
@@ -15,10 +15,12 @@ import struct
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from time import monotonic
 
 _SO_MEMINFO = 55  # from Linux's asm-generic/socket.h; the `socket` module lacks this constant
 _MEMINFO = struct.Struct("3I")  # receive queue, receive buffer, and packets that have not left the interface
-_FULL_QUEUE_BYTES = 1 << 15  # more than the retransmissions to a receiver that has vanished
+_FULL_QUEUE_BYTES = 1 << 15  # more than a few retransmitted packets
+_MIN_UTILIZATION = 0.5
 _MAX_UNSENT_BYTES = 1 << 17
 _POLL_INTERVAL_S = 0.01
 
@@ -28,10 +30,13 @@ class Upload:
 
     def __init__(self, transport: asyncio.Transport, phase: int) -> None:
         self._socket = transport.get_extra_info("socket") if sys.platform == "linux" else None
+        self._unsent_limit = 0
         address = transport.get_extra_info("sockname")
         self.local_host = address[0] if address else ""
         self.phase = phase
+        self.start_time = monotonic()
         self.sent_bytes = 0
+        self.total_bytes = 0  # sent by all uploads since this one started
         self.is_paused = False
 
     def precedes(self, other: "Upload") -> bool:
@@ -49,11 +54,12 @@ class Upload:
             return 0
         return int(queued)
 
-    def limit_unsent_bytes(self) -> None:
-        """Keep the kernel from buffering megabytes that it would send during a pause. Bytes in flight have no limit."""
-        if self._socket is not None:
+    def limit_unsent_bytes(self, limit: int) -> None:
+        """Limit what the kernel buffers and would send during a pause, or restore its default with 0."""
+        if self._socket is not None and limit != self._unsent_limit:
+            self._unsent_limit = limit
             with suppress(OSError):  # the connection has closed, which is reported separately
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limit)
 
 
 class UploadOrder:
@@ -62,6 +68,7 @@ class UploadOrder:
     def __init__(self, max_pause_s: float) -> None:
         self._max_pause_s = max_pause_s
         self._uploads: list[Upload] = []
+        self._peak_bytes_per_s = 0.0  # the highest total rate over the duration of a complete upload
 
     @contextmanager
     def track(self, transport: asyncio.Transport, phase: int) -> Iterator[Upload]:
@@ -72,19 +79,29 @@ class UploadOrder:
             yield upload
         finally:
             self._uploads.remove(upload)
+            upload.limit_unsent_bytes(0)
+        if (duration_s := monotonic() - upload.start_time) > 0:
+            self._peak_bytes_per_s = max(self._peak_bytes_per_s, upload.total_bytes / duration_s)
 
     async def wait_for_turn(self, upload: Upload, size: int) -> None:
         """Wait until an upload may send a chunk of `size` bytes, and count that chunk as sent."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._max_pause_s
-        while self._queued_ahead(upload) >= _FULL_QUEUE_BYTES and loop.time() < deadline:
-            if not upload.is_paused:
-                upload.is_paused = True
-                upload.limit_unsent_bytes()
+        if upload.queued_bytes() > 0:
+            upload.limit_unsent_bytes(_MAX_UNSENT_BYTES)
+        deadline = monotonic() + self._max_pause_s
+        while self._should_pause(upload) and monotonic() < deadline:
+            upload.is_paused = True
             await asyncio.sleep(_POLL_INTERVAL_S)  # the kernel does not signal that the queue has emptied
         upload.is_paused = False
         upload.sent_bytes += size
+        for other in self._uploads:
+            other.total_bytes += size
 
-    def _queued_ahead(self, upload: Upload) -> int:
-        """Return the queued bytes of more urgent uploads. Paused ones do not count, or all could pause at once."""
-        return sum(other.queued_bytes() for other in self._uploads if not other.is_paused and other.precedes(upload))
+    def _should_pause(self, upload: Upload) -> bool:
+        if not self._peak_bytes_per_s:  # the first uploads measure the rate without pauses
+            return False
+        possible_bytes = self._peak_bytes_per_s * (monotonic() - upload.start_time)
+        if upload.total_bytes <= _MIN_UTILIZATION * possible_bytes:
+            return False
+        # Paused uploads do not count, or all could pause at once.
+        urgent = (other for other in self._uploads if not other.is_paused and other.precedes(upload))
+        return sum(other.queued_bytes() for other in urgent) >= _FULL_QUEUE_BYTES
