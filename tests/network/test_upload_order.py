@@ -66,8 +66,8 @@ def test_upload_pauses_only_for_an_urgent_one_that_fills_the_link(clock, phase, 
         with order.track(transport(), 1) as upload:
             await order.wait_for_turn(upload, 5)
             with order.track(transport(host), phase) as other:
-                await order.wait_for_turn(other, sent_bytes)
                 other.queued_bytes = lambda: queued_bytes
+                await order.wait_for_turn(other, sent_bytes)
                 waiting = await start_waiting(order, upload)
                 assert waiting.done() != pauses
             await waiting

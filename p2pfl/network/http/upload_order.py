@@ -68,6 +68,7 @@ class UploadOrder:
     def __init__(self, max_pause_s: float) -> None:
         self._max_pause_s = max_pause_s
         self._uploads: list[Upload] = []
+        self._has_seen_queue = False  # stays False on loopback, which saves most system calls
         self._peak_bytes_per_s = 0.0  # the highest total rate over the duration of a complete upload
 
     @contextmanager
@@ -86,9 +87,10 @@ class UploadOrder:
     async def wait_for_turn(self, upload: Upload, size: int) -> None:
         """Wait until an upload may send a chunk of `size` bytes, and count that chunk as sent."""
         if upload.queued_bytes() > 0:
+            self._has_seen_queue = True
             upload.limit_unsent_bytes(_MAX_UNSENT_BYTES)
         deadline = monotonic() + self._max_pause_s
-        while self._should_pause(upload) and monotonic() < deadline:
+        while self._has_seen_queue and self._should_pause(upload) and monotonic() < deadline:
             upload.is_paused = True
             await asyncio.sleep(_POLL_INTERVAL_S)  # the kernel does not signal that the queue has emptied
         upload.is_paused = False
