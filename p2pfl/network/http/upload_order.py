@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from time import monotonic
 
 _SO_MEMINFO = 55  # from Linux's asm-generic/socket.h; the `socket` module lacks this constant
+_TCP_NOTSENT_LOWAT = 25  # from linux/tcp.h; conda's builds of Python lack this constant
 _MEMINFO = struct.Struct("3I")  # receive queue, receive buffer, and packets that have not left the interface
 _FULL_QUEUE_BYTES = 1 << 15  # more than a few retransmitted packets
 _MIN_UTILIZATION = 0.5
@@ -59,7 +60,7 @@ class Upload:
         if self._socket is not None and limit != self._unsent_limit:
             self._unsent_limit = limit
             with suppress(OSError):  # the connection has closed, which is reported separately
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, limit)
+                self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, limit)
 
 
 class UploadOrder:
