@@ -1,5 +1,7 @@
 """Tells the user of a loop what the common model lacks."""
 
+from itertools import pairwise
+
 from p2pfl.live.result import Result
 from p2pfl.loop.output import LoopOutput
 from p2pfl.loop.saved_files import SavedFiles
@@ -14,6 +16,15 @@ _MAX_NAMES = 12
 _MAX_PATHS = 4
 
 
+def _count_rounds_since(result: Result, first_round: int) -> int:
+    """Count the loop's rounds from a zero-based round on, without those that its history shows as skipped."""
+    count = result.round - first_round
+    for earlier, later in pairwise(result.history):
+        skipped = range(max(first_round, earlier.round + 1), later.round)
+        count -= len(skipped)
+    return count
+
+
 def report_common_model(result: Result, output: LoopOutput) -> None:
     """Print the agreed model's hash, and name the members and rounds that are not in it."""
     outcome = result.common_model
@@ -23,7 +34,7 @@ def report_common_model(result: Result, output: LoopOutput) -> None:
             "the model was averaged in only one round. Lower `every`, and check that the loop steps the given "
             "optimizer or calls average()."
         )
-    if (unused := result.round - outcome["round"]) > 0:
+    if (unused := _count_rounds_since(result, outcome["round"])) > 0:
         output.warn(f"the common model lacks this loop's last {pluralize(unused, 'round')}. {EQUAL_ROUNDS_ADVICE}")
     if similar := outcome["finished_early"]:
         output.tell(

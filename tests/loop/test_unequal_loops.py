@@ -15,6 +15,7 @@ from p2pfl.loop.drift import DriftMeter
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.loop.pace import Pace
 from p2pfl.protocol.loop_roster import LoopNotice, LoopRoster
+from p2pfl.protocol.rounds.synchronous.waiting import WaitPolicy
 from p2pfl.vectors import borrowed
 from p2pfl.vectors.layout import ModelLayout
 from tests.support.loops import TIMEOUT_S, Loops, Site, have_same_weights, results, start, train_together
@@ -87,6 +88,17 @@ def test_secure_run_ends_with_the_last_sum_of_all_and_sums_no_constant_weights(c
     peers = train_together(sites, (40, 80, 80, 80, 80), every=5, secure=True, topology="complete")
     assert_balanced(sites)
     assert [round.steps for round in peers[0].result.history] == [5] * 8
+    assert line_mentions(caplog.text, "site-1", "lacks", "8 rounds")
+
+
+def test_skipped_round_does_not_count_as_lost_training(caplog, monkeypatch):
+    next_round = WaitPolicy.next_round
+    monkeypatch.setattr(
+        WaitPolicy,
+        "next_round",
+        lambda self, current: max(next_round(self, current), 12 if current.number == 10 else 0),
+    )
+    train_together(distinct_sites(5), (40, 80, 80, 80, 80), every=5, secure=True, topology="complete")
     assert line_mentions(caplog.text, "site-1", "lacks", "8 rounds")
 
 
