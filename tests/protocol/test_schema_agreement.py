@@ -9,6 +9,7 @@ from p2pfl.data.schema.schema import decode_agreed_schema, decode_peer_schema
 from p2pfl.events import Started, Warned
 from p2pfl.protocol.messages import ModelReady
 from p2pfl.protocol.participant import PeerDiscovered, Stop
+from p2pfl.protocol.starting.lobby import describe_tensor_difference
 from p2pfl.protocol.starting.schema_agreement import schema_digest
 from tests.support.cores import initial_members
 from tests.support.messages import mentions
@@ -41,6 +42,23 @@ def test_no_model_mismatch_warning_during_rebuild() -> None:
     net.add(1, classes=("dog", "fox"), layout="other two", prepare_s=1.0)
     net.run(until=1.9)
     assert warnings(net[0]) == warnings(net[1]) == []
+
+
+def test_timeout_names_different_models_as_its_cause() -> None:
+    net = VirtualNetwork(min_peers=2)
+    net.add(0, layout="one", wait_s=10.0)
+    net.add(1, layout="another", wait_s=20.0)
+    net.run()
+    assert all(mentions(node.done.error, "different models") for node in net.nodes)
+
+
+@pytest.mark.parametrize("rest", [[], ["bias [3] float32"]])
+def test_tensor_that_only_one_model_has_is_not_compared_with_the_next(rest: list[str]) -> None:
+    tied = ["embedding [3, 2] float32", *rest]
+    untied = ["embedding [3, 2] float32", "head [3, 2] float32", *rest]
+    for text in (describe_tensor_difference(tied, untied), describe_tensor_difference(untied, tied)):
+        assert mentions(text, "head", "tied")
+        assert "bias" not in text
 
 
 def test_model_is_built_once_if_schemas_match() -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import zip_longest
 from math import inf
 
 from p2pfl.errors import UsageError
@@ -64,7 +65,7 @@ class Lobby:
         self.target_settings: Settings | None = None  # settings of the model that is built or being built
         self.prepared: Prepared | None = None
         self._deferred: PrepareDeferred | None = None  # why no model could be built for `target_settings`
-        self._has_reported_model_mismatch = False
+        self._model_mismatch = ""
         self._has_sent_ready = False  # whether a model was built while another peer was present
         self.schema_negotiation = SchemaNegotiation(network)
         self._summed_columns: tuple[str, ...] = ()  # this and the next two attributes are passed to `Prepare`
@@ -382,7 +383,7 @@ class Lobby:
     def model_mismatch_warning(self, present_count: int) -> str:
         """Return a one-time warning if differing models keep the run from starting, or else an empty string."""
         prepared = self.prepared
-        if prepared is None or self._has_reported_model_mismatch or len(self.ready_messages) + 1 < present_count:
+        if prepared is None or self._model_mismatch or len(self.ready_messages) + 1 < present_count:
             return ""
         local_ready = self.ready_message(prepared)
         if any(
@@ -394,12 +395,12 @@ class Lobby:
         mismatched = next((ready for ready in self.ready_messages.values() if ready.layout != prepared.layout), None)
         if mismatched is None or present_count < prepared.rules.min_peers or matching_count >= prepared.rules.min_peers:
             return ""
-        self._has_reported_model_mismatch = True
-        return (
+        self._model_mismatch = (
             "the waiting peers have different models "
             f"({describe_tensor_difference(prepared.tensors, mismatched.tensors, 'another peer')}). The run needs "
             f"{prepared.rules.min_peers} peers with the same model to start."
         )
+        return self._model_mismatch
 
     def accept_model(self, prepared: Prepared) -> bool:
         """Store a newly built model if it still matches the agreed settings, and return whether it was stored."""
@@ -537,6 +538,8 @@ class Lobby:
             )
         ]:
             return f"{summary}: {'; '.join(reason.removesuffix('.') for reason in reasons)}."
+        if self._model_mismatch:
+            return f"the run did not start within {round(self._config.wait_s, 2):g} s: {self._model_mismatch}"
         advice = (
             worded(
                 "Start p2pfl on another machine, or pass --peer HOST:PORT.",
@@ -551,7 +554,14 @@ def describe_tensor_difference(
     local_tensors: Sequence[str], other_tensors: Sequence[str], other_name: str = "the network"
 ) -> str:
     """Describe the first difference between this peer's model tensors and those of another model."""
-    pairs = [(a, b) for a, b in zip(local_tensors, other_tensors, strict=False) if a != b]
-    return (
-        f"this peer has {pairs[0][0]}, but {other_name} has {pairs[0][1]}" if pairs else "the number of tensors differs"
-    )
+    for local, other in zip_longest(local_tensors, other_tensors):
+        if local == other:
+            continue
+        is_local_extra = local is not None and local not in other_tensors
+        is_other_extra = other is not None and other not in local_tensors
+        if is_local_extra and not is_other_extra:
+            return f"this peer has {local}, which is missing, frozen or tied in the model of {other_name}"
+        if is_other_extra and not is_local_extra:
+            return f"{other_name} has {other}, which is missing, frozen or tied in the model of this peer"
+        return f"this peer has {local}, but {other_name} has {other}"
+    return f"they differ after the first {len(local_tensors)} tensors"
