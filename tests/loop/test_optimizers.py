@@ -11,6 +11,7 @@ from torch.optim import SGD, Adam, Optimizer
 from torch.testing import assert_close
 
 import p2pfl
+from p2pfl.loop.optimizers.resets import has_vanishing_epsilon
 from p2pfl.loop.optimizers.watcher import OptimizerWatcher
 from tests.support.loops import Loops, Site, have_same_weights, results, start, train_together
 from tests.support.messages import mentions
@@ -310,6 +311,16 @@ def test_state_that_cannot_be_corrected_warns_once(watch, setting, word):
         site.replace("average", site.weights)
     (warning,) = site.warnings
     assert mentions(warning, "Subclass", word)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("eps", [1e-8, 1e-7])
+def test_vanishing_epsilon_is_detected_if_adam_produces_nan(dtype, eps):
+    weight = torch.ones(2, dtype=dtype, requires_grad=True)
+    weight.grad = torch.zeros_like(weight)
+    optimizer = Adam([weight], eps=eps)
+    optimizer.step()
+    assert has_vanishing_epsilon(optimizer) == bool(weight.isnan().any())
 
 
 def train_gan(site, generator_period, after_iteration):

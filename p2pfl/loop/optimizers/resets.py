@@ -9,6 +9,7 @@ from torch.optim import LBFGS, Adagrad, Optimizer
 
 from p2pfl.loop.optimizers.structure import is_built_in, is_dense_float, tensors_in
 
+_FLOAT16_UNDERFLOW = 2.0**-25  # float16 rounds values up to this one to zero
 _RESTART_ITERATIONS = 20  # one step with PyTorch's defaults; more frequent restarts leave no time to learn a curvature
 
 
@@ -47,6 +48,18 @@ def has_diverged_settings(optimizer: Optimizer) -> bool:
     """Return whether a parameter group contains NaN, such as an estimated step size. Its initial value is unknown."""
     values = [value for group in optimizer.param_groups for value in group.values()]
     return any(isinstance(value, float) and math.isnan(value) for value in values)
+
+
+def has_vanishing_epsilon(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer of PyTorch guards a division with an `eps` that is 0 in its float16 parameters."""
+    if not is_built_in(optimizer) or optimizer.defaults.get("fused"):  # these may compute in float32
+        return False
+    for group in optimizer.param_groups:
+        eps = group.get("eps")
+        is_zero = isinstance(eps, float) and eps <= _FLOAT16_UNDERFLOW
+        if is_zero and any(tensor.dtype == torch.float16 and tensor.requires_grad for tensor in group["params"]):
+            return True
+    return False
 
 
 def overestimates_step_size(optimizer: Optimizer) -> bool:

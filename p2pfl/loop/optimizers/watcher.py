@@ -18,6 +18,7 @@ from p2pfl.loop.optimizers.iteration import IterationTracker
 from p2pfl.loop.optimizers.resets import (
     adapts_to_local_data,
     has_diverged_settings,
+    has_vanishing_epsilon,
     overestimates_step_size,
     reset_diverged_state,
     reset_history,
@@ -167,6 +168,11 @@ class OptimizerWatcher:
             self._warn(
                 f"{type(optimizer).__name__} estimates its step size from this site's gradients, and can diverge if "
                 "the sites have different data. In that case, use an optimizer with a learning rate, such as Adam."
+            )
+        if has_vanishing_epsilon(optimizer):
+            self._warn(
+                f"the eps of {type(optimizer).__name__} is 0 in float16, so its steps can produce NaN at any learning "
+                "rate. Keep the trainable weights in bfloat16 or float32."
             )
         if has_diverged_settings(optimizer):
             self._warn(
