@@ -21,7 +21,7 @@ from p2pfl.averaging.compression.encoding import ShareCodec
 from p2pfl.averaging.compression.named import NO_COMPRESSION, make_compressor
 from p2pfl.averaging.method import Method
 from p2pfl.averaging.mixing.divergence import parameter_element_count
-from p2pfl.averaging.mixing.kernel import finite_and_norm
+from p2pfl.averaging.mixing.kernel import finite_and_norm, is_finite
 from p2pfl.averaging.mixing.overlap import OverlapState, add_training_update
 from p2pfl.averaging.mixing.slices import join_slices
 from p2pfl.averaging.mixing.tree_sums import TreeSumState, sum_tree_models
@@ -30,7 +30,7 @@ from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, MixResult, Robu
 from p2pfl.averaging.shares.replicas import Replicas
 from p2pfl.averaging.shares.share import CollectedShares, ModelShare, share_layout
 from p2pfl.averaging.shares.shared_tensors import SharedTensors, select_shared_tensors
-from p2pfl.errors import ModelError, ProtocolError
+from p2pfl.errors import ModelError, ProtocolError, TrainingError
 from p2pfl.types import PeerId, Seat
 from p2pfl.vectors.layout import ModelLayout, Vector
 from p2pfl.vectors.state import State
@@ -196,22 +196,33 @@ class PeerAverager:
             self._tree_sums.add_received_sums(local_share)
         if self._codec is None:
             return ModelShare(local_share, local_share)
-        if self._codec.sends_differences:
-            self._replicas = self._replicas or Replicas(local.before)
+        try:
+            return self._compress_share(self._codec, round, local.before, local_share, include_full_model)
+        except ProtocolError as error:  # the sender also decodes its own share
+            if is_finite(local_share):
+                raise
+            raise TrainingError(
+                f"the model contains NaN or infinite values in round {round + 1}, which the compressor cannot encode. "
+                "Lower the learning rate, or check this peer's data."
+            ) from error
+
+    def _compress_share(
+        self, codec: ShareCodec, round: int, start_model: Vector, local_share: Vector, include_full_model: bool
+    ) -> ModelShare:
+        if codec.sends_differences:
+            self._replicas = self._replicas or Replicas(start_model)
         replica = self._quantized_share if self._replicas is None else self._replicas.local
         if self._compressor_memory is None:
-            self._compressor_memory = self._codec.initial_memory(local.before)
-        body, self._compressor_memory = self._codec.encode(
-            self._seat, round, local_share, replica, self._compressor_memory
-        )
+            self._compressor_memory = codec.initial_memory(start_model)
+        body, self._compressor_memory = codec.encode(self._seat, round, local_share, replica, self._compressor_memory)
         if self._replicas is not None:
-            self._codec.decode(body, self._replicas.local)
+            codec.decode(body, self._replicas.local)
             return ModelShare(
                 self._replicas.local,
                 body,
                 self._replicas.local.clone().view(torch.uint8) if include_full_model else None,
             )
-        self._quantized_share = None if self._codec.compressor.sparse else self._codec.decode(body, replica)
+        self._quantized_share = None if codec.compressor.sparse else codec.decode(body, replica)
         return ModelShare(local_share, body)
 
     def make_overlap_share(self, round: int, model: Vector) -> tuple[ModelShare, int]:
@@ -407,11 +418,13 @@ class PeerAverager:
                 else self._algorithm.local_result.after[: self._parameter_count]
             )
             has_only_parameters = self.shares.size == self._parameter_count and not self.is_compressed
+            start_model = self.shared.extract(self._fallback_model)
             guard = DivergenceGuard(
-                self.shared.extract(self._fallback_model)[: self._parameter_count],
+                start_model[: self._parameter_count],
                 self._revert_to_untrained_share,
                 trained_parameters,
                 norms if has_only_parameters else (),
+                start_model[self._parameter_count :] if self._parameter_count < self._size else None,
             )
         if self.method.rule is not None:
             shared_loss = None if loss is None else lambda values: loss(self.merge_with_private(values))

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 
 from p2pfl.averaging.mixing.divergence import NO_DIVERGENCE, check_divergence, model_norm
-from p2pfl.averaging.mixing.kernel import block_slices, distance_between_means, mix, mix_with_sum
+from p2pfl.averaging.mixing.kernel import block_slices, distance_between_means, is_finite, mix, mix_with_sum
 from p2pfl.averaging.robust.apply import aggregate_vectors
 from p2pfl.averaging.robust.rule import Rule
 from p2pfl.types import PeerId
@@ -59,12 +59,22 @@ class DivergenceGuard(NamedTuple):
         untrained_share: Function that computes the local share as if the peer had not trained in this round.
         trained: Parameters after training. Set only if the local share is the neighbors' approximate replica of them.
         norms: Norms of the parameters in the local and the received shares, or empty if they must be measured.
+        start_buffers: Buffers at the start of the round, if any. They follow the parameters in each share.
     """
 
     start_parameters: Vector
     untrained_share: Callable[[], Vector]
     trained: Vector | None = None
     norms: Sequence[float] = ()
+    start_buffers: Vector | None = None
+
+    def has_diverged_buffers(self, share: Vector) -> bool:
+        """Return whether the buffers were finite at the start of the round, but are not finite in a dense share."""
+        if self.start_buffers is None:
+            return False
+        begin = self.start_parameters.shape[0]
+        buffers = share[begin : begin + self.start_buffers.shape[0]]
+        return not is_finite(buffers) and is_finite(self.start_buffers)
 
 
 class RobustCall(NamedTuple):
@@ -124,6 +134,9 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
     received = inputs.received
 
     def norm(share: Vector) -> float:
+        is_dense = share is inputs.own or not inputs.sparse
+        if is_dense and guard.has_diverged_buffers(share):
+            return math.inf
         values = share[: start_parameters.shape[0]]
         if inputs.sparse and trained is None:  # replicas have no missing elements
             values = torch.where(values.isnan(), start_parameters, values)
@@ -175,8 +188,9 @@ def _mix_masked_sum(
     if guard is not None and total_weight:
         size = guard.start_parameters.shape[0]
         step_counts = (steps[0], math.fsum(steps[1:]) / (len(steps) - 1)) if len(steps) > 1 else ()
+        local_norm = math.inf if guard.has_diverged_buffers(local_share) else model_norm(local_share[:size])
         divergence = check_divergence(
-            (model_norm(local_share[:size]), model_norm(neighbor_sum[:size]) / total_weight),
+            (local_norm, model_norm(neighbor_sum[:size]) / total_weight),
             lambda: model_norm(guard.start_parameters),
             step_counts,
         )

@@ -25,6 +25,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
         is_finished: Whether the loop takes no more steps.
         is_distinct: Whether the finished loop has found that the others' training would undo its own.
         shared: The number of the run's rounds up to the last one to which the finished loop has contributed.
+        diverged_round: The latest round whose average lacks the loop's training because it has diverged, or 0.
     """
 
     script: ShortText = ""
@@ -35,6 +36,7 @@ class LoopNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     is_finished: bool = False
     is_distinct: bool = False
     shared: Count = 0
+    diverged_round: Count = 0
 
 
 @dataclass

@@ -22,6 +22,11 @@ def test_divergence_is_detected_by_neighbors_and_by_peer_itself(factor: float, o
     assert check_divergence([factor * 5, *normal], lambda: 5.0) == (True, ())
 
 
+def test_infinite_models_are_detected_if_they_are_the_majority() -> None:
+    assert check_divergence([math.inf], lambda: 5.0) == (True, ())
+    assert check_divergence([5.01, math.inf, math.inf], lambda: 5.0) == (False, (0, 1))
+
+
 @pytest.mark.parametrize(
     ("norms", "initial"),
     [

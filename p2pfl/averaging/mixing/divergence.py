@@ -14,6 +14,7 @@ from typing import NamedTuple
 import torch
 
 from p2pfl.averaging.mixing.kernel import finite_and_norm
+from p2pfl.errors import TrainingError
 from p2pfl.lazy_torch import Tensor
 from p2pfl.vectors.layout import ModelLayout, Vector
 
@@ -63,13 +64,14 @@ def may_have_diverged(norms: Sequence[float]) -> bool:
     This test is cheap. If it returns False, `diverged_mask` finds nothing, regardless of the norm at the start of the
     round.
     """
-    return math.isnan(sum(norms)) or max(norms) > DIVERGENCE_NORM_FACTOR * sorted(norms)[(len(norms) - 1) // 2]
+    median_norm = sorted(norms)[(len(norms) - 1) // 2]
+    return not math.isfinite(sum(norms)) or max(norms) > DIVERGENCE_NORM_FACTOR * median_norm
 
 
 def parameter_element_count(layout: ModelLayout) -> int:
     """Return the number of leading elements of a model vector that are parameters rather than buffers.
 
-    Buffers such as running statistics can have any magnitude, so the divergence check ignores them.
+    Buffers such as running statistics can have any magnitude, so the divergence check ignores their norm.
     """
     return sum(math.prod(shape) for _, shape in layout.tensors[: len(layout.tensors) - layout.buffers])
 
@@ -110,6 +112,17 @@ def model_norm(model: Vector) -> float:
     """Return the Euclidean norm of a model vector, or infinity if the vector is not finite."""
     norm = finite_and_norm(model)[1]
     return math.inf if math.isnan(norm) else norm
+
+
+def check_recovered(layout: ModelLayout, model: Vector) -> None:
+    """Raise `TrainingError` if a model is still not finite after averaging, since no peer would ever accept it."""
+    for name, tensor in layout.views(model).items():
+        if not tensor.isfinite().all():
+            raise TrainingError(
+                f"the tensor {name!r} contains NaN or infinite values, and this peer has no finite model to return to. "
+                "Check the initial weights and the learning rate. Register a buffer that must be infinite with "
+                "persistent=False."
+            )
 
 
 def divergence_warning(name: str, round: int) -> str:

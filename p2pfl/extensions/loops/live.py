@@ -34,6 +34,7 @@ class LiveLoops(LiveExtension):
             return result
         missing = dict(self._protocol.find_missing(outcome["round"], outcome["contributors"]))
         outcome["missing"] = sorted(missing)
+        outcome["contributors"] = [name for name in outcome["contributors"] if name not in missing]
         outcome["finished_early"] = sorted(
             name
             for name, notice in missing.items()

@@ -91,7 +91,8 @@ class LoopExchange(ProtocolExtension):
         return effects
 
     def _own_notice(self) -> LoopNotice:
-        own = replace(self._roster.own, run=self._run)
+        diverged_round = 0 if self._context is None else self._context.history.diverged_round
+        own = replace(self._roster.own, run=self._run, diverged_round=diverged_round)
         is_awaited = own.is_finished or any(notice.is_distinct for notice in self._notices.values())
         return own if is_awaited else replace(own, trained=0.0)
 
@@ -124,12 +125,13 @@ class LoopExchange(ProtocolExtension):
 
     def find_missing(self, round: int, contributors: Collection[str]) -> Iterator[tuple[str, LoopNotice]]:
         """Yield the name and the last notice of each member whose training is not in the average of a round."""
-        notices = {**self._notices, self._me: self._roster.own}
+        notices = {**self._notices, self._me: self._own_notice()}
         # A secure sum lists only one neighborhood, and the list of a large network may be cut off.
         is_secure = self._context is not None and self._context.rules.secure
         is_list_partial = is_secure or self._components.table.is_large
         for peer, name in display_names(self._participants.values()).items():
             notice = notices.get(peer, LoopNotice())
             has_shared = (self._participants[peer].since or 0) < round <= notice.shared
-            if name not in contributors and not (is_list_partial and has_shared):
+            is_included = name in contributors or (is_list_partial and has_shared)
+            if not is_included or 0 < notice.diverged_round == round:
                 yield name, notice

@@ -12,7 +12,7 @@ from weakref import WeakSet
 import torch
 
 from p2pfl.averaging.method import make_method
-from p2pfl.averaging.mixing.divergence import model_norm, parameter_element_count
+from p2pfl.averaging.mixing.divergence import check_recovered, model_norm, parameter_element_count
 from p2pfl.averaging.mixing.slices import average_parts, slice_layout, split_vector
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.share import ModelShare
@@ -132,6 +132,7 @@ class ComputeWorker:
         self._warn = warn
         self._worker = DaemonExecutor("p2pfl-worker")
         self._is_user_loop = False
+        self._is_share_finite = True
         self._keeps_buffers = False  # whether large free buffers stay allocated during training
         self._freed = MemoryTrimmer()
         self._loans: WeakSet[Loan] = WeakSet()
@@ -333,6 +334,7 @@ class ComputeWorker:
             else None
         )
         full_share = None if share.full_model is None else FullModelShare(share.full_model, digest(share.full_model))
+        self._is_share_finite, norm = averaging.measure_share(share.local_values)
         return Trained(
             effect.round,
             share.local_values,
@@ -341,7 +343,7 @@ class ComputeWorker:
             result.loss,
             result.seconds,
             digest(body),
-            averaging.measure_share(share.local_values)[1],
+            norm,
             recorded,
             body if averaging.is_compressed or forger is not None else None,
             body.shape[0] if averaging.is_compressed else 0,
@@ -354,7 +356,9 @@ class ComputeWorker:
         payloads = [b""] * count
         if needs_hash:
             payloads = [slice_digest(slice_layout(layout, index, count), vectors[index]) for index in range(count)]
-        norm = model_norm(event.vector[: parameter_element_count(layout)]) if layout.buffers else event.norm
+        norm = event.norm
+        if layout.buffers and math.isfinite(norm):  # a buffer that is not finite also counts as divergence
+            norm = model_norm(event.vector[: parameter_element_count(layout)])
         return replace(event, sliced=SlicedShare(vectors, payloads, norm))
 
     async def share_whole_model(self, event: Trained) -> Trained:
@@ -404,6 +408,8 @@ class ComputeWorker:
             if (forger := self.forger) is not None:
                 forger.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner), effect.norms)
+            if effect.neighbors and not self._is_share_finite:
+                check_recovered(averaging.shared.layout, averaging.shared.extract(mixed))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
             candidate = None
             if self.moving_average is not None and effect.evaluate:

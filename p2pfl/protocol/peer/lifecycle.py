@@ -31,7 +31,13 @@ from p2pfl.protocol.messages import (
 )
 from p2pfl.protocol.participant import Effect, Emit, Fetched, Mixed, SettingsMismatch, Terminated
 from p2pfl.protocol.peer.config import CoreConfig
-from p2pfl.protocol.peer.newcomer import OLDER_MODEL_WARNING, RUN_ENDED_ERROR, RunJoiner, observer_warning
+from p2pfl.protocol.peer.newcomer import (
+    OLDER_MODEL_WARNING,
+    RUN_ENDED_ERROR,
+    RunJoiner,
+    describe_invalid_start,
+    observer_warning,
+)
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
 from p2pfl.protocol.peer.run_members import RunMembers
 from p2pfl.protocol.prepared import Prepared
@@ -359,10 +365,13 @@ class Lifecycle:
     def handle_snapshot_fetched(self, event: Fetched, now: float) -> list[Effect]:
         """Start training from a downloaded model snapshot, unless the snapshot is no longer needed.
 
-        If the snapshot contains non-finite values, the peer requests a new first round instead.
+        If the snapshot contains non-finite values, the peer requests a new first round instead. If the run starts from
+        such values, no member has a better model, so the peer fails.
         """
         if self.state != "joining" or not is_snapshot_recent(event.offer, self._table.me.since):
             return []
+        if not event.finite and event.offer.round == 0:
+            return self.fail(describe_invalid_start(self._table.display_name(event.peer)))
         if not event.finite:
             return self._request_first_round(now)
         assert self._lobby.prepared is not None

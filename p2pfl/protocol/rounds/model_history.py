@@ -26,6 +26,7 @@ class ModelHistory:
         round: The round that the current weights are from. It is behind the peer's round after skipped rounds.
         rounds_alone: The number of consecutive latest rounds in which the peer averaged with nobody.
         discarded_rounds: The number of such rounds that were lost because the peer took over a member's model.
+        diverged_round: The latest round whose average lacks this peer's training because it has diverged, or 0.
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         last_complete_sum: The average of the latest secure sum that had all of its senders.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
@@ -35,6 +36,7 @@ class ModelHistory:
     def __init__(self) -> None:
         self.round = self.rounds_alone = 0
         self.discarded_rounds = 0
+        self.diverged_round = 0
         self.is_indispensable = False
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []
@@ -54,7 +56,7 @@ class ModelHistory:
 
         Args:
             is_complete_sum: None without secure aggregation.
-            includes_own: False if some slices of the model were averaged without this peer's part.
+            includes_own: False if this peer's training has diverged, or some slices were averaged without its part.
         """
         if not includes_own:
             self._rounds_without_own = (self._rounds_without_own & self._senders.keys()) | {model.round}
@@ -84,7 +86,7 @@ class ModelHistory:
         return self._senders.get(round, ())
 
     def contributors(self, round: int, me: PeerId) -> tuple[PeerId, ...]:
-        """Return the senders of a round, and this peer unless some slices lack its part."""
+        """Return the senders of a round, and this peer unless the model lacks all or part of its training."""
         return self.senders(round) if round in self._rounds_without_own else (me, *self.senders(round))
 
     def restore_sum(self, model: RoundModel, senders: tuple[PeerId, ...]) -> None:

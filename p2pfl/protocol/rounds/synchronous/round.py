@@ -354,7 +354,10 @@ class SynchronousRound:
         rules, senders = self._context.rules, tuple(p for p in current.received_peers if p not in event.diverged)
         model = RoundModel(event.vector if event.average is None else event.average, rules.completed(current.number))
         is_complete_sum = 0 < len(senders) == len(current.sources) if rules.secure else None
-        self._context.history.record(model, senders, is_complete_sum=is_complete_sum)
+        self._context.history.record(model, senders, is_complete_sum=is_complete_sum, includes_own=not event.fell_back)
+        if event.fell_back:
+            is_overlapped = event.average is not None  # the next round would have sent the discarded training
+            self._context.history.diverged_round = model.round + 1 if is_overlapped else model.round
 
     def _next_round(self, current: RoundState) -> int:
         """Return the round to continue with, skipping rounds if this peer has fallen behind."""

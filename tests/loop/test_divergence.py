@@ -1,0 +1,121 @@
+"""Loops whose weights are not finite, from the start or after training."""
+
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.errors import P2pflError
+from tests.support.loops import Loops, results, start
+from tests.support.messages import mentions, naming
+
+pytestmark = pytest.mark.exhaustive
+
+SMALL = 10
+SLICED = 1_500_000
+
+
+def make_model(size=SMALL):
+    model = nn.Module()
+    model.weight = nn.Parameter(torch.ones(size))
+    model.register_buffer("statistic", torch.ones(2))
+    return model
+
+
+def run_with_divergence(tensor, diverging, *, size=SMALL, rounds=2, **options):
+    """Add 1 to every value in each round. In the second round, the `diverging` sites make one value infinite."""
+    loops = Loops(min_peers=4, topology="complete", **options)
+
+    def train(number):
+        model = make_model(size)
+        with p2pfl.gossip(model, **loops.options(f"site-{number}")) as peer:
+            for round in range(rounds):
+                model.weight.data += 1
+                model.statistic += 1
+                if round == 1 and number in diverging:
+                    getattr(model, tensor).data[-1] = torch.inf
+                peer.average()
+        return torch.cat([model.weight.data, model.statistic]), peer.result
+
+    return results(*(start(train, number) for number in range(4)))
+
+
+@pytest.mark.parametrize("size", [SMALL, SLICED])
+@pytest.mark.parametrize("tensor", ["weight", "statistic"])
+def test_run_keeps_the_last_average_if_all_sites_diverge(tensor, size, caplog):
+    for values, result in run_with_divergence(tensor, {0, 1, 2, 3}, size=size):
+        torch.testing.assert_close(values, torch.full_like(values, 2))
+        assert result.common_model["missing"] == ["site-0", "site-1", "site-2", "site-3"]
+    assert mentions(caplog.text, "diverged")
+
+
+@pytest.mark.parametrize("options", [{}, {"size": SLICED}, {"overlap": True}], ids=str)
+@pytest.mark.parametrize("tensor", ["weight", "statistic"])
+def test_diverged_site_is_no_contributor(tensor, options):
+    for values, result in run_with_divergence(tensor, {1}, **options):
+        assert 2 < values.min() <= values.max() <= 3
+        assert result.common_model["contributors"] == ["site-0", "site-2", "site-3"]
+        assert result.common_model["missing"] == ["site-1"]
+
+
+@pytest.mark.parametrize(("tensor", "diverging"), [("weight", {0, 1, 2, 3}), ("statistic", {1})])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"secure": True},
+        {"overlap": True},
+        {"algorithm": "exact-diffusion"},
+        {"algorithm": "push-sum"},
+        {"robust": "median"},
+    ],
+    ids=str,
+)
+def test_training_continues_after_divergence(options, tensor, diverging):
+    for values, result in run_with_divergence(tensor, diverging, rounds=5, **options):
+        assert values.isfinite().all()
+        assert values.min() > 4.99  # the initial 1, and at least the four other rounds
+        assert result.common_model["missing"] == []
+
+
+@pytest.mark.parametrize("compressor", ["quantize", "top-k"])
+def test_site_that_cannot_compress_its_model_leaves_and_names_the_cause(compressor, caplog):
+    (values, result), *_ = run_with_divergence("weight", {1}, rounds=3, compressor=compressor)
+    assert values.isfinite().all()
+    assert result.common_model["missing"] == ["site-1"]
+    assert mentions(caplog.text, "NaN", "round 2", "compressor")
+
+
+def test_sites_refuse_initial_weights_with_nan(caplog):
+    loops = Loops(min_peers=2)
+    broken = make_model()
+    broken.weight.data[0] = torch.nan
+
+    def train(name, model):
+        with p2pfl.gossip(model, **loops.options(name, share_init=model is broken)) as peer:
+            peer.average()
+
+    sender = start(train, "sender", broken)
+    with pytest.raises(P2pflError, match=naming("sender", "NaN")):
+        results(start(train, "receiver", make_model()))
+    results(sender)
+    assert mentions(caplog.text, "'weight'", "NaN")
+
+
+@pytest.mark.parametrize("becomes_finite", [True, False])
+def test_buffer_may_be_infinite_until_the_first_average(becomes_finite, caplog):
+    loops = Loops(min_peers=2)
+
+    def train(number):
+        model = make_model()
+        model.statistic.fill_(torch.inf)
+        with p2pfl.gossip(model, **loops.options(f"site-{number}")) as peer:
+            if becomes_finite:
+                model.statistic.fill_(number)
+            peer.average()
+        return model.statistic.tolist()
+
+    statistics = results(start(train, 0), start(train, 1))
+    if becomes_finite:
+        assert statistics == [[0.5, 0.5], [0.5, 0.5]]
+    else:
+        assert mentions(caplog.text, "'statistic'", "infinite")
