@@ -303,6 +303,15 @@ class PeerAverager:
             return result
         return finite_and_norm(values.nan_to_num(nan=0.0, posinf=torch.inf, neginf=-torch.inf))
 
+    def measure_snapshot(self, model: Vector, round: int) -> tuple[bool, float]:
+        """Return whether a downloaded model counts as finite, and its norm.
+
+        The buffers of a run's first model may be infinite, as those of a quantization observer are before any step.
+        """
+        if round == 0 and not model[self._parameter_count :].isnan().any():
+            return finite_and_norm(model[: self._parameter_count])
+        return finite_and_norm(model)
+
     def mix(
         self,
         round_shares: CollectedShares,

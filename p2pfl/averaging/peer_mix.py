@@ -138,7 +138,7 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
         if is_dense and guard.has_diverged_buffers(share):
             return math.inf
         values = share[: start_parameters.shape[0]]
-        if inputs.sparse and trained is None:  # replicas have no missing elements
+        if not is_dense and trained is None:  # replicas have no missing elements
             values = torch.where(values.isnan(), start_parameters, values)
         return model_norm(values) / (1.0 if inputs.neighbor_sum_count is None else float(share[-1]))
 

@@ -298,6 +298,4 @@ def test_newcomer_with_different_frozen_parameters_gets_warning() -> None:
 
     run_sync(run)
     assert len(warnings) == 1
-    assert mentions(
-        warnings[0], "0.weight [5, 6] float32", "2.weight [4, 5] float32", "not averaged", "requires_grad=True"
-    )
+    assert mentions(warnings[0], "0.weight [5, 6] float32", "frozen", "not averaged", "requires_grad=True")

@@ -22,8 +22,8 @@ def make_model(size=SMALL):
     return model
 
 
-def run_with_divergence(tensor, diverging, *, size=SMALL, rounds=2, **options):
-    """Add 1 to every value in each round. In the second round, the `diverging` sites make one value infinite."""
+def run_with_divergence(tensor, diverging, *, size=SMALL, rounds=2, value=torch.inf, **options):
+    """Add 1 to every value in each round. In the second round, the `diverging` sites set one of them to `value`."""
     loops = Loops(min_peers=4, topology="complete", **options)
 
     def train(number):
@@ -33,7 +33,7 @@ def run_with_divergence(tensor, diverging, *, size=SMALL, rounds=2, **options):
                 model.weight.data += 1
                 model.statistic += 1
                 if round == 1 and number in diverging:
-                    getattr(model, tensor).data[-1] = torch.inf
+                    getattr(model, tensor).data[-1] = value
                 peer.average()
         return torch.cat([model.weight.data, model.statistic]), peer.result
 
@@ -67,6 +67,7 @@ def test_diverged_site_is_no_contributor(tensor, options):
         {"algorithm": "exact-diffusion"},
         {"algorithm": "push-sum"},
         {"robust": "median"},
+        {"compressor": "random-k", "value": torch.nan},
     ],
     ids=str,
 )
@@ -101,21 +102,39 @@ def test_sites_refuse_initial_weights_with_nan(caplog):
     assert mentions(caplog.text, "'weight'", "NaN")
 
 
-@pytest.mark.parametrize("becomes_finite", [True, False])
-def test_buffer_may_be_infinite_until_the_first_average(becomes_finite, caplog):
-    loops = Loops(min_peers=2)
+def test_large_update_that_entered_a_secure_sum_is_not_reported_as_missing():
+    for _, result in run_with_divergence("weight", {1}, value=60, secure=True):
+        assert result.common_model["missing"] == []
+
+
+@pytest.mark.parametrize("finite_round", [0, 2, None])
+def test_buffer_may_start_at_infinity(finite_round, caplog):
+    loops = Loops(min_peers=3)
 
     def train(number):
         model = make_model()
+        model.weight.data += number  # two sites must download the initial weights
         model.statistic.fill_(torch.inf)
         with p2pfl.gossip(model, **loops.options(f"site-{number}")) as peer:
-            if becomes_finite:
-                model.statistic.fill_(number)
-            peer.average()
-        return model.statistic.tolist()
+            for round in range(4):
+                if round == finite_round:
+                    model.statistic.fill_(number)
+                peer.average()
+        return model.statistic.tolist(), peer.result
 
-    statistics = results(start(train, 0), start(train, 1))
-    if becomes_finite:
-        assert statistics == [[0.5, 0.5], [0.5, 0.5]]
-    else:
-        assert mentions(caplog.text, "'statistic'", "infinite")
+    for statistic, result in results(*(start(train, number) for number in range(3))):
+        if finite_round is None:
+            assert result is None
+        else:
+            assert statistic == pytest.approx([1, 1])
+    assert mentions(caplog.text, "'statistic'", "infinite") == (finite_round != 0)
+
+
+def test_peers_without_own_loop_do_not_wait_for_a_common_model_with_an_infinite_buffer():
+    network = p2pfl.LocalNetwork(rounds=2, buffers="mix", common_model=True)
+    for name in "ab":
+        model = nn.Linear(2, 2)
+        model.register_buffer("bound", torch.tensor([torch.inf]))
+        network.add(name, model, (torch.eye(2).repeat(8, 1), torch.arange(16) % 2))
+    with pytest.raises(P2pflError, match=naming("'bound'", "infinite")):
+        results(start(network.run))

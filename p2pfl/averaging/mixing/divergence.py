@@ -14,7 +14,6 @@ from typing import NamedTuple
 import torch
 
 from p2pfl.averaging.mixing.kernel import finite_and_norm
-from p2pfl.errors import TrainingError
 from p2pfl.lazy_torch import Tensor
 from p2pfl.vectors.layout import ModelLayout, Vector
 
@@ -112,17 +111,6 @@ def model_norm(model: Vector) -> float:
     """Return the Euclidean norm of a model vector, or infinity if the vector is not finite."""
     norm = finite_and_norm(model)[1]
     return math.inf if math.isnan(norm) else norm
-
-
-def check_recovered(layout: ModelLayout, model: Vector) -> None:
-    """Raise `TrainingError` if a model is still not finite after averaging, since no peer would ever accept it."""
-    for name, tensor in layout.views(model).items():
-        if not tensor.isfinite().all():
-            raise TrainingError(
-                f"the tensor {name!r} contains NaN or infinite values, and this peer has no finite model to return to. "
-                "Check the initial weights and the learning rate. Register a buffer that must be infinite with "
-                "persistent=False."
-            )
 
 
 def divergence_warning(name: str, round: int) -> str:

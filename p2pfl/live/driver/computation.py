@@ -12,7 +12,8 @@ from weakref import WeakSet
 import torch
 
 from p2pfl.averaging.method import make_method
-from p2pfl.averaging.mixing.divergence import check_recovered, model_norm, parameter_element_count
+from p2pfl.averaging.mixing.divergence import model_norm, parameter_element_count
+from p2pfl.averaging.mixing.kernel import is_finite
 from p2pfl.averaging.mixing.slices import average_parts, slice_layout, split_vector
 from p2pfl.averaging.peer_averaging import PeerAverager
 from p2pfl.averaging.shares.share import ModelShare
@@ -25,6 +26,7 @@ from p2pfl.learning.training.converged import MovingAverage, reported_loss
 from p2pfl.learning.training.neighbor_loss import make_neighbor_loss
 from p2pfl.learning.training.rollback import rollback_warning
 from p2pfl.live.driver.model_transfer import payload_digest, slice_digest
+from p2pfl.live.driver.recovery_check import RecoveryCheck
 from p2pfl.network.buffers import BufferPool
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.additive import combine_secret_shares
@@ -133,6 +135,7 @@ class ComputeWorker:
         self._worker = DaemonExecutor("p2pfl-worker")
         self._is_user_loop = False
         self._is_share_finite = True
+        self._recovery = RecoveryCheck(warn)
         self._keeps_buffers = False  # whether large free buffers stay allocated during training
         self._freed = MemoryTrimmer()
         self._loans: WeakSet[Loan] = WeakSet()
@@ -175,6 +178,7 @@ class ComputeWorker:
                 raise
             self.learner, self._loaded_vector = learner, prepared.vector
             self._is_user_loop = prepared.rules.is_open_ended
+            self._recovery.rounds = prepared.rules.exchange_rounds
             self.moving_average = MovingAverage() if prepared.rules.stop_after else None
             if (saved := prepared.selection) is not None:
                 self.moving_average = MovingAverage(saved.tensors["average"], saved.facts["count"])
@@ -281,6 +285,8 @@ class ComputeWorker:
             result = learner.train(effect.round, effect.budget_s, self._should_stop)
         except TrainingFinished:
             self._pool.release_large_buffers()
+            if not self._should_stop():
+                self._recovery.check_end()
             raise
         is_brief = result.seconds < effect.vector.nbytes * _BRIEF_TRAINING_S_PER_BYTE
         self._keeps_buffers = self._is_user_loop and is_brief
@@ -334,7 +340,10 @@ class ComputeWorker:
             else None
         )
         full_share = None if share.full_model is None else FullModelShare(share.full_model, digest(share.full_model))
-        self._is_share_finite, norm = averaging.measure_share(share.local_values)
+        _, norm = averaging.measure_share(share.local_values)
+        if averaging.is_compressed and not is_finite(share.local_values):  # here, NaN does not mean "not sent"
+            norm = math.nan
+        self._is_share_finite = math.isfinite(norm)
         return Trained(
             effect.round,
             share.local_values,
@@ -408,8 +417,10 @@ class ComputeWorker:
             if (forger := self.forger) is not None:
                 forger.record_received(effect.own, [neighbor_shares for _, neighbor_shares in effect.received])
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner), effect.norms)
-            if effect.neighbors and not self._is_share_finite:
-                check_recovered(averaging.shared.layout, averaging.shared.extract(mixed))
+            if self._is_share_finite:
+                self._recovery.record_recovery()
+            elif effect.neighbors:
+                self._recovery.check_average(effect.round, averaging.shared.layout, averaging.shared.extract(mixed))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
             candidate = None
             if self.moving_average is not None and effect.evaluate:

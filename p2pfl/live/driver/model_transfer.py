@@ -277,7 +277,7 @@ class ModelTransfer:
                 self._verify_hash(offer, [body])
                 if layout.narrow:
                     decode_into(layout, body[len(header) :], vector)
-                return averaging.measure_share(vector)
+                return averaging.measure_share(vector) if is_share else averaging.measure_snapshot(vector, offer.round)
 
             finite, norm = check() if layout.size <= _MAX_INLINE_ELEMENTS else await asyncio.to_thread(check)
         except FetchError as error:
@@ -330,7 +330,7 @@ class ModelTransfer:
                         "wrong payload", "the model's frozen parameters differ from those that the network uses"
                     )
                 replace_frozen(local_layout, frozen)
-                return vector, averaging.measure_share(vector)
+                return vector, averaging.measure_snapshot(vector, offer.round)
 
             vector, (finite, norm) = await asyncio.to_thread(read)
         except FetchError as error:

@@ -35,7 +35,6 @@ from p2pfl.protocol.peer.newcomer import (
     OLDER_MODEL_WARNING,
     RUN_ENDED_ERROR,
     RunJoiner,
-    describe_invalid_start,
     observer_warning,
 )
 from p2pfl.protocol.peer.round_factory import RoundFactory, RoundMachine
@@ -366,12 +365,13 @@ class Lifecycle:
         """Start training from a downloaded model snapshot, unless the snapshot is no longer needed.
 
         If the snapshot contains non-finite values, the peer requests a new first round instead. If the run starts from
-        such values, no member has a better model, so the peer fails.
+        such values, the peer fails.
         """
         if self.state != "joining" or not is_snapshot_recent(event.offer, self._table.me.since):
             return []
         if not event.finite and event.offer.round == 0:
-            return self.fail(describe_invalid_start(self._table.display_name(event.peer)))
+            sender = self._table.display_name(event.peer)
+            return self.fail(f"the initial weights from {sender} contain NaN or infinity. Check the model there.")
         if not event.finite:
             return self._request_first_round(now)
         assert self._lobby.prepared is not None

@@ -233,11 +233,3 @@ def observer_warning(prepared: Prepared, running: RunDescriptor) -> str:
             "peers."
         )
     return text
-
-
-def describe_invalid_start(sender: str) -> str:
-    """Return the error message for initial weights that are not finite."""
-    return (
-        f"the run's initial weights, sent by {sender}, contain NaN or infinite values. Check the model there. If a "
-        "buffer starts at infinity, as in a quantization observer, run one batch through the model first."
-    )

@@ -22,6 +22,8 @@ Other kinds of exchange are subclasses that override single steps of the round: 
 `sliced_round`. The `kinds` module chooses the class.
 """
 
+from math import isfinite
+
 from p2pfl.events import RoundFinished, RoundsSkipped, StateChanged
 from p2pfl.protocol.messages import ModelOffer, OfferDeclined, UnmaskRequest, UnmaskResponse
 from p2pfl.protocol.participant import (
@@ -354,10 +356,16 @@ class SynchronousRound:
         rules, senders = self._context.rules, tuple(p for p in current.received_peers if p not in event.diverged)
         model = RoundModel(event.vector if event.average is None else event.average, rules.completed(current.number))
         is_complete_sum = 0 < len(senders) == len(current.sources) if rules.secure else None
-        self._context.history.record(model, senders, is_complete_sum=is_complete_sum, includes_own=not event.fell_back)
-        if event.fell_back:
-            is_overlapped = event.average is not None  # the next round would have sent the discarded training
-            self._context.history.diverged_round = model.round + 1 if is_overlapped else model.round
+        history = self._context.history
+        # With secure sums, the privacy checks need every model in the average, even one without new training.
+        includes_own = rules.secure or not event.fell_back
+        history.record(model, senders, is_complete_sum=is_complete_sum, includes_own=includes_own)
+        assert current.trained is not None  # averaging always follows training
+        is_overlapped = event.average is not None
+        if event.fell_back and is_overlapped:  # the next round would have sent the discarded training
+            history.diverged_round = model.round + 1
+        elif not isfinite(current.trained.norm):  # neighbors may have accepted a model that is only large
+            history.diverged_round = model.round
 
     def _next_round(self, current: RoundState) -> int:
         """Return the round to continue with, skipping rounds if this peer has fallen behind."""
