@@ -3,6 +3,7 @@
 import asyncio
 import json
 import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
@@ -34,11 +35,18 @@ def clock(monkeypatch):
     return clock
 
 
+def acknowledge(upload, size):
+    """Make the kernel report that the first `size` bytes of an upload have arrived."""
+    upload.connection_acked_bytes = lambda: size
+
+
 async def order_with_peak_rate(clock, bytes_per_s=100, max_pause_s=3600):
     order = UploadOrder(max_pause_s)
     with order.track(transport(), 0) as upload:
-        await order.wait_for_turn(upload, bytes_per_s)
+        await order.wait_for_turn(upload, MIB)  # most of it stays in buffers, and must not count for the rate
+        acknowledge(upload, bytes_per_s)
         clock.now += 1
+    acknowledge(upload, MIB)
     return order
 
 
@@ -52,6 +60,8 @@ async def start_waiting(order, upload):
     ("phase", "sent_bytes", "host", "queued_bytes", "pauses"),
     [
         pytest.param(0, 9, "10.0.0.1", MIB, True, id="earlier phase"),
+        pytest.param(0, 9, "10.0.0.1", 9000, True, id="earlier phase with a small window"),
+        pytest.param(1, 4, "10.0.0.1", 9000, False, id="behind with a small window"),
         pytest.param(1, 4, "10.0.0.1", MIB, True, id="behind"),
         pytest.param(1, 6, "10.0.0.1", MIB, False, id="ahead"),
         pytest.param(2, 0, "10.0.0.1", MIB, False, id="later phase"),
@@ -75,6 +85,45 @@ def test_upload_pauses_only_for_an_urgent_one_that_fills_the_link(clock, phase, 
     run(scenario())
 
 
+@pytest.mark.parametrize("final_bytes", [pytest.param(MIB, id="delivered"), pytest.param(None, id="closed")])
+def test_upload_stays_urgent_while_it_is_buffered(clock, full_queue, final_bytes):
+    async def scenario():
+        order = await order_with_peak_rate(clock)
+        with order.track(transport(), 0) as buffered:
+            await order.wait_for_turn(buffered, MIB)
+            acknowledge(buffered, MIB // 2)
+        with order.track(transport(), 1) as upload:
+            waiting = await start_waiting(order, upload)
+            assert not waiting.done()
+            acknowledge(buffered, final_bytes)
+            await waiting
+
+    run(scenario(), timeout_s=2)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports acknowledged bytes")
+def test_acked_bytes_are_what_the_receiver_has_read_since_the_upload_started():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as receiver,
+        server.accept()[0] as sender,
+    ):
+
+        def deliver(size):
+            sender.sendall(bytes(size))
+            receiver.recv(size, socket.MSG_WAITALL)
+            receiver.sendall(b"x")  # carries the acknowledgment
+            sender.recv(1)
+
+        deliver(700)
+        upload = Upload(transport(sock=sender), phase=0)
+        upload.written_bytes = 5000
+        deliver(3000)
+        assert upload.update_acked_bytes() == 3000
+        deliver(3000)  # the last 1000 bytes belong to another body
+        assert upload.update_acked_bytes() == 2000
+
+
 def test_uploads_never_all_pause(clock, full_queue):
     async def scenario():
         order = await order_with_peak_rate(clock)
@@ -96,7 +145,8 @@ def test_pause_ends_although_the_queue_is_stuck(clock, full_queue, urgent_bytes,
     async def scenario():
         order = await order_with_peak_rate(clock, bytes_per_s=100, max_pause_s=max_pause_s)
         with order.track(transport(), 0) as urgent, order.track(transport(), 1) as upload:
-            await order.wait_for_turn(urgent, urgent_bytes)
+            await order.wait_for_turn(urgent, MIB)
+            acknowledge(urgent, urgent_bytes)
             waiting = await start_waiting(order, upload)
             clock.now += 9
             await asyncio.wait([waiting], timeout=0.03)
@@ -117,7 +167,8 @@ def test_no_upload_pauses_before_the_rate_is_known(full_queue):
     run(scenario())
 
 
-def test_long_urgent_body_is_sent_before_short_later_one(wire, clock, full_queue):
+def test_long_urgent_body_is_sent_before_short_later_one(wire, clock, full_queue, monkeypatch):
+    monkeypatch.setattr(Upload, "connection_acked_bytes", lambda self: self.written_bytes)
     contents = {"urgent": random_bytes(8 * MIB), "later": random_bytes(MIB)}
 
     def slow_pieces():
