@@ -36,7 +36,7 @@ _POLL_INTERVAL_S = 0.01
 class Upload:
     """An upload that its receiver has not fully acknowledged. See `Body` for `phase`."""
 
-    def __init__(self, transport: asyncio.Transport, phase: int) -> None:
+    def __init__(self, transport: asyncio.Transport, phase: int, start_total_bytes: int = 0) -> None:
         self._socket = transport.get_extra_info("socket") if sys.platform == "linux" else None
         self._unsent_limit = 0
         address = transport.get_extra_info("sockname")
@@ -45,10 +45,16 @@ class Upload:
         self.start_time = monotonic()
         self.written_bytes = 0
         self.acked_bytes = 0  # at the last update; slightly too high, because of the overhead of HTTP and TLS
-        self.total_acked_bytes = 0  # of all uploads since this one started
-        self.is_paused = False
+        self.start_total_bytes = start_total_bytes  # acknowledged bytes of all uploads before this one started
+        self.pause_deadline = 0.0
+        self.may_write = asyncio.Event()
+        self.may_write.set()
         self.is_writing = True
         self._initial_acked_bytes = self.connection_acked_bytes() or 0
+
+    @property
+    def is_paused(self) -> bool:
+        return not self.may_write.is_set()
 
     @property
     def is_finished(self) -> bool:
@@ -101,6 +107,8 @@ class UploadOrder:
     def __init__(self, max_pause_s: float) -> None:
         self._max_pause_s = max_pause_s
         self._uploads: list[Upload] = []
+        self._acked_bytes = 0
+        self._is_poll_scheduled = False
         self._has_seen_queue = False  # stays False on loopback, which saves most system calls
         self._peak_bytes_per_s = 0.0  # the highest total rate between the first and the last write of an upload
 
@@ -108,52 +116,82 @@ class UploadOrder:
     def track(self, transport: asyncio.Transport, phase: int) -> Iterator[Upload]:
         """Register an upload. The block calls `wait_for_turn` before it writes each chunk."""
         self._update_progress()
-        upload = Upload(transport, phase)
+        upload = Upload(transport, phase, self._acked_bytes)
         self._uploads.append(upload)
         try:
             yield upload
         finally:
             upload.is_writing = False
-            upload.is_paused = False
+            upload.may_write.set()
             upload.limit_unsent_bytes(0)
             self._update_progress()
-        if (duration_s := monotonic() - upload.start_time) >= _MIN_RATE_INTERVAL_S:
-            self._peak_bytes_per_s = max(self._peak_bytes_per_s, upload.total_acked_bytes / duration_s)
+        if (bytes_per_s := self._total_rate(upload)) is not None:
+            self._peak_bytes_per_s = max(self._peak_bytes_per_s, bytes_per_s)
 
     async def wait_for_turn(self, upload: Upload, size: int) -> None:
         """Wait until an upload may write a chunk of `size` bytes, and count that chunk as written."""
         if upload.queued_bytes() > 0:
             self._has_seen_queue = True
             upload.limit_unsent_bytes(_MAX_UNSENT_BYTES)
-        deadline = monotonic() + self._max_pause_s
-        while self._has_seen_queue and self._should_pause(upload) and monotonic() < deadline:
-            upload.is_paused = True
-            await asyncio.sleep(_POLL_INTERVAL_S)  # the kernel does not signal that the queue has emptied
-        upload.is_paused = False
+        if self._has_seen_queue and self._should_pause(upload):
+            upload.pause_deadline = monotonic() + self._max_pause_s
+            upload.may_write.clear()
+            self._schedule_poll()
+            await upload.may_write.wait()
         upload.written_bytes += size
+
+    def _schedule_poll(self) -> None:
+        """Start the timer that all paused uploads share. The kernel does not signal that the queue has emptied."""
+        if not self._is_poll_scheduled:
+            self._is_poll_scheduled = True
+            asyncio.get_running_loop().call_later(_POLL_INTERVAL_S, self._resume_uploads)
+
+    def _resume_uploads(self) -> None:
+        self._is_poll_scheduled = False
+        for upload in self._uploads:
+            if not upload.is_paused:
+                continue
+            if monotonic() < upload.pause_deadline and self._should_pause(upload):
+                self._schedule_poll()
+            else:
+                upload.may_write.set()
 
     def _update_progress(self) -> None:
         """Count the newly acknowledged bytes, and forget the finished uploads."""
-        new_bytes = sum(upload.update_acked_bytes() for upload in self._uploads)
-        for upload in self._uploads:
-            upload.total_acked_bytes += new_bytes
+        self._acked_bytes += sum(upload.update_acked_bytes() for upload in self._uploads)
         self._uploads = [upload for upload in self._uploads if not upload.is_finished]
 
     def _should_pause(self, upload: Upload) -> bool:
         if not self._peak_bytes_per_s:  # the first uploads measure the rate without pauses
             return False
-        self._update_progress()
-        if self._is_link_underused(upload):
+        if not self._has_urgent_packets(upload):
             return False
-        # Paused uploads do not count, or all could pause at once.
-        urgent = [other for other in self._uploads if not other.is_paused and other.precedes(upload)]
-        if sum(other.queued_bytes() for other in urgent if other.phase < upload.phase) >= _LATE_QUEUE_BYTES:
-            return True
-        return sum(other.queued_bytes() for other in urgent) >= _FULL_QUEUE_BYTES
+        if self._is_link_underused(upload):
+            self._update_progress()  # costs a system call per upload, and can only raise the rate
+        return not self._is_link_underused(upload)
+
+    def _has_urgent_packets(self, upload: Upload) -> bool:
+        """Return whether more urgent uploads than this one fill the interface's queue."""
+        total_bytes = 0
+        for other in self._uploads:
+            if other.is_paused or not other.precedes(upload):  # if paused uploads counted, all could pause at once
+                continue
+            if not other.is_writing:  # its connection may already carry the next phase
+                self._acked_bytes += other.update_acked_bytes()
+            queued_bytes = 0 if other.is_finished else other.queued_bytes()
+            total_bytes += queued_bytes
+            is_late = other.phase < upload.phase and queued_bytes >= _LATE_QUEUE_BYTES
+            if is_late or total_bytes >= _FULL_QUEUE_BYTES:
+                return True
+        return False
 
     def _is_link_underused(self, upload: Upload) -> bool:
-        """Return whether the total rate since the start of an upload is far below the peak."""
+        bytes_per_s = self._total_rate(upload)
+        return bytes_per_s is not None and bytes_per_s <= _MIN_UTILIZATION * self._peak_bytes_per_s
+
+    def _total_rate(self, upload: Upload) -> float | None:
+        """Return the bytes per second of all uploads since this one started, or None if it has only just started."""
         duration_s = monotonic() - upload.start_time
         if duration_s < _MIN_RATE_INTERVAL_S:
-            return False
-        return upload.total_acked_bytes / duration_s <= _MIN_UTILIZATION * self._peak_bytes_per_s
+            return None
+        return (self._acked_bytes - upload.start_total_bytes) / duration_s
