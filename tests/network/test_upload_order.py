@@ -36,7 +36,7 @@ def clock(monkeypatch):
 
 
 def acknowledge(upload, size):
-    """Make the kernel report that the first `size` bytes of an upload have arrived."""
+    """Make the kernel report that the first `size` bytes of an upload have arrived, or with None that it is closed."""
     upload.connection_acked_bytes = lambda: size
 
 
@@ -45,8 +45,9 @@ async def order_with_peak_rate(clock, bytes_per_s=100, max_pause_s=3600):
     with order.track(transport(), 0) as upload:
         await order.wait_for_turn(upload, MIB)  # most of it stays in buffers, and must not count for the rate
         acknowledge(upload, bytes_per_s)
-        clock.now += 1
-    acknowledge(upload, MIB)
+    clock.now += 1
+    with order.track(transport(), 0):  # takes a sample
+        acknowledge(upload, None)
     return order
 
 

@@ -110,7 +110,7 @@ class UploadOrder:
         self._acked_bytes = 0
         self._is_poll_scheduled = False
         self._has_seen_queue = False  # stays False on loopback, which saves most system calls
-        self._peak_bytes_per_s = 0.0  # the highest total rate between the first and the last write of an upload
+        self._peak_bytes_per_s = 0.0  # the highest total rate over the duration of a fully written upload
 
     @contextmanager
     def track(self, transport: asyncio.Transport, phase: int) -> Iterator[Upload]:
@@ -125,8 +125,6 @@ class UploadOrder:
             upload.may_write.set()
             upload.limit_unsent_bytes(0)
             self._update_progress()
-        if (bytes_per_s := self._total_rate(upload)) is not None:
-            self._peak_bytes_per_s = max(self._peak_bytes_per_s, bytes_per_s)
 
     async def wait_for_turn(self, upload: Upload, size: int) -> None:
         """Wait until an upload may write a chunk of `size` bytes, and count that chunk as written."""
@@ -157,8 +155,11 @@ class UploadOrder:
                 upload.may_write.set()
 
     def _update_progress(self) -> None:
-        """Count the newly acknowledged bytes, and forget the finished uploads."""
+        """Count the newly acknowledged bytes, update the peak rate, and forget the finished uploads."""
         self._acked_bytes += sum(upload.update_acked_bytes() for upload in self._uploads)
+        for upload in self._uploads:
+            if not upload.is_writing and (bytes_per_s := self._total_rate(upload)) is not None:
+                self._peak_bytes_per_s = max(self._peak_bytes_per_s, bytes_per_s)
         self._uploads = [upload for upload in self._uploads if not upload.is_finished]
 
     def _should_pause(self, upload: Upload) -> bool:
