@@ -9,8 +9,8 @@ from p2pfl.data.schema.schema import decode_agreed_schema, decode_peer_schema
 from p2pfl.events import Started, Warned
 from p2pfl.protocol.messages import ModelReady
 from p2pfl.protocol.participant import PeerDiscovered, Stop
-from p2pfl.protocol.starting.lobby import describe_tensor_difference
 from p2pfl.protocol.starting.schema_agreement import schema_digest
+from p2pfl.vectors.layout_difference import describe_tensor_difference
 from tests.support.cores import initial_members
 from tests.support.messages import mentions
 from tests.support.schemas import omit_schema

@@ -16,9 +16,10 @@ from p2pfl.protocol.prepared import Prepared
 from p2pfl.protocol.rounds.snapshots import choose_snapshot_sender
 from p2pfl.protocol.starting.introducer import Introducer
 from p2pfl.protocol.starting.joining import JOIN_RETRY_S, is_snapshot_compatible, is_snapshot_recent
-from p2pfl.protocol.starting.lobby import CONNECTIVITY_TIMEOUT_S, Lobby, describe_tensor_difference
+from p2pfl.protocol.starting.lobby import CONNECTIVITY_TIMEOUT_S, Lobby
 from p2pfl.protocol.starting.schema_agreement import UNSPECIFIED_SCHEMA, schema_digest
 from p2pfl.types import PeerId
+from p2pfl.vectors.layout_difference import describe_tensor_difference
 from p2pfl.wording import worded
 
 FAST_RETRY_S = 1.0  # retry delay if no member is available, or if the member may itself be waiting for a snapshot
