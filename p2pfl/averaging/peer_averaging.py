@@ -37,6 +37,7 @@ from p2pfl.vectors.state import State
 from p2pfl.vectors.wire import round_to_dtypes
 
 _MAX_CLAIMED_WEIGHT = 1e12  # maximum weight that a peer may claim, to keep sums of shares from overflowing
+_MAX_REJECTED_WEIGHT = 1e3  # the same for a rejected share, if all weights start at 1
 
 
 class PeerAverager:
@@ -442,7 +443,7 @@ class PeerAverager:
             )
         inbox = MixInputs(
             round_shares.own,
-            round_shares.own_weight,
+            round_shares.own_weight + self._rejected_weight(round_shares),
             received,
             round_shares.steps,
             round_shares.parties,
@@ -453,6 +454,17 @@ class PeerAverager:
             neighbor_sum_count=len(round_shares.parties) if self.method.algorithm.counts else None,
         )
         return mix_peer(inbox, out, guard, robust, self._size)
+
+    def _rejected_weight(self, round_shares: CollectedShares) -> float:
+        """Return the extra mixing weight with which the local share replaces the rejected push-sum shares."""
+        if not self.method.algorithm.counts:
+            return math.fsum(weight for weight, _ in round_shares.rejected)
+        limit = _MAX_CLAIMED_WEIGHT if self.method.multiplied else _MAX_REJECTED_WEIGHT
+        return math.fsum(
+            weight * float(share[-1] / round_shares.own[-1])
+            for weight, share in round_shares.rejected
+            if 0 < share[-1] < limit
+        )
 
     def _revert_to_untrained_share(self) -> Vector:
         """Revert to the model from the start of the round and return the share computed without local training."""

@@ -68,6 +68,12 @@ class DivergenceGuard(NamedTuple):
     norms: Sequence[float] = ()
     start_buffers: Vector | None = None
 
+    def start_model(self) -> Vector:
+        """Return the parameters and buffers at the start of the round."""
+        if self.start_buffers is None:
+            return self.start_parameters
+        return torch.cat([self.start_parameters, self.start_buffers])
+
     def has_diverged_buffers(self, share: Vector) -> bool:
         """Return whether the buffers were finite at the start of the round, but are not finite in a dense share."""
         if self.start_buffers is None:
@@ -158,15 +164,15 @@ def _drop_diverged(inputs: MixInputs, guard: DivergenceGuard) -> tuple[MixInputs
     ):  # the replica has diverged, so there is no reference to compare with
         local_weight, received = 1.0, []
     elif inputs.neighbor_sum_count is not None:  # the total weight must be preserved, so substitute the local model
-        received = [
-            (
-                weight,
-                local_share * (neighbor_share[-1] / local_share[-1])
-                if index in divergence.diverged_indices
-                else neighbor_share,
-            )
-            for index, (weight, neighbor_share) in enumerate(received)
-        ]
+        received = list(received)
+        for index in divergence.diverged_indices:
+            weight, share = received[index]
+            substitute = local_share * (share[-1] / local_share[-1])
+            if index >= inputs.neighbor_sum_count:
+                # A reclaimed part must not repeat this round's training, which the local share contains in full.
+                start_model = guard.start_model()
+                substitute[: start_model.shape[0]] = start_model * share[-1]
+            received[index] = weight, substitute
     else:
         local_weight += math.fsum(received[index][0] for index in divergence.diverged_indices)
         received = [entry for index, entry in enumerate(received) if index not in divergence.diverged_indices]

@@ -504,6 +504,8 @@ class Mix:
         since: This peer's vector at the time of the exchange, if it has changed since then.
         evaluate: Whether to evaluate the result. It is False before the final exchange of a run with overlap.
         slices: The slices that their owners have averaged. They replace `received`, and only need to be joined.
+        rejected: The mixing weight and vector of each push-sum share that was rejected for its values. This peer takes
+            over their push-sum weight.
     """
 
     round: int
@@ -521,6 +523,7 @@ class Mix:
     since: Vector | None = None
     evaluate: bool = True
     slices: AveragedSlices | None = None
+    rejected: tuple[tuple[float, Vector], ...] = ()
 
 
 @dataclass(frozen=True)

@@ -135,6 +135,23 @@ def test_masked_sum_with_diverged_model_is_excluded_entirely() -> None:
     assert averager.excluded_peers == ("ann", "bob", "eve")
 
 
+def test_reclaimed_diverged_part_does_not_repeat_later_training() -> None:
+    averager = PeerAverager(make_method("push-sum"), ModelLayout((("w", (1,)), ("mean", (1,))), buffers=1))
+    share = averager.make_share(0, torch.full((2,), 2.0), torch.full((2,), 3.0), 1, torch.empty(3)).local_values
+    averager.mix(Mix(0, share, 1.0, ((0.5, torch.tensor([math.inf, 1.0, 6.0])),)), torch.empty(3))
+    assert averager.state_dict()["memory/mass"].tolist() == [4]
+    assert averager.state_dict()["memory/sum"].tolist() == [4 * 2 + 1] * 2
+
+
+@pytest.mark.parametrize(("claimed", "mass"), [(3.0, 2.0), (-1.0, 0.5), (1e9, 0.5), (math.nan, 0.5)])
+def test_push_sum_keeps_plausible_mass_of_rejected_share(claimed: float, mass: float) -> None:
+    averager, two = PeerAverager(make_method("push-sum"), LAYOUT), torch.full((2,), 2.0)
+    share = averager.make_share(0, two, two.clone(), 1, torch.empty(3)).local_values
+    mix = Mix(0, share, 0.5, (), rejected=((0.5, torch.tensor([math.inf, 1.0, claimed])),))
+    assert averager.mix(mix, torch.empty(3))[0].tolist() == [2.0, 2.0]
+    assert averager.state_dict()["memory/mass"].tolist() == [mass]
+
+
 def test_push_sum_keeps_mass_of_excluded_model() -> None:
     averager = PeerAverager(make_method("push-sum"), LAYOUT)
     two = torch.full((2,), 2.0)

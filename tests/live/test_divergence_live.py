@@ -53,7 +53,12 @@ def diverging_problem(factor: float, **settings: Any) -> Problem:
 @pytest.mark.fault(50)
 @pytest.mark.parametrize(
     ("algorithm", "factor", "reason"),
-    [("gossip", 100.0, "exploded"), ("gradient-tracking", 100.0, "exploded"), ("gossip", 1e4, "absurd norm")],
+    [
+        ("gossip", 100.0, "exploded"),
+        ("gradient-tracking", 100.0, "exploded"),
+        ("gossip", 1e4, "absurd norm"),
+        ("push-sum", 1e4, "absurd norm"),
+    ],
 )
 def test_live_and_simulated_peers_exclude_diverged_model_and_warn_once(
     algorithm: str, factor: float, reason: str
@@ -69,7 +74,8 @@ def test_live_and_simulated_peers_exclude_diverged_model_and_warn_once(
         network.add(f"n{peer}", setup.build(), (part.inputs, part.targets), seat=str(peer), device="cpu", sinks=(sink,))
     results = network.run()
     vectors = [result.vector for result in results.values() if result.vector is not None]
-    assert torch.equal(torch.stack(vectors), simulated.vectors)
+    tolerance = 1e-6 if algorithm == "push-sum" else 0  # the weight of a rejected share is added in another order
+    torch.testing.assert_close(torch.stack(vectors), simulated.vectors, rtol=0, atol=tolerance)
     assert simulated.vectors.norm(dim=1).max() < 5
     assert simulated.failures == {"exploded": 3 * setup.recipe.rounds}
     for peer, events in enumerate(events_by_peer):

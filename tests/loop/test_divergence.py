@@ -58,23 +58,35 @@ def test_diverged_site_is_no_contributor(tensor, options):
         assert result.common_model["missing"] == ["site-1"]
 
 
-@pytest.mark.parametrize(("tensor", "diverging"), [("weight", {0, 1, 2, 3}), ("statistic", {1})])
+# Five rounds lead from 1 to 6, minus the part of the second round that is lost.
+ALL_LOST = 6 - 1
+ONE_LOST = 6 - 1 / 4
+ONE_REPLACED = 6 - 1 / 16  # receivers substitute their own models, so only one of the four averages lacks a quarter
+
+
 @pytest.mark.parametrize(
-    "options",
+    ("options", "diverging", "expected"),
     [
-        {"secure": True},
-        {"overlap": True},
-        {"algorithm": "exact-diffusion"},
-        {"algorithm": "push-sum"},
-        {"robust": "median"},
-        {"compressor": "random-k", "value": torch.nan},
+        ({"secure": True}, {0, 1, 2, 3}, [ALL_LOST]),
+        ({"secure": True}, {1}, [ONE_REPLACED]),
+        ({"overlap": True}, {0, 1, 2, 3}, [ALL_LOST]),
+        ({"overlap": True}, {1}, [ONE_LOST]),
+        ({"algorithm": "exact-diffusion"}, {0, 1, 2, 3}, [ALL_LOST]),
+        ({"algorithm": "exact-diffusion"}, {1}, [ONE_LOST]),
+        ({"algorithm": "push-sum"}, {0, 1, 2, 3}, [ALL_LOST]),
+        ({"algorithm": "push-sum"}, {1}, [ONE_REPLACED]),
+        ({"robust": "median"}, {0, 1, 2, 3}, [ALL_LOST]),
+        ({"robust": "median"}, {1}, [6]),
+        # NaN means "not sent", so each value is within a range, depending on how many sites have sent it.
+        ({"compressor": "random-k", "value": torch.nan}, {0, 1, 2, 3}, [ALL_LOST, ONE_LOST]),
+        ({"compressor": "random-k", "value": torch.nan}, {1}, [ONE_LOST, ONE_REPLACED]),
     ],
     ids=str,
 )
-def test_training_continues_after_divergence(options, tensor, diverging):
+def test_training_continues_after_divergence(options, diverging, expected):
+    tensor = "statistic" if len(diverging) == 1 else "weight"
     for values, result in run_with_divergence(tensor, diverging, rounds=5, **options):
-        assert values.isfinite().all()
-        assert values.min() > 4.99  # the initial 1, and at least the four other rounds
+        torch.testing.assert_close(values, values.clamp(min(expected), max(expected)), rtol=0, atol=1e-4)
         assert result.common_model["missing"] == []
 
 
@@ -102,9 +114,29 @@ def test_sites_refuse_initial_weights_with_nan(caplog):
     assert mentions(caplog.text, "'weight'", "NaN")
 
 
-def test_large_update_that_entered_a_secure_sum_is_not_reported_as_missing():
-    for _, result in run_with_divergence("weight", {1}, value=60, secure=True):
-        assert result.common_model["missing"] == []
+@pytest.mark.parametrize(("value", "is_included"), [(60, True), (1e6, False)])
+def test_warning_and_result_report_whether_a_large_update_entered_the_secure_sum(value, is_included, caplog):
+    for values, result in run_with_divergence("weight", {1}, value=value, secure=True):
+        assert float(values.max()) == pytest.approx((3 * 3 + (value if is_included else 2)) / 4, abs=1e-4)
+        assert result.common_model["missing"] == ([] if is_included else ["site-1"])
+    assert mentions(caplog.text, "may include") == is_included
+    assert mentions(caplog.text, "neighbors ignore") != is_included
+
+
+def test_site_with_an_infinite_buffer_fails_although_it_receives_secure_sums(caplog):
+    loops = Loops(min_peers=4, topology="complete", secure=True)
+
+    def train(number):
+        model = make_model()
+        model.statistic.fill_(torch.inf)
+        with p2pfl.gossip(model, **loops.options(f"site-{number}")) as peer:
+            if number > 0:
+                model.statistic.fill_(1)
+            peer.average()
+        return peer.result
+
+    assert results(*(start(train, number) for number in range(4)))[0] is None
+    assert mentions(caplog.text, "'statistic'", "infinite")
 
 
 @pytest.mark.parametrize("finite_round", [0, 2, None])

@@ -63,6 +63,23 @@ def test_failed_fetch_is_not_acknowledged() -> None:
     assert weights(ann.mix()) == [0.5, 0.5, 0.5]  # the local, the received and the reclaimed part
 
 
+@pytest.mark.parametrize("arrives_during_training", [False, True])
+def test_diverged_part_counts_once_at_its_receiver(arrives_during_training: bool) -> None:
+    ann, bob = RoundHarness(ANN, ANN, BOB), RoundHarness(BOB, ANN, BOB)
+    ann.train()
+    bob.deliver(ANN, ann.sent)
+    if arrives_during_training:
+        bob.fetch(norm=1e9)
+        bob.train()
+    else:
+        bob.train()
+        bob.fetch(norm=1e9)
+    mix = bob.mix()
+    ann.deliver(BOB, [*bob.sent, ProgressUpdate(1)])
+    assert ann.rounds.outstanding_weight == 0
+    assert weights(mix) == [weight for weight, _ in mix.rejected] == [0.5]
+
+
 def test_part_withheld_from_neighbor_stays_local() -> None:
     ann = RoundHarness(ANN, ANN, BOB, CEM, withholds=lambda peer: peer == CEM)
     ann.train()

@@ -83,10 +83,10 @@ class RoundHarness:
                     self.effects += self.rounds.advance(self.now)
         messages.clear()
 
-    def fetch(self, *, fails: bool = False) -> None:
+    def fetch(self, *, fails: bool = False, norm: float = 1.0) -> None:
         fetch = self.next_effect(Fetch)
         assert isinstance(fetch, Fetch)
         if fails:
             self.effects += self.rounds.on_fetch_failed(FetchFailed(fetch.peer, fetch.offer, "gone"), self.now)
         else:
-            self.effects += self.rounds.on_fetched(Fetched(fetch.peer, fetch.offer, VECTOR, True, 1.0), self.now)
+            self.effects += self.rounds.on_fetched(Fetched(fetch.peer, fetch.offer, VECTOR, True, norm), self.now)

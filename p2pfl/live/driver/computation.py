@@ -419,7 +419,7 @@ class ComputeWorker:
             mixed, distance = averaging.mix(effect, out, full_buffer, make_neighbor_loss(learner), effect.norms)
             if self._is_share_finite:
                 self._recovery.record_recovery()
-            elif effect.neighbors:
+            elif effect.neighbors or effect.total is not None:
                 self._recovery.check_average(effect.round, averaging.shared.layout, averaging.shared.extract(mixed))
             weights = [weight for weight, _ in effect.received] if effect.total is None else [effect.total[0]]
             candidate = None

@@ -8,13 +8,17 @@ from p2pfl.protocol.warnings import WarningDeduplicator
 from p2pfl.types import PeerId
 from p2pfl.wording import worded
 
+_LOCAL_ADVICE = worded(
+    "Lower --lr, use --model auto, or check this peer's data.",
+    in_loop="Lower the learning rate, or check this peer's data.",
+)
 _LOCAL_DIVERGENCE_WARNING = (
     "this peer's model has diverged, so the peer continues from its previous model and its neighbors ignore the "
-    "diverged one. "
-    + worded(
-        "Lower --lr, use --model auto, or check this peer's data.",
-        in_loop="Lower the learning rate, or check this peer's data.",
-    )
+    "diverged one. " + _LOCAL_ADVICE
+)
+_MASKED_DIVERGENCE_WARNING = (
+    "this peer's model has diverged, so the peer continues from its previous model. With secure aggregation, its "
+    "neighbors can check only sums, so their models and the common model may include the diverged one. " + _LOCAL_ADVICE
 )
 _SUM_DIVERGENCE_WARNING = (
     "a neighbor's model has diverged, and secure aggregation hides which one. Sums that include the diverged model "
@@ -22,7 +26,9 @@ _SUM_DIVERGENCE_WARNING = (
 )
 
 
-def report_divergence(context: RoundContext, warnings: WarningDeduplicator, round: int, mixed: Mixed) -> list[Effect]:
+def report_divergence(
+    context: RoundContext, warnings: WarningDeduplicator, round: int, mixed: Mixed, *, is_share_withheld: bool = False
+) -> list[Effect]:
     """Return the events and warnings for the models that were excluded from averaging because they diverged."""
     masked = context.rules.secure  # the diverged model in a secure sum cannot be identified
     reason = "exploded sum" if masked else "exploded"
@@ -30,7 +36,8 @@ def report_divergence(context: RoundContext, warnings: WarningDeduplicator, roun
         Emit(ShareRejected(peer=context.me, round=round, other=peer, reason=reason)) for peer in mixed.diverged
     ]
     if mixed.fell_back:
-        effects += warnings.warn(_LOCAL_DIVERGENCE_WARNING, LOCAL_MODEL_DIVERGED)
+        text = _MASKED_DIVERGENCE_WARNING if masked and not is_share_withheld else _LOCAL_DIVERGENCE_WARNING
+        effects += warnings.warn(text, LOCAL_MODEL_DIVERGED)
     if masked and mixed.diverged:
         return effects + warnings.warn(_SUM_DIVERGENCE_WARNING)
     return effects + warn_diverged_peers(context, warnings, round, mixed.diverged)

@@ -40,6 +40,7 @@ class RoundState:
     # The phases are: waiting (for lagging peers), training, gathering, mixing. Others may follow gathering.
     phase: str = "waiting"
     trained: Trained | None = None  # this peer's share
+    is_share_withheld: bool = False  # whether the share has diverged so far that it enters no secure sum
     should_evaluate: bool = True  # whether to evaluate the averaged model
     gathering_since: float = 0.0
     mixing_since: float = 0.0
@@ -55,6 +56,7 @@ class RoundState:
     ready_at: dict[PeerId, float] = field(default_factory=dict)
     fetch_attempts: dict[PeerId, int] = field(default_factory=dict)
     received: dict[PeerId, Vector] = field(default_factory=dict)
+    rejected: dict[PeerId, Vector] = field(default_factory=dict)  # push-sum shares of which only the weight counts
     norms: dict[PeerId, float] = field(default_factory=dict)  # norms of the received shares
     # peers whose share was rejected or failed; their weight goes to the local model
     failed_peers: set[PeerId] = field(default_factory=set)
@@ -96,6 +98,7 @@ class RoundState:
             ready_at={},
             fetch_attempts={},
             received={},
+            rejected={},
             norms={},
             failed_peers=set(),
             arrivals_s=[],
@@ -194,6 +197,7 @@ class RoundState:
             steps=(self.trained.steps, *(self.offers[peer].steps for peer in self.received_peers)),
             norms=norms if all(norms) and not reclaimed else (),
             evaluate=self.should_evaluate,
+            rejected=tuple((weights[positions[peer]], share) for peer, share in self.rejected.items()),
         )
 
     def _weights(self) -> dict[int, float]:

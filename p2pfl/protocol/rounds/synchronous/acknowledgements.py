@@ -8,6 +8,8 @@ next averaging step, in three cases:
 - The part was not fetched while it was being served. A stalled neighbor thus holds only what it has fetched.
 - The receiver has left permanently without acknowledging the part.
 
+A receiver also acknowledges a part that has diverged. It keeps the weight, and substitutes its own model.
+
 After a reconnection, acknowledgements are resent before any other message.
 """
 

@@ -15,6 +15,7 @@ from p2pfl.protocol.rounds.served_shares import MAX_ROUNDS_AHEAD
 from p2pfl.protocol.rounds.synchronous.round_times import RoundTimes
 from p2pfl.protocol.rounds.synchronous.share_records import ShareRecords
 from p2pfl.types import PeerId
+from p2pfl.vectors.layout import Vector
 
 _MAX_FETCH_ATTEMPTS = 3
 _VIEW_SYNC_INTERVAL_S = 2.0  # minimum interval between view syncs with one neighbor, as in `probing`
@@ -108,8 +109,7 @@ class IncomingShares:
     def on_fetched(self, current: RoundState, event: Fetched, reason: str, now: float) -> list[Effect]:
         """Store a downloaded model share for the current round, or reject it if `reason` is not empty."""
         if reason:
-            current.failed_peers.add(event.peer)
-            return self.send_rejection(event.peer, event.offer, reason)
+            return self._reject_values(current, event.peer, event.offer, event.vector, reason)
         current.received[event.peer], current.norms[event.peer] = event.vector, event.norm
         current.received_at[event.peer] = now
         arrived_s = now - current.start_time
@@ -148,10 +148,18 @@ class IncomingShares:
         """Reject the received model shares whose norm is implausibly large compared with the local model."""
         effects: list[Effect] = []
         for peer in current.peers_with_excessive_norm(trained):
-            del current.received[peer]
-            current.failed_peers.add(peer)
-            effects += self.send_rejection(peer, current.offers[peer], "absurd norm")
+            share = current.received.pop(peer)
+            effects += self._reject_values(current, peer, current.offers[peer], share, "absurd norm")
         return effects
+
+    def _reject_values(
+        self, current: RoundState, peer: PeerId, offer: ModelOffer, share: Vector, reason: str
+    ) -> list[Effect]:
+        """Reject a downloaded share, but keep its push-sum weight, which the sender would reclaim a round too late."""
+        current.failed_peers.add(peer)
+        if self._records.acknowledgements is not None:
+            current.rejected[peer] = share
+        return self.send_rejection(peer, offer, reason)
 
     def record_withheld(self, peer: PeerId, round: int) -> None:
         """Record a neighbor's notice that it will not send its model share for a round to this peer."""
@@ -198,10 +206,7 @@ class IncomingShares:
         acknowledgements = self._records.acknowledgements
         if acknowledgements is None:
             return [current.build_mix()]
-        acknowledgements.record_mixed(current.number, current.received_peers)
-        effects = [
-            effect
-            for peer in current.received_peers
-            for effect in self._context.send(peer, ShareCounted(current.number))
-        ]
+        senders = (*current.received_peers, *current.rejected)
+        acknowledgements.record_mixed(current.number, senders)
+        effects = [effect for peer in senders for effect in self._context.send(peer, ShareCounted(current.number))]
         return [*effects, current.build_mix(acknowledgements.pop_reclaimed())]

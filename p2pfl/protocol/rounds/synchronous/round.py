@@ -333,7 +333,9 @@ class SynchronousRound:
         current = self._round_in_phase("mixing")
         if current is None or event.round != current.number:
             return []
-        effects = report_divergence(self._context, self._warnings, current.number, event)
+        effects = report_divergence(
+            self._context, self._warnings, current.number, event, is_share_withheld=current.is_share_withheld
+        )
         if self._records.tree_sums is not None:
             self._records.tree_sums.record_mixed(
                 current.number, current.received_peers if event.relayed is None else event.relayed
@@ -364,7 +366,7 @@ class SynchronousRound:
         is_overlapped = event.average is not None
         if event.fell_back and is_overlapped:  # the next round would have sent the discarded training
             history.diverged_round = model.round + 1
-        elif not isfinite(current.trained.norm):  # neighbors may have accepted a model that is only large
+        elif current.is_share_withheld or not isfinite(current.trained.norm):  # neighbors may accept other large models
             history.diverged_round = model.round
 
     def _next_round(self, current: RoundState) -> int:

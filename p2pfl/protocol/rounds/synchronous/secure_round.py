@@ -53,13 +53,15 @@ class SecureRound(SynchronousRound):
         """Offer a masked model to each receiver, or withhold the model from all sums if it has diverged."""
         outgoing_sums = {peer: spec for peer, spec in self._plan.outgoing_sums.items() if peer in current.targets}
         effects: list[Effect] = []
-        # Receivers cannot detect divergence in a masked model, so the sender has to check.
+        # Receivers cannot detect divergence in a masked model, so the sender has to check. It has no other model
+        # to compare with yet, and healthy models can grow many times in one round, so only extreme norms are withheld.
         if not self._context.rules.totals and is_norm_excessive(event.norm, self._norm or 0.0, event.vector.shape[0]):
             effects = self._warnings.warn(
                 "this peer's model has diverged and is excluded from secure averaging. "
                 + worded("Lower --lr.", in_loop="Lower the learning rate.")
             ) + self._outgoing.notify_withheld(current.number, outgoing_sums)
             outgoing_sums = {}
+            current.is_share_withheld = True
         else:
             self._norm = event.norm
         masked = self._sums.masked_shares(outgoing_sums)
