@@ -6,6 +6,8 @@ from torch import nn
 
 import p2pfl
 from p2pfl.errors import P2pflError
+from p2pfl.extensions.agreement.stages.final_models import FinalModels
+from p2pfl.protocol.rounds.synchronous.secure_round import SecureRound
 from tests.support.loops import Loops, results, start
 from tests.support.messages import mentions, naming
 
@@ -121,6 +123,43 @@ def test_warning_and_result_report_whether_a_large_update_entered_the_secure_sum
         assert result.common_model["missing"] == ([] if is_included else ["site-1"])
     assert mentions(caplog.text, "may include") == is_included
     assert mentions(caplog.text, "neighbors ignore") != is_included
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_average_without_an_update_that_entered_secure_sums_is_neither_offered_nor_served(overlap, monkeypatch):
+    offered, served = set(), set()
+    offer, update_snapshot = FinalModels.offer, SecureRound._update_snapshot
+
+    def record_offer(self, model):
+        offered.add(round(float(model.vector[SMALL - 1]), 3))
+        return offer(self, model)
+
+    def record_snapshot(self, is_private):
+        update_snapshot(self, is_private)
+        served.add(round(float(self._snapshots.model[SMALL - 1]), 3))
+
+    monkeypatch.setattr(FinalModels, "offer", record_offer)
+    monkeypatch.setattr(SecureRound, "_update_snapshot", record_snapshot)
+    run_with_divergence("weight", {1}, value=60, secure=True, overlap=overlap)
+    with_update = (3 * 3 + 60) / 4
+    assert (offered, served) == ({2, with_update}, {1, 2, with_update})
+
+
+@pytest.mark.parametrize("algorithm", ["push-sum", "exact-diffusion"])
+def test_algorithm_that_sends_changes_refuses_a_buffer_that_starts_at_infinity(algorithm, caplog):
+    loops = Loops(min_peers=3, algorithm=algorithm)
+
+    def train(number):
+        model = make_model()
+        model.statistic.fill_(torch.inf)
+        with p2pfl.gossip(model, **loops.options(f"site-{number}")) as peer:
+            model.statistic.fill_(1)
+            for _ in range(3):
+                peer.average()
+        return model.statistic.tolist(), peer.result
+
+    assert results(*(start(train, number) for number in range(3))) == [([1, 1], None)] * 3
+    assert mentions(caplog.text, "'statistic'", "infinite", algorithm)
 
 
 def test_site_with_an_infinite_buffer_fails_although_it_receives_secure_sums(caplog):

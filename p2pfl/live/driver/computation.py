@@ -26,7 +26,7 @@ from p2pfl.learning.training.converged import MovingAverage, reported_loss
 from p2pfl.learning.training.neighbor_loss import make_neighbor_loss
 from p2pfl.learning.training.rollback import rollback_warning
 from p2pfl.live.driver.model_transfer import payload_digest, slice_digest
-from p2pfl.live.driver.recovery_check import RecoveryCheck
+from p2pfl.live.driver.recovery_check import RecoveryCheck, check_infinite_start
 from p2pfl.network.buffers import BufferPool
 from p2pfl.printable import without_period
 from p2pfl.privacy.aggregation.additive import combine_secret_shares
@@ -344,6 +344,11 @@ class ComputeWorker:
         if averaging.is_compressed and not is_finite(share.local_values):  # here, NaN does not mean "not sent"
             norm = math.nan
         self._is_share_finite = math.isfinite(norm)
+        if not self._is_share_finite and not averaging.sends_trained_model:
+            start_model = averaging.shared.extract(effect.vector)
+            check_infinite_start(
+                averaging.method.algorithm.name, averaging.shared.layout, start_model, share.local_values
+            )
         return Trained(
             effect.round,
             share.local_values,

@@ -6,6 +6,17 @@ from p2pfl.errors import TrainingError
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 
+def check_infinite_start(algorithm: str, layout: ModelLayout, start_model: Vector, share: Vector) -> None:
+    """Raise `TrainingError` if an algorithm has turned an infinite start value into NaN, which it would never undo."""
+    shared_tensors = layout.views(share[: layout.size])
+    for name, start in layout.views(start_model).items():
+        if (start.isinf() & shared_tensors[name].isnan()).any():
+            raise TrainingError(
+                f"the tensor {name!r} starts with infinite values, so the algorithm {algorithm} cannot compute its "
+                "change. Use finite initial values, or the algorithm gossip."
+            )
+
+
 class RecoveryCheck:
     """A check that fails at once for a parameter. A buffer gets a warning, since training may still overwrite it."""
 

@@ -483,7 +483,7 @@ class Lifecycle:
         ids = tuple(view.positions)
         started = Started(peer=self._id, settings=self.settings, round=round, members=view.names, ids=ids)
         self._lobby.release_model_vector()
-        effects = self.rounds.start_round(round, vector, now, is_local_only=alone, joined=joined)
+        effects = self.rounds.start_round(round, vector, now, is_private=alone, joined=joined)
         for peer, offer in self._early_offers.items():
             effects += self.rounds.on_offer(peer, offer, now)
         self._early_offers = EarlyOffers()

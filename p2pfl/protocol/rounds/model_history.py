@@ -28,7 +28,8 @@ class ModelHistory:
         discarded_rounds: The number of such rounds that were lost because the peer took over a member's model.
         diverged_round: The latest round whose average lacks this peer's training because it has diverged, or 0.
         downloaded: The last model that the peer has taken over from a member, until it averages another.
-        last_complete_sum: The average of the latest secure sum that had all of its senders.
+        last_complete_sum: The average of the latest secure sum that had all of its senders. An average without this
+            peer's update does not count, because it can differ from a neighbor's by exactly that update.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
         is_indispensable: Whether the peer has finished a secure run early, and later rounds would undo its training.
     """
@@ -66,11 +67,12 @@ class ModelHistory:
         self.rounds_alone = 0 if senders else self.rounds_alone + 1
         if len(self._senders) > _REMEMBERED_ROUNDS:
             del self._senders[next(iter(self._senders))]
-        if is_complete_sum:
+        if is_complete_sum and includes_own:
             self.last_complete_sum = model
         elif is_complete_sum is not None:
             self._first_incomplete_sum = min(self._first_incomplete_sum, model.round)
-            self.partial_sums += [model.round] if senders else []
+            if senders and not is_complete_sum:
+                self.partial_sums.append(model.round)
 
     def discard_rounds_alone(self) -> None:
         """Record that a member's model replaces the current one."""
@@ -98,6 +100,7 @@ class ModelHistory:
         """Return a model that reveals no single peer's training: the given one, its round's sum, or the last sum."""
         if model.is_smoothed and model.round < self._first_incomplete_sum:
             return model
-        if model.unsmoothed is not None and self.senders(model.round) and model.round not in self.partial_sums:
+        is_incomplete = model.round in self.partial_sums or model.round in self._rounds_without_own
+        if model.unsmoothed is not None and self.senders(model.round) and not is_incomplete:
             return RoundModel(model.unsmoothed, model.round)
         return self.last_complete_sum

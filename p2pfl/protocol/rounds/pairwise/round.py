@@ -96,7 +96,7 @@ class PairwiseRounds:
     # Training blocks
 
     def start_round(
-        self, round: int, vector: Vector, now: float, *, is_local_only: bool = False, joined: bool = False
+        self, round: int, vector: Vector, now: float, *, is_private: bool = False, joined: bool = False
     ) -> list[Effect]:
         """Start a training block from the model `vector`, or finish the run if no blocks remain.
 

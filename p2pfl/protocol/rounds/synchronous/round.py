@@ -102,7 +102,7 @@ class SynchronousRound:
         vector: Vector,
         now: float,
         *,
-        is_local_only: bool = False,
+        is_private: bool = False,
         joined: bool = False,
         average: Vector | None = None,
         ends_run: bool = False,
@@ -110,7 +110,7 @@ class SynchronousRound:
         """Start a round from the model `vector`, or finish the run if no rounds remain.
 
         Args:
-            is_local_only: Whether the model may be the result of local training only, without averaging.
+            is_private: Whether the model may reveal this peer's training, for example because it was not averaged.
             joined: Whether the other peers have run earlier rounds without this peer, which takes part from now on.
             average: The average of the previous round's shares, if `vector` is that average plus local training.
             ends_run: Whether the previous round has ended the run, before its maximum number of rounds.
@@ -118,7 +118,7 @@ class SynchronousRound:
         self.round = round
         self.model = vector
         self.average = average
-        self._update_snapshot(is_local_only)
+        self._update_snapshot(is_private)
         if self._current is not None:
             self._end_round(self._current)
         self._current = None
@@ -345,22 +345,27 @@ class SynchronousRound:
         effects += self._record_round(self._build_report(current, event), next_round, event.vector)
         self._record_origin(current, event)
         is_local_only = not current.received or bool(event.diverged)  # a secure sum is excluded as a whole
+        is_private = is_local_only or self._reveals_own_update(current, event)
         return effects + self.start_round(
             next_round,
             event.vector,
             now,
-            is_local_only=is_local_only,
+            is_private=is_private,
             average=event.average,
             ends_run=ends_run,
         )
+
+    def _reveals_own_update(self, current: RoundState, event: Mixed) -> bool:
+        """Return whether the average lacks an update of this peer that its neighbors' secure sums may contain."""
+        return self._context.rules.secure and event.fell_back and not current.is_share_withheld
 
     def _record_origin(self, current: RoundState, event: Mixed) -> None:
         rules, senders = self._context.rules, tuple(p for p in current.received_peers if p not in event.diverged)
         model = RoundModel(event.vector if event.average is None else event.average, rules.completed(current.number))
         is_complete_sum = 0 < len(senders) == len(current.sources) if rules.secure else None
         history = self._context.history
-        # With secure sums, the privacy checks need every model in the average, even one without new training.
-        includes_own = rules.secure or not event.fell_back
+        # The privacy checks of secure sums must count the model that replaces a withheld one.
+        includes_own = not event.fell_back or current.is_share_withheld
         history.record(model, senders, is_complete_sum=is_complete_sum, includes_own=includes_own)
         assert current.trained is not None  # averaging always follows training
         is_overlapped = event.average is not None
@@ -404,7 +409,7 @@ class SynchronousRound:
 
     # Joining peers
 
-    def _update_snapshot(self, is_local_only: bool) -> None:
+    def _update_snapshot(self, is_private: bool) -> None:
         """Choose the model that joining peers receive from now on. See `start_round` for the argument."""
         self._snapshots.model, self._snapshots.model_round = self.model, self._context.history.round
 

@@ -160,9 +160,9 @@ class SecureRound(SynchronousRound):
 
     # Joining peers
 
-    def _update_snapshot(self, is_local_only: bool) -> None:
-        """Serve only averages, because a model that includes local training would reveal that training."""
-        if not is_local_only:
+    def _update_snapshot(self, is_private: bool) -> None:
+        """Serve the latest average that does not reveal this peer's training."""
+        if not is_private:
             self._snapshots.model = self.model if self.average is None else self.average
             self._snapshots.model_round = self._context.history.round
 
