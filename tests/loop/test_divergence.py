@@ -6,6 +6,9 @@ from torch import nn
 
 import p2pfl
 from p2pfl.errors import P2pflError
+from p2pfl.extensions.agreement.consensus.notices import Record, join_tags, split_tags
+from p2pfl.extensions.agreement.consensus.proposals import reveals_one_model
+from p2pfl.extensions.agreement.stages import download
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
 from p2pfl.protocol.rounds.synchronous.secure_round import SecureRound
 from tests.support.loops import Loops, results, start
@@ -143,6 +146,22 @@ def test_average_without_an_update_that_entered_secure_sums_is_neither_offered_n
     run_with_divergence("weight", {1}, value=60, secure=True, overlap=overlap)
     with_update = (3 * 3 + 60) / 4
     assert (offered, served) == ({2, with_update}, {1, 2, with_update})
+
+
+def test_result_is_checked_against_the_sum_that_a_diverged_site_does_not_offer(monkeypatch):
+    checks = []
+
+    def record_check(result, statuses):
+        checks.append((result, statuses))
+        return reveals_one_model(result, statuses)
+
+    monkeypatch.setattr(download, "reveals_one_model", record_check)
+    run_with_divergence("weight", {1}, value=60, secure=True)
+    assert any(status.model.round == 1 for _, statuses in checks for status in statuses.values() if status.model)
+    for result, statuses in checks:
+        with_one_more = join_tags([*split_tags(result.contributors), "z" * 12])
+        assert not reveals_one_model(result, statuses)
+        assert reveals_one_model(Record(result.run, result.round, with_one_more, b""), statuses)
 
 
 @pytest.mark.parametrize("algorithm", ["push-sum", "exact-diffusion"])

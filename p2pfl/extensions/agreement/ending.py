@@ -17,6 +17,7 @@ from p2pfl.extensions.agreement.consensus.notices import (
     State,
     Status,
     Tag,
+    describe_sum,
     split_tags,
     tag_of,
 )
@@ -375,6 +376,7 @@ class Ending:
             holds=tuple(sorted(models.downloadable & models.by_hash.keys()))[:MAX_LISTED],
             refuses=tuple(sorted(models.refused | withheld))[:MAX_LISTED],
             partial_sums=_first_and_latest(history.partial_sums),
+            private_sum=describe_sum(history.private_sum, self._context.me),
             closes_by_seat=True,  # unlike earlier releases, this one keeps the agreed order of the closers
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,

@@ -137,6 +137,7 @@ class Agreement(ProtocolExtension):
             self._agreed_state,
             self.identity.participants(),
             partial_sums=tuple(history.partial_sums),
+            private_sum=history.private_sum,
             planned_rounds=self._context.rules.rounds,
         )
         last = history.last_complete_sum
@@ -156,6 +157,7 @@ class Agreement(ProtocolExtension):
         if not is_same_run:
             return
         history.partial_sums += stored.partial_sums
+        history.private_sum = stored.private_sum
         stored_average = prepared.secure_average  # loaded from the checkpoint together with the model
         if stored.senders and stored_average is not None:
             history.restore_sum(RoundModel(stored_average, stored.sum_round), stored.senders)

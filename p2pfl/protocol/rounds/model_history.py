@@ -7,6 +7,7 @@ from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
 _REMEMBERED_ROUNDS = 1024
+_MAX_PRIVATE_SENDERS = 64  # a larger private sum may not fit into a notice, so it counts as partial, which is stricter
 
 
 @dataclass(frozen=True, eq=False)
@@ -17,6 +18,14 @@ class RoundModel:
     round: int
     is_smoothed: bool = False  # whether it is a moving average, which also contains the models of earlier rounds
     unsmoothed: Vector | None = None  # with secure aggregation, the plain average of the round of a moving average
+
+
+@dataclass(frozen=True)
+class SumOrigin:
+    """The senders of a secure sum, and the number of rounds that were complete with it."""
+
+    round: int
+    senders: tuple[PeerId, ...]
 
 
 class ModelHistory:
@@ -30,6 +39,7 @@ class ModelHistory:
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         last_complete_sum: The average of the latest secure sum that had all of its senders. An average without this
             peer's update does not count, because it can differ from a neighbor's by exactly that update.
+        private_sum: The latest such sum, until a complete one follows. The peer could subtract it from a result.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
         is_indispensable: Whether the peer has finished a secure run early, and later rounds would undo its training.
     """
@@ -44,6 +54,7 @@ class ModelHistory:
         self._senders: dict[int, tuple[PeerId, ...]] = {}
         self._rounds_without_own: set[int] = set()
         self.last_complete_sum: RoundModel | None = None
+        self.private_sum: SumOrigin | None = None
         self._first_incomplete_sum = inf
 
     def begin(self, round: int) -> None:
@@ -69,9 +80,12 @@ class ModelHistory:
             del self._senders[next(iter(self._senders))]
         if is_complete_sum and includes_own:
             self.last_complete_sum = model
+            self.private_sum = None
         elif is_complete_sum is not None:
             self._first_incomplete_sum = min(self._first_incomplete_sum, model.round)
-            if senders and not is_complete_sum:
+            if is_complete_sum and len(senders) <= _MAX_PRIVATE_SENDERS:
+                self.private_sum = SumOrigin(model.round, senders)
+            elif senders:
                 self.partial_sums.append(model.round)
 
     def discard_rounds_alone(self) -> None:

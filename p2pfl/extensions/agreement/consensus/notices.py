@@ -25,6 +25,7 @@ from typing import Annotated, Literal, TypeAlias, TypeVar
 import msgspec
 
 from p2pfl.protocol.messages.fields import ID_PREFIX_CHARS, Count, Digest, ShortText, Signature
+from p2pfl.protocol.rounds.model_history import SumOrigin
 from p2pfl.types import PeerId
 from p2pfl.vectors.tolerant_hash import TOLERANT_HASH_BYTES
 
@@ -135,6 +136,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         closes_in_pairs: Whether the member asks for closing rounds in pairs, which are used if all closers do.
         closing_round: The number of closing rounds that the member has completed, once it has started them.
         tolerant_hash: Without a common model, a hash of the final model that ignores rounding errors.
+        private_sum: A secure sum that the member knows but does not offer, because its own update has diverged.
     """
 
     run: ShortText
@@ -153,6 +155,14 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     closes_in_pairs: bool = False
     closing_round: Count | None = None
     tolerant_hash: Annotated[bytes, msgspec.Meta(max_length=TOLERANT_HASH_BYTES)] = b""
+    private_sum: Record | None = None
+
+
+def describe_sum(origin: SumOrigin | None, receiver: PeerId) -> Record | None:
+    """Return a record with only the round and the contributors of a peer's secure sum, if it has one."""
+    if origin is None:
+        return None
+    return Record("", origin.round, join_tags(map(tag_of, (receiver, *origin.senders))), hash=b"")
 
 
 def tag_of(peer: PeerId) -> Tag:

@@ -98,12 +98,13 @@ def reveals_one_model(model: Record, statuses: Mapping[Tag, Status]) -> bool:
         return True  # a moving average also contains the earlier rounds
     contributors = set(split_tags(model.contributors))
     for tag, status in statuses.items():
-        if status.model is None or status.model.round != model.round:
-            continue
-        # The difference of two sums contains the models that are in only one of them. A member knows its own.
-        exposed = contributors.symmetric_difference(split_tags(status.model.contributors)) - {tag}
-        if len(exposed) == 1:
-            return True
+        for known_sum in (status.model, status.private_sum):
+            if known_sum is None or known_sum.round != model.round:
+                continue
+            # The difference of two sums contains the models that are in only one of them. A member knows its own.
+            exposed = contributors.symmetric_difference(split_tags(known_sum.contributors)) - {tag}
+            if len(exposed) == 1:
+                return True
     return False
 
 

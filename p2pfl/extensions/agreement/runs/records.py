@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from p2pfl.extensions.agreement.consensus.notices import Record, SavedVote, State, Tag, tag_of
 from p2pfl.protocol.messages.fields import MAX_MEMBERS, Count, Key, ShortText, Signature
 from p2pfl.protocol.messages.starting import RunIds
+from p2pfl.protocol.rounds.model_history import SumOrigin
 from p2pfl.trust.identity import Identity, is_valid_signature, peer_id
 from p2pfl.types import PeerId
 
@@ -38,6 +39,7 @@ class CheckpointedRun(msgspec.Struct, frozen=True):
         senders: The senders of the last complete secure sum, whose average the checkpoint contains.
         sum_round: The number of rounds that were complete with that sum.
         partial_sums: See `ModelHistory`.
+        private_sum: See `ModelHistory`.
     """
 
     lineage: Lineage = Lineage()
@@ -47,6 +49,7 @@ class CheckpointedRun(msgspec.Struct, frozen=True):
     partial_sums: tuple[int, ...] = ()
     planned_rounds: int = 0
     sum_round: int = 0
+    private_sum: SumOrigin | None = None
 
 
 class RunEnd(msgspec.Struct, frozen=True):

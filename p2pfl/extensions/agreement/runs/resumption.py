@@ -10,7 +10,15 @@ from functools import partial
 from typing import Literal, TypeAlias
 
 from p2pfl.events import Told
-from p2pfl.extensions.agreement.consensus.notices import Record, State, Status, Tag, join_tags, split_tags, tag_of
+from p2pfl.extensions.agreement.consensus.notices import (
+    Record,
+    State,
+    Status,
+    Tag,
+    describe_sum,
+    split_tags,
+    tag_of,
+)
 from p2pfl.extensions.agreement.consensus.proposals import DISTANT_RESULT, REVEALING_RESULT, reveals_one_model
 from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.runs.config import SEARCH_S, AgreementConfig
@@ -20,7 +28,7 @@ from p2pfl.extensions.agreement.runs.weights import is_near
 from p2pfl.printable import format_names
 from p2pfl.protocol.participant import Compute, Effect, Emit
 from p2pfl.protocol.peer.components import PeerComponents
-from p2pfl.protocol.rounds.model_history import RoundModel
+from p2pfl.protocol.rounds.model_history import RoundModel, SumOrigin
 from p2pfl.vectors.layout import Vector
 
 ResumeStage: TypeAlias = Literal["gathering", "fetching", "saving", "serving", "continuing"]
@@ -219,10 +227,10 @@ class Resumption:
         """Return whether the result would show this peer one member's model, given the sums before its restart."""
         run = self._folder.run
         me = self._components.table.me.peer
-        contributors = join_tags(map(tag_of, (me, *run.senders)))
         # The check reads a member's sums from its status, and needs only their rounds and contributors.
-        last_sum = Record(record.run, run.sum_round, contributors, hash=b"") if run.senders else None
-        status = Status(record.run, "lobby", model=last_sum, partial_sums=run.partial_sums)
+        last_sum = describe_sum(SumOrigin(run.sum_round, run.senders), me) if run.senders else None
+        private_sum = describe_sum(run.private_sum, me)
+        status = Status(record.run, "lobby", model=last_sum, partial_sums=run.partial_sums, private_sum=private_sum)
         return reveals_one_model(record, {tag_of(me): status})
 
     def _on_saved(self, is_saved: bool) -> None:
