@@ -7,6 +7,7 @@ from rich.console import Console
 from p2pfl.cli.peer.start_output import PeerPrinter
 from p2pfl.events import Listening, PeerGone, PeerJoined, ShareRejected, Started
 from p2pfl.learning.training.learner_builder import LearnerBuilder
+from p2pfl.recipe.from_settings import build_network_recipe
 from tests.support.messages import line_mentions, mentions
 
 
@@ -94,3 +95,15 @@ def test_burst_of_arrivals_is_counted_instead_of_listed() -> None:
     lines = out.getvalue().splitlines()
     assert len(lines) == 13
     assert mentions(lines[-1], "found {late}", "88 other peers", "26 more")
+
+
+def test_start_prints_epsilon_without_computing_it_on_the_event_loop(monkeypatch) -> None:
+    model = "tests.support.live:small_model"
+    settings = {"model": model, "noise": 2.0, "rounds": 3, "steps": 2, "batch_size": 4}
+    builder = LearnerBuilder("tests.support.live:row_one", own_model=model)
+    builder(build_network_recipe(settings))
+    monkeypatch.delattr("p2pfl.privacy.differential.compute_epsilon")
+    out = StringIO()
+    printer = PeerPrinter(Console(file=out, width=200), "a", builder, "lab", 1, "p2pfl start", encrypted=True)
+    printer.handle_event(Started(peer="a", settings=settings, round=0, members=("a", "b")))
+    assert line_mentions(out.getvalue(), "differential privacy", "epsilon")

@@ -176,6 +176,6 @@ class PeerPrinter:
             self.print_message(OVERLAP_NOTICE)
         plan = self._builder.plan
         if plan is not None:
-            self.print_message(str(plan))
+            self.print_message(self._builder.plan_summary)
             if plan.warning:
                 self.print_message(f"warning: {plan.warning}")

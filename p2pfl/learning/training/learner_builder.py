@@ -87,6 +87,7 @@ class LearnerBuilder:
     schema_notes: tuple[str, ...] = field(default=(), init=False)  # those of `notes` that depend on the schema
     recipe: NetworkRecipe | None = field(default=None, init=False)
     plan: PrivacyPlan | None = field(default=None, init=False)  # differential privacy plan, if any
+    plan_summary: str = field(default="", init=False)  # stored, since computing epsilon would block the event loop
     earlier: EarlierModel | None = field(default=None, init=False)  # the model that the run continues from
     record: TrainingRecord | None = field(default=None, init=False)  # the rows that this model was trained on
     record_rows: Callable[..., None] | None = field(default=None, init=False)  # adds the loaded rows to a record
@@ -448,7 +449,9 @@ class LearnerBuilder:
             device=self.device,
             mixed_precision=self.mixed_precision,
         )
-        self.loaded, self.plan = with_input_form(data, learner.training_examples), learner.plan
+        self.loaded = with_input_form(data, learner.training_examples)
+        self.plan = learner.plan
+        self.plan_summary = "" if learner.plan is None else str(learner.plan)
         self._revision = partial(hub_revision, learner.model) if hub_revision(learner.model) else str
         attach_metrics(learner, self.metrics, validation_set or None)
         self._release_other_partitions(recipe)
