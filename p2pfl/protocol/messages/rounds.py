@@ -198,7 +198,8 @@ class ShareWithheld(msgspec.Struct, frozen=True, tag=22):
 class ShareCounted(msgspec.Struct, frozen=True, tag=23):
     """An acknowledgment that the sender has included the receiver's model share in its average.
 
-    It is only sent for algorithms that need to know whether a share was used.
+    It is only sent for algorithms that need to know whether a share was used. It also follows the `OfferDeclined`
+    for a diverged push-sum share, whose weight the sender has kept.
 
     Attributes:
         round: The round of the share that was included.
