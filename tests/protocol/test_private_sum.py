@@ -1,11 +1,12 @@
-"""Tests that a restarted peer remembers the secure sum that it has not offered because its update had diverged."""
+"""Tests that no peer gets a result that differs by one model from a secure sum that it knows but does not offer."""
 
 from dataclasses import replace
 
 import pytest
 import torch
 
-from p2pfl.protocol.participant import Mixed
+from p2pfl.extensions.agreement import ending
+from p2pfl.protocol.participant import Mixed, Summed
 from tests.support.invariants import outcome
 from tests.support.messages import mentions
 from tests.support.virtual import network
@@ -13,21 +14,77 @@ from tests.support.virtual import network
 pytestmark = pytest.mark.exhaustive
 
 ROUNDS = 3
+LAST_ROUND = ROUNDS - 1
+# The largest sum is that of node 0. It consists of the sum of node 1 and the model of node 3.
+NESTED_SUMS = "graph:edges=0-1/0-2/0-3/0-5/1-2/1-5/2-4/5-6/3-4/3-6/4-6"
+
+
+def secure_network(peers, topology):
+    return network(peers, topology=topology, rounds=ROUNDS, secure=True, common_model=True)
+
+
+def change_last_event(node, kind, **changes):
+    handle = node.core.handle
+
+    def handle_changed(event, now):
+        is_affected = isinstance(event, kind) and event.round == LAST_ROUND
+        return handle(replace(event, **changes) if is_affected else event, now)
+
+    node.core.handle = handle_changed
+
+
+def diverge(node):
+    change_last_event(node, Mixed, fell_back=True)
+
+
+def discard_as_noise(node):
+    change_last_event(node, Summed, rms=50.0)
+
+
+def discard_as_diverged(node):
+    node.leaves_out = lambda round: round == LAST_ROUND
+
+
+def names(net, *indices):
+    return [net[index].name for index in indices]
+
+
+@pytest.mark.parametrize("fault", [diverge, discard_as_noise, discard_as_diverged])
+def test_voters_avoid_a_result_that_differs_from_an_unused_sum_by_one_model(fault):
+    net = secure_network(7, NESTED_SUMS)
+    fault(net[1])
+    net.run()
+    assert all(outcome(node)["agreed"] for node in net.nodes)
+    assert outcome(net[1])["round"] == ROUNDS
+    assert outcome(net[1])["contributors"] != names(net, 0, 1, 2, 3, 5)
+
+
+def test_peer_refuses_a_result_that_differs_from_an_earlier_sum_by_one_model():
+    net = secure_network(7, NESTED_SUMS)
+    for index in (0, 3, 4, 6):  # a majority offers the previous round
+        discard_as_diverged(net[index])
+    net.run()
+    assert outcome(net[0])["contributors"] == names(net, 0, 1, 2, 3, 5)
+    assert not torch.equal(net[1].core.final_model.vector, net[0].core.final_model.vector)
+    assert mentions(outcome(net[1])["text"], "secure sum", "reveal")
+
+
+@pytest.mark.parametrize(("topology", "is_safe"), [("complete", True), (NESTED_SUMS, False)])
+def test_sum_that_is_too_large_for_a_status_is_checked_by_its_receiver(topology, is_safe, monkeypatch):
+    monkeypatch.setattr(ending, "MAX_PRIVATE_SENDERS", 2)
+    net = secure_network(7, topology)
+    diverge(net[1])
+    net.run()
+    assert outcome(net[0])["round"] == ROUNDS
+    assert outcome(net[1])["agreed"] == is_safe
 
 
 def run_until_divergence():
     """Return a network whose last peer diverges in the last round, and is killed after its checkpoint."""
-    net = network(4, topology="complete", rounds=ROUNDS, secure=True, common_model=True)
-    diverging = net[3]
-    handle = diverging.core.handle
-
-    def handle_with_divergence(event, now):
-        is_last_average = isinstance(event, Mixed) and event.round == ROUNDS - 1
-        return handle(replace(event, fell_back=True) if is_last_average else event, now)
-
-    diverging.core.handle = handle_with_divergence
-    net.run(when=lambda: ROUNDS in diverging.saves)
-    net.kill(diverging)
+    net = secure_network(4, "complete")
+    diverge(net[3])
+    net.run(when=lambda: ROUNDS in net[3].saves)
+    net.kill(net[3])
     return net
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from p2pfl.extensions.agreement.consensus.board import Board
 from p2pfl.extensions.agreement.consensus.notices import (
     MAX_LISTED,
+    MAX_PRIVATE_SENDERS,
     STATUS_TOPIC,
     Phase,
     SavedVote,
@@ -369,6 +370,9 @@ class Ending:
         history = self._context.history
         lifecycle = self._components.lifecycle
         withheld = self._download.find_withheld(others, self.voter.state.record)
+        private_sum = history.private_sum
+        if private_sum is not None and len(private_sum.senders) > MAX_PRIVATE_SENDERS:
+            private_sum = None  # this peer still checks it before it downloads a result
         status = Status(
             self.voter.state.run,
             self._phase(),
@@ -376,7 +380,7 @@ class Ending:
             holds=tuple(sorted(models.downloadable & models.by_hash.keys()))[:MAX_LISTED],
             refuses=tuple(sorted(models.refused | withheld))[:MAX_LISTED],
             partial_sums=_first_and_latest(history.partial_sums),
-            private_sum=describe_sum(history.private_sum, self._context.me),
+            private_sum=describe_sum(private_sum, self._context.me),
             closes_by_seat=True,  # unlike earlier releases, this one keeps the agreed order of the closers
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,

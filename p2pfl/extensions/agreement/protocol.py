@@ -157,7 +157,8 @@ class Agreement(ProtocolExtension):
         if not is_same_run:
             return
         history.partial_sums += stored.partial_sums
-        history.private_sum = stored.private_sum
+        if stored.private_sum is not None:
+            history.record_sum(stored.private_sum, is_complete=True)
         stored_average = prepared.secure_average  # loaded from the checkpoint together with the model
         if stored.senders and stored_average is not None:
             history.restore_sum(RoundModel(stored_average, stored.sum_round), stored.senders)

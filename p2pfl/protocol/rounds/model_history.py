@@ -7,7 +7,6 @@ from p2pfl.types import PeerId
 from p2pfl.vectors.layout import Vector
 
 _REMEMBERED_ROUNDS = 1024
-_MAX_PRIVATE_SENDERS = 64  # a larger private sum may not fit into a notice, so it counts as partial, which is stricter
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,7 +38,8 @@ class ModelHistory:
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         last_complete_sum: The average of the latest secure sum that had all of its senders. An average without this
             peer's update does not count, because it can differ from a neighbor's by exactly that update.
-        private_sum: The latest such sum, until a complete one follows. The peer could subtract it from a result.
+        private_sum: The latest sum with all of its senders, if a diverged model has kept it from becoming
+            `last_complete_sum`. The peer could still subtract it from a result.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
         is_indispensable: Whether the peer has finished a secure run early, and later rounds would undo its training.
     """
@@ -52,6 +52,7 @@ class ModelHistory:
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []
         self._senders: dict[int, tuple[PeerId, ...]] = {}
+        self._sums: dict[int, SumOrigin] = {}
         self._rounds_without_own: set[int] = set()
         self.last_complete_sum: RoundModel | None = None
         self.private_sum: SumOrigin | None = None
@@ -80,13 +81,23 @@ class ModelHistory:
             del self._senders[next(iter(self._senders))]
         if is_complete_sum and includes_own:
             self.last_complete_sum = model
-            self.private_sum = None
         elif is_complete_sum is not None:
             self._first_incomplete_sum = min(self._first_incomplete_sum, model.round)
-            if is_complete_sum and len(senders) <= _MAX_PRIVATE_SENDERS:
-                self.private_sum = SumOrigin(model.round, senders)
-            elif senders:
-                self.partial_sums.append(model.round)
+
+    def record_sum(self, origin: SumOrigin, *, is_complete: bool) -> None:
+        """Record a secure sum that the peer has unmasked, even if it has not used it. Call `record` first."""
+        self._sums[origin.round] = origin
+        if len(self._sums) > _REMEMBERED_ROUNDS:
+            del self._sums[next(iter(self._sums))]
+        if not is_complete:
+            self.partial_sums.append(origin.round)
+            return
+        may_be_offered = self.last_complete_sum is not None and self.last_complete_sum.round == origin.round
+        self.private_sum = None if may_be_offered else origin
+
+    def find_sum(self, round: int) -> SumOrigin | None:
+        """Return the secure sum that the peer has unmasked in a round, as far as it remembers."""
+        return self._sums.get(round)
 
     def discard_rounds_alone(self) -> None:
         """Record that a member's model replaces the current one."""
@@ -109,6 +120,7 @@ class ModelHistory:
         """Recall the last complete secure sum from before a restart."""
         self.last_complete_sum = model
         self._senders[model.round] = senders
+        self._sums[model.round] = SumOrigin(model.round, senders)
 
     def of_complete_sums(self, model: RoundModel) -> RoundModel | None:
         """Return a model that reveals no single peer's training: the given one, its round's sum, or the last sum."""

@@ -41,6 +41,7 @@ class RoundState:
     phase: str = "waiting"
     trained: Trained | None = None  # this peer's share
     is_share_withheld: bool = False  # whether the share has diverged so far that it enters no secure sum
+    summed_peers: tuple[PeerId, ...] = ()  # the senders of the unmasked secure sum, even if it is then discarded
     should_evaluate: bool = True  # whether to evaluate the averaged model
     gathering_since: float = 0.0
     mixing_since: float = 0.0

@@ -34,6 +34,7 @@ VOTE_TOPIC = "vote"
 STATUS_TOPIC = "final model"
 MAX_VOTERS = 150  # two lists of this length fit into a notice
 MAX_LISTED = 16  # entries of each list in a status
+MAX_PRIVATE_SENDERS = 64  # a larger private sum may not fit into a status
 _DOMAIN = "p2pfl result"
 
 Tag: TypeAlias = str
@@ -136,7 +137,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         closes_in_pairs: Whether the member asks for closing rounds in pairs, which are used if all closers do.
         closing_round: The number of closing rounds that the member has completed, once it has started them.
         tolerant_hash: Without a common model, a hash of the final model that ignores rounding errors.
-        private_sum: A secure sum that the member knows but does not offer, because its own update has diverged.
+        private_sum: A secure sum that the member knows but does not offer, because a model in it has diverged.
     """
 
     run: ShortText

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterable, Mapping
 
-from p2pfl.extensions.agreement.consensus.notices import Record, Status, Tag, tag_of
+from msgspec.structs import replace
+
+from p2pfl.extensions.agreement.consensus.notices import Record, Status, Tag, describe_sum, tag_of
 from p2pfl.extensions.agreement.consensus.proposals import (
     DISTANT_RESULT,
     REVEALING_RESULT,
@@ -78,10 +80,14 @@ class ResultDownload:
     def _would_reveal_one_model(self, record: Record, statuses: Mapping[Tag, Status]) -> bool:
         """Return whether this peer could work out one member's model from a result and its own secure sums.
 
-        The voters check this too, but only for the members whose sums they know.
+        The voters check this too, but only for the sums that the members' statuses describe.
         """
-        me = tag_of(self._context.me)
-        return self._context.rules.secure and reveals_one_model(record, {me: statuses[me]})
+        context = self._context
+        if not context.rules.secure:
+            return False
+        me = tag_of(context.me)
+        own_sum = describe_sum(context.history.find_sum(record.round), context.me)
+        return reveals_one_model(record, {me: replace(statuses[me], private_sum=own_sum)})
 
     def advance(self, record: Record | None, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Take the next step toward the weights of a result, once there is one and this peer has finished training.

@@ -44,7 +44,7 @@ from p2pfl.protocol.participant import (
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.protocol.rounds.divergence import report_divergence, warn_diverged_peers
 from p2pfl.protocol.rounds.known_rounds import KnownRounds
-from p2pfl.protocol.rounds.model_history import RoundModel
+from p2pfl.protocol.rounds.model_history import RoundModel, SumOrigin
 from p2pfl.protocol.rounds.neighborhood import Neighborhood
 from p2pfl.protocol.rounds.round_state import RoundState, is_norm_excessive
 from p2pfl.protocol.rounds.served_shares import ServedShares
@@ -367,6 +367,9 @@ class SynchronousRound:
         # The privacy checks of secure sums must count the model that replaces a withheld one.
         includes_own = not event.fell_back or current.is_share_withheld
         history.record(model, senders, is_complete_sum=is_complete_sum, includes_own=includes_own)
+        if current.summed_peers:
+            has_all_senders = len(current.summed_peers) == len(current.sources)
+            history.record_sum(SumOrigin(model.round, current.summed_peers), is_complete=has_all_senders)
         assert current.trained is not None  # averaging always follows training
         is_overlapped = event.average is not None
         if event.fell_back and is_overlapped:  # the next round would have sent the discarded training

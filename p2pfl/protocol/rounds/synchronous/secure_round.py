@@ -143,6 +143,7 @@ class SecureRound(SynchronousRound):
         current = self._round_in_phase("adding up")
         if current is None or event.round != current.number:
             return []
+        current.summed_peers = current.received_peers
         if not event.rms <= MAX_VALID_RMS:
             return self._abandon_sum(current, "masks stay")
         mix, total_weight = current.build_mix(), 0.0
