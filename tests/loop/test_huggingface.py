@@ -1,5 +1,7 @@
 """Tests which weights a Hugging Face trainer scores and saves. `support/trainers.py` derives the expected values."""
 
+import subprocess
+import sys
 from copy import deepcopy
 
 import pytest
@@ -153,3 +155,30 @@ def test_search_for_a_batch_size_stays_in_the_run(train, tmp_path):
     _, peer = train(15, model=Limited(), auto_find_batch_size=True, per_device_train_batch_size=2)
     assert saved_weights(tmp_path) == {15: 30}
     assert [round.steps for round in peer.result.history] == [4, 4, 4, 3]
+
+
+EXITING_SCRIPT = """
+import atexit, sys, threading, torch, transformers
+from p2pfl.huggingface import GossipCallback
+from tests.loop.test_huggingface import SAMPLE, SETTINGS, Module
+from tests.support.trainers import neighbor
+
+def main():
+    tensors = [torch.ones(1) for _ in range(500_000)]  # takes long to free
+    arguments = transformers.TrainingArguments(sys.argv[1], per_device_train_batch_size=1, report_to=[], **SETTINGS)
+    with neighbor(15, None) as options:
+        callbacks = [GossipCallback(**options)]
+        transformers.Trainer(Module(), arguments, callbacks=callbacks, train_dataset=[SAMPLE] * 5).train()
+    atexit.register(lambda: print("threads", [thread.name for thread in threading.enumerate()]))
+
+main()
+"""
+
+
+def test_script_exits_normally_right_after_training(tmp_path, pytestconfig):
+    command = [sys.executable, "-c", EXITING_SCRIPT, str(tmp_path)]
+    process = subprocess.run(command, cwd=pytestconfig.rootpath, capture_output=True, text=True, timeout=300)
+    assert process.returncode == 0, process.stderr
+    threads = process.stdout.splitlines()[-1]
+    assert "MainThread" in threads
+    assert "p2pfl-trainer" not in threads
