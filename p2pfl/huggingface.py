@@ -54,8 +54,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
             peer = self._start(objects["model"], optimizers, state.global_step, state.max_steps, args.world_size)
             if call is not None:
                 arguments = (call, self._thread, peer)
-                # Not a daemon thread: the frame may hold the last references to the script's tensors, and PyTorch
-                # aborts the process if a daemon thread frees a tensor while the interpreter exits.
+                # The frame may hold the last references to tensors. PyTorch aborts if a daemon thread frees a tensor
+                # while the interpreter exits, so this thread is a daemon only if the training thread is one.
                 threading.Thread(target=_leave_after, args=arguments, name="p2pfl-trainer").start()
         self._has_final_checkpoint = False
         self._is_ending = False

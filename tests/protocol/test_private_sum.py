@@ -59,14 +59,34 @@ def test_voters_avoid_a_result_that_differs_from_an_unused_sum_by_one_model(faul
     assert outcome(net[1])["contributors"] != names(net, 0, 1, 2, 3, 5)
 
 
-def test_peer_refuses_a_result_that_differs_from_an_earlier_sum_by_one_model():
+def network_with_earlier_result():
     net = secure_network(7, NESTED_SUMS)
     for index in (0, 3, 4, 6):  # a majority offers the previous round
         discard_as_diverged(net[index])
+    return net
+
+
+def test_peer_refuses_a_result_that_differs_from_an_earlier_sum_by_one_model():
+    net = network_with_earlier_result()
     net.run()
     assert outcome(net[0])["contributors"] == names(net, 0, 1, 2, 3, 5)
     assert not torch.equal(net[1].core.final_model.vector, net[0].core.final_model.vector)
     assert mentions(outcome(net[1])["text"], "secure sum", "reveal")
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_resumed_peer_refuses_a_result_that_differs_from_an_earlier_sum_by_one_model(is_killed):
+    net = network_with_earlier_result()
+    if is_killed:
+        net.run(when=lambda: ROUNDS in net[1].saves)
+        net.kill(net[1])
+    net.run()
+    assert outcome(net[0])["contributors"] == names(net, 0, 1, 2, 3, 5)
+    net.resume(net[0])
+    late = net.resume(net[1])
+    net.run()
+    assert not outcome(late)["agreed"]
+    assert mentions(outcome(late)["text"], "secure sum", "reveal")
 
 
 @pytest.mark.parametrize(("topology", "is_safe"), [("complete", True), (NESTED_SUMS, False)])
@@ -95,6 +115,7 @@ def test_private_sum_survives_a_restart_of_all_peers():
     resumed = [net.resume(node) for node in tuple(net.nodes)]
     net.run()
     run, _ = resumed[3].agreement.describe_for_checkpoint()
+    assert [group.rounds for group in run.sums] == [(1, 2, 3)]
     assert run.private_sum.round == ROUNDS
     assert set(run.private_sum.senders) == {node.peer for node in resumed[:3]}
     assert all(outcome(node)["agreed"] for node in resumed)

@@ -138,6 +138,7 @@ class Agreement(ProtocolExtension):
             self.identity.participants(),
             partial_sums=tuple(history.partial_sums),
             private_sum=history.private_sum,
+            sums=history.group_sums(),
             planned_rounds=self._context.rules.rounds,
         )
         last = history.last_complete_sum
@@ -157,8 +158,8 @@ class Agreement(ProtocolExtension):
         if not is_same_run:
             return
         history.partial_sums += stored.partial_sums
-        if stored.private_sum is not None:
-            history.record_sum(stored.private_sum, is_complete=True)
+        history.private_sum = stored.private_sum
+        history.restore_origins(stored.sums_by_round())
         stored_average = prepared.secure_average  # loaded from the checkpoint together with the model
         if stored.senders and stored_average is not None:
             history.restore_sum(RoundModel(stored_average, stored.sum_round), stored.senders)

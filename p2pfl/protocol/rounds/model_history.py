@@ -1,5 +1,6 @@
 """Records which round a peer's weights are from, and whose models went into them."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
 
@@ -27,6 +28,14 @@ class SumOrigin:
     senders: tuple[PeerId, ...]
 
 
+@dataclass(frozen=True)
+class SumGroup:
+    """The rounds whose secure sums had the same senders. This form keeps checkpoints small."""
+
+    senders: tuple[PeerId, ...]
+    rounds: tuple[int, ...]
+
+
 class ModelHistory:
     """The origin of a peer's models.
 
@@ -38,7 +47,7 @@ class ModelHistory:
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         last_complete_sum: The average of the latest secure sum that had all of its senders. An average without this
             peer's update does not count, because it can differ from a neighbor's by exactly that update.
-        private_sum: The latest sum with all of its senders, if a diverged model has kept it from becoming
+        private_sum: The latest sum with all of its senders, if divergence or noise has kept it from becoming
             `last_complete_sum`. The peer could still subtract it from a result.
         partial_sums: The rounds in which the peer recovered a secure sum without some of its senders.
         is_indispensable: Whether the peer has finished a secure run early, and later rounds would undo its training.
@@ -99,6 +108,17 @@ class ModelHistory:
         """Return the secure sum that the peer has unmasked in a round, as far as it remembers."""
         return self._sums.get(round)
 
+    def group_sums(self) -> tuple[SumGroup, ...]:
+        """Return the remembered secure sums, grouped by their senders."""
+        rounds_by_senders: dict[tuple[PeerId, ...], list[int]] = {}
+        for origin in self._sums.values():
+            rounds_by_senders.setdefault(tuple(sorted(origin.senders)), []).append(origin.round)
+        return tuple(SumGroup(senders, tuple(rounds)) for senders, rounds in rounds_by_senders.items())
+
+    def restore_origins(self, sums: Mapping[int, SumOrigin]) -> None:
+        """Recall the senders of the secure sums from before a restart, by round."""
+        self._sums.update(sorted(sums.items()))
+
     def discard_rounds_alone(self) -> None:
         """Record that a member's model replaces the current one."""
         self.discarded_rounds += self.rounds_alone
@@ -120,7 +140,6 @@ class ModelHistory:
         """Recall the last complete secure sum from before a restart."""
         self.last_complete_sum = model
         self._senders[model.round] = senders
-        self._sums[model.round] = SumOrigin(model.round, senders)
 
     def of_complete_sums(self, model: RoundModel) -> RoundModel | None:
         """Return a model that reveals no single peer's training: the given one, its round's sum, or the last sum."""

@@ -137,7 +137,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         closes_in_pairs: Whether the member asks for closing rounds in pairs, which are used if all closers do.
         closing_round: The number of closing rounds that the member has completed, once it has started them.
         tolerant_hash: Without a common model, a hash of the final model that ignores rounding errors.
-        private_sum: A secure sum that the member knows but does not offer, because a model in it has diverged.
+        private_sum: A secure sum that the member knows but does not offer, because it has diverged or is noise.
     """
 
     run: ShortText

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2pfl.extensions.agreement.consensus.notices import Record, SavedVote, State, Tag, tag_of
 from p2pfl.protocol.messages.fields import MAX_MEMBERS, Count, Key, ShortText, Signature
 from p2pfl.protocol.messages.starting import RunIds
-from p2pfl.protocol.rounds.model_history import SumOrigin
+from p2pfl.protocol.rounds.model_history import SumGroup, SumOrigin
 from p2pfl.trust.identity import Identity, is_valid_signature, peer_id
 from p2pfl.types import PeerId
 
@@ -40,6 +40,7 @@ class CheckpointedRun(msgspec.Struct, frozen=True):
         sum_round: The number of rounds that were complete with that sum.
         partial_sums: See `ModelHistory`.
         private_sum: See `ModelHistory`.
+        sums: The secure sums that the peer remembers. Checkpoints of earlier releases lack them.
     """
 
     lineage: Lineage = Lineage()
@@ -50,6 +51,16 @@ class CheckpointedRun(msgspec.Struct, frozen=True):
     planned_rounds: int = 0
     sum_round: int = 0
     private_sum: SumOrigin | None = None
+    sums: tuple[SumGroup, ...] = ()
+
+    def sums_by_round(self) -> dict[int, SumOrigin]:
+        """Return all secure sums whose senders the checkpoint names."""
+        origins = [SumOrigin(round, group.senders) for group in self.sums for round in group.rounds]
+        if self.senders:
+            origins.append(SumOrigin(self.sum_round, self.senders))
+        if self.private_sum is not None:
+            origins.append(self.private_sum)
+        return {origin.round: origin for origin in origins}
 
 
 class RunEnd(msgspec.Struct, frozen=True):

@@ -28,7 +28,7 @@ from p2pfl.extensions.agreement.runs.weights import is_near
 from p2pfl.printable import format_names
 from p2pfl.protocol.participant import Compute, Effect, Emit
 from p2pfl.protocol.peer.components import PeerComponents
-from p2pfl.protocol.rounds.model_history import RoundModel, SumOrigin
+from p2pfl.protocol.rounds.model_history import RoundModel
 from p2pfl.vectors.layout import Vector
 
 ResumeStage: TypeAlias = Literal["gathering", "fetching", "saving", "serving", "continuing"]
@@ -228,9 +228,8 @@ class Resumption:
         run = self._folder.run
         me = self._components.table.me.peer
         # The check reads a member's sums from its status, and needs only their rounds and contributors.
-        last_sum = describe_sum(SumOrigin(run.sum_round, run.senders), me) if run.senders else None
-        private_sum = describe_sum(run.private_sum, me)
-        status = Status(record.run, "lobby", model=last_sum, partial_sums=run.partial_sums, private_sum=private_sum)
+        own_sum = describe_sum(run.sums_by_round().get(record.round), me)
+        status = Status(record.run, "lobby", partial_sums=run.partial_sums, private_sum=own_sum)
         return reveals_one_model(record, {tag_of(me): status})
 
     def _on_saved(self, is_saved: bool) -> None:
