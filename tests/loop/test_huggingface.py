@@ -160,15 +160,19 @@ def test_search_for_a_batch_size_stays_in_the_run(train, tmp_path):
 EXITING_SCRIPT = """
 import atexit, sys, threading, torch, transformers
 from p2pfl.huggingface import GossipCallback
-from tests.loop.test_huggingface import SAMPLE, SETTINGS, Module
-from tests.support.trainers import neighbor
+from tests.support.trainers import add_weight, neighbor
+
+class Module(torch.nn.Module):
+    def forward(self, labels):
+        return {"loss": -self.weight.sum()}
 
 def main():
     tensors = [torch.ones(1) for _ in range(500_000)]  # takes long to free
-    arguments = transformers.TrainingArguments(sys.argv[1], per_device_train_batch_size=1, report_to=[], **SETTINGS)
+    arguments = transformers.TrainingArguments(sys.argv[1], per_device_train_batch_size=1, report_to=[], use_cpu=True)
+    data = [{"labels": torch.ones(1)}] * 5
     with neighbor(15, None) as options:
         callbacks = [GossipCallback(**options)]
-        transformers.Trainer(Module(), arguments, callbacks=callbacks, train_dataset=[SAMPLE] * 5).train()
+        transformers.Trainer(add_weight(Module()), arguments, callbacks=callbacks, train_dataset=data).train()
     atexit.register(lambda: print("threads", [thread.name for thread in threading.enumerate()]))
 
 main()
