@@ -6,9 +6,9 @@ from torch import nn
 
 import p2pfl
 from p2pfl.errors import P2pflError
+from p2pfl.extensions.agreement.consensus import own_sums
 from p2pfl.extensions.agreement.consensus.notices import Record, join_tags, split_tags
 from p2pfl.extensions.agreement.consensus.proposals import reveals_one_model
-from p2pfl.extensions.agreement.stages import download
 from p2pfl.extensions.agreement.stages.final_models import FinalModels
 from p2pfl.protocol.rounds.synchronous.secure_round import SecureRound
 from tests.support.loops import Loops, results, start
@@ -155,7 +155,7 @@ def test_result_is_checked_against_the_sum_that_a_diverged_site_does_not_offer(m
         checks.append((result, statuses))
         return reveals_one_model(result, statuses)
 
-    monkeypatch.setattr(download, "reveals_one_model", record_check)
+    monkeypatch.setattr(own_sums, "reveals_one_model", record_check)
     run_with_divergence("weight", {1}, value=60, secure=True)
     assert any(status.model.round == 1 for _, statuses in checks for status in statuses.values() if status.model)
     for result, statuses in checks:

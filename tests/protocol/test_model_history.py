@@ -15,3 +15,11 @@ def test_sum_without_own_update_is_not_offered_and_does_not_block_other_offers()
     assert history.of_complete_sums(second) is first
     assert history.of_complete_sums(smoothed) is first
     assert history.partial_sums == []
+
+
+def test_contributors_of_a_secure_sum_are_known_after_many_rounds() -> None:
+    history, senders = ModelHistory(), ("a", "b", "c")
+    for round in range(1, 2000):
+        history.record(RoundModel(torch.zeros(1), round), senders, is_complete_sum=True)
+        history.record_sum(SumOrigin(round, senders), is_complete=True)
+    assert history.contributors(1, "me") == ("me", *senders)

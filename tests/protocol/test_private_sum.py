@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from p2pfl.extensions.agreement import ending
+from p2pfl.extensions.agreement.consensus import own_sums
+from p2pfl.extensions.agreement.stages import download
 from p2pfl.protocol.participant import Mixed, Summed
 from tests.support.invariants import outcome
 from tests.support.messages import mentions
@@ -97,6 +99,22 @@ def test_sum_that_is_too_large_for_a_status_is_checked_by_its_receiver(topology,
     net.run()
     assert outcome(net[0])["round"] == ROUNDS
     assert outcome(net[1])["agreed"] == is_safe
+
+
+def test_complete_graph_agrees_when_the_list_of_contributors_is_full(monkeypatch):
+    monkeypatch.setattr(own_sums, "MAX_VOTERS", 4)
+    net = secure_network(4, "complete")
+    diverge(net[3])
+    net.run()
+    assert all(outcome(node)["agreed"] for node in net.nodes)
+
+
+def test_voters_that_refuse_the_proposed_result_name_the_cause(monkeypatch):
+    monkeypatch.setattr(download, "may_reveal_one_model", lambda *arguments: True)
+    net = secure_network(7, NESTED_SUMS)
+    net.run()
+    refusing = [node for node in net.nodes if mentions(outcome(node)["text"], "proposed model", "secure sum", "reveal")]
+    assert len(refusing) == 6  # all but the member that offers the model
 
 
 def run_until_divergence():

@@ -22,6 +22,7 @@ from p2pfl.extensions.agreement.consensus.notices import (
     split_tags,
     tag_of,
 )
+from p2pfl.extensions.agreement.consensus.own_sums import digest_large_sum
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
 from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.consensus.voting import Voter
@@ -246,6 +247,9 @@ class Ending:
         self.needed_links += self._download.needed_links
         if needs_quorum:
             self.problem = self._election.find_problem(statuses, limit_s, self.transfers.is_busy, now)
+        is_stalled = bool(self.problem) and self._quorum.has_majority
+        if is_stalled and pending_proposal is not None and pending_proposal.record is not None:
+            self.problem = self._download.explain_refusal(pending_proposal.record, statuses) or self.problem
         return effects
 
     def _save_vote(self, saved: SavedVote) -> bool:
@@ -373,6 +377,7 @@ class Ending:
         private_sum = history.private_sum
         if private_sum is not None and len(private_sum.senders) > MAX_PRIVATE_SENDERS:
             private_sum = None  # this peer still checks it before it downloads a result
+        offered_sum = None if models.own is None else history.find_sum(models.own.round)
         status = Status(
             self.voter.state.run,
             self._phase(),
@@ -381,6 +386,7 @@ class Ending:
             refuses=tuple(sorted(models.refused | withheld))[:MAX_LISTED],
             partial_sums=_first_and_latest(history.partial_sums),
             private_sum=describe_sum(private_sum, self._context.me),
+            sum_digest=digest_large_sum(offered_sum, self._context.me),
             closes_by_seat=True,  # unlike earlier releases, this one keeps the agreed order of the closers
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,

@@ -61,7 +61,7 @@ class ModelHistory:
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []
         self._senders: dict[int, tuple[PeerId, ...]] = {}
-        self._sums: dict[int, SumOrigin] = {}
+        self._sums: dict[int, SumOrigin] = {}  # never pruned, because the result may be from any round
         self._rounds_without_own: set[int] = set()
         self.last_complete_sum: RoundModel | None = None
         self.private_sum: SumOrigin | None = None
@@ -96,8 +96,6 @@ class ModelHistory:
     def record_sum(self, origin: SumOrigin, *, is_complete: bool) -> None:
         """Record a secure sum that the peer has unmasked, even if it has not used it. Call `record` first."""
         self._sums[origin.round] = origin
-        if len(self._sums) > _REMEMBERED_ROUNDS:
-            del self._sums[next(iter(self._sums))]
         if not is_complete:
             self.partial_sums.append(origin.round)
             return
@@ -105,11 +103,11 @@ class ModelHistory:
         self.private_sum = None if may_be_offered else origin
 
     def find_sum(self, round: int) -> SumOrigin | None:
-        """Return the secure sum that the peer has unmasked in a round, as far as it remembers."""
+        """Return the secure sum that the peer has unmasked in a round."""
         return self._sums.get(round)
 
     def group_sums(self) -> tuple[SumGroup, ...]:
-        """Return the remembered secure sums, grouped by their senders."""
+        """Return all secure sums, grouped by their senders."""
         rounds_by_senders: dict[tuple[PeerId, ...], list[int]] = {}
         for origin in self._sums.values():
             rounds_by_senders.setdefault(tuple(sorted(origin.senders)), []).append(origin.round)
@@ -134,6 +132,8 @@ class ModelHistory:
 
     def contributors(self, round: int, me: PeerId) -> tuple[PeerId, ...]:
         """Return the senders of a round, and this peer unless the model lacks all or part of its training."""
+        if round not in self._senders and round in self._sums:  # other peers compare their sums with this list
+            return (me, *self._sums[round].senders)
         return self.senders(round) if round in self._rounds_without_own else (me, *self.senders(round))
 
     def restore_sum(self, model: RoundModel, senders: tuple[PeerId, ...]) -> None:

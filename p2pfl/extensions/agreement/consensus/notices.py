@@ -138,6 +138,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         closing_round: The number of closing rounds that the member has completed, once it has started them.
         tolerant_hash: Without a common model, a hash of the final model that ignores rounding errors.
         private_sum: A secure sum that the member knows but does not offer, because it has diverged or is noise.
+        sum_digest: A digest of all contributors to the offered secure sum, if the list in `model` may be truncated.
     """
 
     run: ShortText
@@ -157,6 +158,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     closing_round: Count | None = None
     tolerant_hash: Annotated[bytes, msgspec.Meta(max_length=TOLERANT_HASH_BYTES)] = b""
     private_sum: Record | None = None
+    sum_digest: ShortText = ""
 
 
 def describe_sum(origin: SumOrigin | None, receiver: PeerId) -> Record | None:

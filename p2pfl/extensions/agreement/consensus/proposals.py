@@ -21,7 +21,7 @@ from p2pfl.graphs.topology import Topology
 
 MIN_VOTERS = 3  # two voters tolerate no failure, so nothing is gained by removing a third
 DISTANT_RESULT = "the model that the others agreed on is too far from this peer's to be trusted"
-REVEALING_RESULT = "the agreed model and this peer's secure sum would together reveal another member's model"
+REVEALING_RESULT = "the agreed model and this peer's secure sum could together reveal another member's model"
 
 
 def has_majority_finished(state: State, statuses: Mapping[Tag, Status]) -> bool:

@@ -40,7 +40,7 @@ class CheckpointedRun(msgspec.Struct, frozen=True):
         sum_round: The number of rounds that were complete with that sum.
         partial_sums: See `ModelHistory`.
         private_sum: See `ModelHistory`.
-        sums: The secure sums that the peer remembers. Checkpoints of earlier releases lack them.
+        sums: The secure sums that the peer has unmasked. Checkpoints of earlier releases lack them.
     """
 
     lineage: Lineage = Lineage()

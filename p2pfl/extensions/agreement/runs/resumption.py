@@ -15,11 +15,11 @@ from p2pfl.extensions.agreement.consensus.notices import (
     State,
     Status,
     Tag,
-    describe_sum,
     split_tags,
     tag_of,
 )
-from p2pfl.extensions.agreement.consensus.proposals import DISTANT_RESULT, REVEALING_RESULT, reveals_one_model
+from p2pfl.extensions.agreement.consensus.own_sums import may_reveal_one_model
+from p2pfl.extensions.agreement.consensus.proposals import DISTANT_RESULT, REVEALING_RESULT
 from p2pfl.extensions.agreement.consensus.timing import WaitTimer
 from p2pfl.extensions.agreement.runs.config import SEARCH_S, AgreementConfig
 from p2pfl.extensions.agreement.runs.handover import ResultReceiver, ResultSender
@@ -227,10 +227,8 @@ class Resumption:
         """Return whether the result would show this peer one member's model, given the sums before its restart."""
         run = self._folder.run
         me = self._components.table.me.peer
-        # The check reads a member's sums from its status, and needs only their rounds and contributors.
-        own_sum = describe_sum(run.sums_by_round().get(record.round), me)
-        status = Status(record.run, "lobby", partial_sums=run.partial_sums, private_sum=own_sum)
-        return reveals_one_model(record, {tag_of(me): status})
+        status = Status(record.run, "lobby", partial_sums=run.partial_sums)
+        return may_reveal_one_model(record, me, {tag_of(me): status}, run.sums_by_round().get(record.round))
 
     def _on_saved(self, is_saved: bool) -> None:
         """Sign the result if it was saved. Then continue training if the user has asked for that, or else serve it."""

@@ -2,14 +2,12 @@
 
 from collections.abc import Iterable, Mapping
 
-from msgspec.structs import replace
-
-from p2pfl.extensions.agreement.consensus.notices import Record, Status, Tag, describe_sum, tag_of
+from p2pfl.extensions.agreement.consensus.notices import MAX_VOTERS, Record, Status, Tag, split_tags
+from p2pfl.extensions.agreement.consensus.own_sums import may_reveal_one_model
 from p2pfl.extensions.agreement.consensus.proposals import (
     DISTANT_RESULT,
     REVEALING_RESULT,
     find_holders,
-    reveals_one_model,
 )
 from p2pfl.extensions.agreement.consensus.quorum import Quorum
 from p2pfl.extensions.agreement.consensus.timing import WaitTimer
@@ -85,9 +83,13 @@ class ResultDownload:
         context = self._context
         if not context.rules.secure:
             return False
-        me = tag_of(context.me)
-        own_sum = describe_sum(context.history.find_sum(record.round), context.me)
-        return reveals_one_model(record, {me: replace(statuses[me], private_sum=own_sum)})
+        return may_reveal_one_model(record, context.me, statuses, context.history.find_sum(record.round))
+
+    def explain_refusal(self, proposed: Record, statuses: Mapping[Tag, Status]) -> str:
+        """Return why this peer must not download a proposed result, or an empty string if it may."""
+        if self._would_reveal_one_model(proposed, statuses):
+            return "the proposed model and this peer's secure sum could together reveal another member's model"
+        return ""
 
     def advance(self, record: Record | None, statuses: Mapping[Tag, Status], now: float) -> list[Effect]:
         """Take the next step toward the weights of a result, once there is one and this peer has finished training.
@@ -129,9 +131,12 @@ class ResultDownload:
         """Return why the agreed model will not arrive, or an empty string if it still may."""
         if record.hash in self._models.refused:  # this peer has found the model too far from its own
             return DISTANT_RESULT
-        if self._would_reveal_one_model(record, statuses):
-            return REVEALING_RESULT
         wait_s, problem = self._timeout_and_reason(record, members, statuses, limit_s)
+        if self._would_reveal_one_model(record, statuses):
+            may_be_truncated = len(split_tags(record.contributors)) == MAX_VOTERS
+            if not may_be_truncated:
+                return REVEALING_RESULT
+            problem = REVEALING_RESULT  # unless a status that confirms the contributors arrives in time
         is_busy = self._transfers.is_busy or self._other_run_receiver.is_busy or bool(self._models.unchecked)
         self._idle_timer.run_while(not is_busy, now)
         return problem if self._idle_timer.has_run_for(wait_s, now) else ""
