@@ -23,6 +23,7 @@ from p2pfl.recipe.user_code.loading import import_user_function, register_custom
 from p2pfl.simulation.matrix.engine import MatrixEngine
 from p2pfl.simulation.ray.cluster import connect_to_cluster
 from p2pfl.simulation.ray.engine import RayEngine
+from p2pfl.simulation.ray.offline import offline_options
 from p2pfl.simulation.ray.shard import make_shard_spec
 from p2pfl.simulation.ray.ship_code import ValueWithCode, pickle_user_code_by_value
 from p2pfl.simulation.setup.engine_interface import (
@@ -322,13 +323,13 @@ def test_local_cluster_shuts_down_and_restores_process_state(monkeypatch: pytest
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    """Start a cluster of two single-core nodes without a dashboard, and keep this process connected to it."""
+    """Start an offline cluster of two single-core nodes, and keep this process connected to it."""
+    import ray
     from ray.cluster_utils import Cluster
 
-    with pytest.MonkeyPatch.context() as environment:
-        environment.setenv("RAY_USAGE_STATS_ENABLED", "0")
-        node = {"num_cpus": 1, "object_store_memory": 100_000_000}
-        nodes = Cluster(initialize_head=True, head_node_args=node | {"include_dashboard": False})
+    with offline_options(ray) as offline:
+        node = {"num_cpus": 1, "object_store_memory": 100_000_000, **offline}
+        nodes = Cluster(initialize_head=True, head_node_args=node)
         try:
             nodes.add_node(**node)
             nodes.wait_for_nodes()

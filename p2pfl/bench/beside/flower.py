@@ -7,16 +7,18 @@ the output format are described in comparison.py.
 import importlib
 import json
 import os
+import runpy
 import sys
 import time
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-os.environ |= {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}  # send no usage statistics
+os.environ |= {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}  # Flower reads these on import
 
 import flwr
 import numpy as np
+import ray
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -24,6 +26,8 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from flwr.simulation import run_simulation
 from torch import nn
+
+_OFFLINE_MODULE = Path(__file__).resolve().parents[2] / "simulation" / "ray" / "offline.py"
 
 
 @cache
@@ -94,15 +98,17 @@ def main(path: str) -> None:
     server, client = ServerApp(), ClientApp()
     server.main()(serve)
     client.train()(train)
-    run_simulation(
-        server_app=server,
-        client_app=client,
-        num_supernodes=peers,
-        backend_config={
-            "client_resources": {"num_cpus": 1, "num_gpus": 0.0},
-            "init_args": {"address": "local", "include_dashboard": False, "_node_ip_address": "127.0.0.1"},
-        },
-    )
+    offline_options = runpy.run_path(str(_OFFLINE_MODULE))["offline_options"]
+    with offline_options(ray) as offline:
+        run_simulation(
+            server_app=server,
+            client_app=client,
+            num_supernodes=peers,
+            backend_config={
+                "client_resources": {"num_cpus": 1, "num_gpus": 0.0},
+                "init_args": {"address": "local", **offline},
+            },
+        )
     summary |= {
         "steps": sum(steps[1:]),
         "seconds": round_end_times[-1] - round_end_times[1],

@@ -1,8 +1,7 @@
 """Connects to a Ray cluster or starts a local one, and restores the previous state afterward.
 
-Ray's serialization can execute code, and its ports listen on all interfaces without authentication. Use it only with
-trusted machines and users, behind a firewall. A cluster that this module starts has its dashboard and usage reporting
-disabled.
+Ray's serialization can execute code, and its ports may listen on all interfaces without authentication. Use it only
+with trusted machines and users, behind a firewall. A cluster that this module starts makes no outside request.
 """
 
 import logging
@@ -19,13 +18,13 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.errors import NetworkError, P2pflError, UsageError
 from p2pfl.printable import without_period
 from p2pfl.runtime.random_state import keep_python_rng
+from p2pfl.simulation.ray.offline import UnsupportedRayError, offline_options
 from p2pfl.simulation.ray.ship_code import pickle_user_code_by_value
 
 if TYPE_CHECKING:
     from types import ModuleType
 
 _PROBE_TIMEOUT_S = 10.0
-_NO_USAGE_STATS_ENV = {"RAY_USAGE_STATS_ENABLED": "0"}
 
 
 def missing_ray_message() -> str:
@@ -49,7 +48,7 @@ def connect_to_cluster(address: str | None = None, cpus: int = 0) -> Iterator["M
         cpus: Number of concurrent processes in a local cluster, or 0 for one per core.
 
     Raises:
-        UsageError: Ray is not installed.
+        UsageError: Ray is not installed, or the outside requests of a local cluster cannot be turned off.
         NetworkError: There is no cluster at the address, or the connection was lost.
     """
     message = missing_ray_message()
@@ -87,8 +86,13 @@ def _connect(ray: Any, address: str | None, cpus: int) -> None:
                 "--head`, or omit the address to use a local cluster."
             ) from error
         return
-    os.environ |= _NO_USAGE_STATS_ENV
-    ray.init("local", num_cpus=cpus or os.cpu_count() or 1, include_dashboard=False, **options)
+    try:
+        with offline_options(ray) as offline:
+            ray.init("local", num_cpus=cpus or os.cpu_count() or 1, **offline, **options)
+    except UnsupportedRayError as error:
+        raise UsageError(
+            f"{error}. Install an earlier release of Ray, or pass the address of a cluster that you started yourself."
+        ) from error
 
 
 def _probe_address(address: str) -> None:

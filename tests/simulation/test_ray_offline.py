@@ -1,0 +1,80 @@
+"""Tests that a Ray cluster that p2pfl starts makes no outside request."""
+
+import os
+import subprocess
+import sys
+from importlib.machinery import ModuleSpec
+from unittest.mock import MagicMock
+
+import pytest
+
+from p2pfl.errors import UsageError
+from p2pfl.simulation.ray.cluster import connect_to_cluster
+from p2pfl.simulation.ray.offline import offline_options
+from tests.support.messages import naming
+from tests.support.namespaces import lan, namespace_blocker
+from tests.support.request_recorder import read_records, recording_environment
+
+CONTROL_URL = "http://127.0.0.1:1/control"
+PROGRAM = f"""
+import contextlib, ray, requests, p2pfl
+from ray._private.accelerators import TPUAcceleratorManager
+from p2pfl.simulation.ray.cluster import connect_to_cluster
+
+def request_control_url():
+    with contextlib.suppress(OSError):
+        requests.get({CONTROL_URL!r})
+
+TPUAcceleratorManager.get_current_node_num_accelerators = staticmethod(lambda: 4)
+with connect_to_cluster(cpus=1):
+    ray.get(ray.remote(request_control_url).remote())
+    p2pfl.simulate(peers=3, samples=20, rounds=2, engine="ray", progress=False)
+    print(ray.nodes()[0]["NodeManagerAddress"])
+"""
+
+
+@pytest.fixture
+def ray(monkeypatch):
+    ray = MagicMock(__spec__=ModuleSpec("ray", None), __version__="9.1")
+    ray.is_initialized.return_value = False
+    ray.exceptions.RayError = ray.exceptions.RayTaskError = ZeroDivisionError
+    monkeypatch.setitem(sys.modules, "ray", ray)
+    return ray
+
+
+@pytest.mark.exhaustive
+@pytest.mark.namespaces
+@pytest.mark.skipif(namespace_blocker() is not None, reason=str(namespace_blocker()))
+@pytest.mark.computes
+def test_local_cluster_makes_no_outside_request(tmp_path):
+    environment = recording_environment(tmp_path) | {"HOME": str(tmp_path)}
+    with lan(1) as (host,):
+        process = host.start([sys.executable, "-c", PROGRAM], env=environment, stdout=subprocess.PIPE, text=True)
+        output, _ = process.communicate(timeout=300)
+        assert process.returncode == 0
+    assert read_records(tmp_path, "request") == [CONTROL_URL]  # this request shows that workers have the mock
+    assert any("agent.py" in command for command in read_records(tmp_path, "process"))
+    assert output.split()[-1] == "127.0.0.1"
+
+
+@pytest.mark.parametrize(
+    "name", ["_private", "_private.node.Node.start_api_server", "_private.ray_constants.ENABLE_RAY_CLUSTER"]
+)
+def test_local_cluster_is_refused_if_requests_cannot_be_turned_off(ray, monkeypatch, name):
+    monkeypatch.delattr(f"ray.{name}")
+    with pytest.raises(UsageError, match=naming("Ray 9.1", "metadata", "address")), connect_to_cluster():
+        pass
+    ray.init.assert_not_called()
+    with connect_to_cluster("auto"):
+        ray.init.assert_called_once()
+
+
+def test_later_clusters_of_the_user_are_unchanged(ray, monkeypatch):
+    def read_state():
+        return dict(os.environ), ray._private.node.Node.start_api_server, ray._private.ray_constants.ENABLE_RAY_CLUSTER
+
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "1")
+    before = read_state()
+    with pytest.raises(KeyboardInterrupt), offline_options(ray):
+        raise KeyboardInterrupt
+    assert read_state() == before
