@@ -21,12 +21,13 @@ from p2pfl.data.tables.encoding.preprocessing import NumericColumn, TablePreproc
 from p2pfl.errors import MissingExtra, ModelError, suppress_warnings
 from p2pfl.learning.decision import decide
 from p2pfl.learning.inference import predict
+from p2pfl.learning.inference.onnx_runtime import import_onnxruntime
 from p2pfl.learning.inference.predictor import Prediction, class_probabilities
 from p2pfl.printable import printable
 from p2pfl.specs.matching import unused_name
 
 try:
-    import onnxruntime
+    onnxruntime = import_onnxruntime()
     from onnxscript import ir
 except ImportError as error:
     raise MissingExtra("onnx", "the packages for ONNX export") from error
