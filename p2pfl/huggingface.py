@@ -121,6 +121,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # transform
     def _save_last_checkpoint(self, args: Any, state: Any, trial: Any) -> None:
         """Save the common model, if the trainer has stopped between two checkpoints or has deleted the last one."""
         trainer = self._trainer
+        if not self._can_save_checkpoint(trainer, ("_get_output_dir", "_save_checkpoint"), _SAVE_ADVICE):
+            return
         folder = Path(trainer._get_output_dir(trial), f"checkpoint-{state.global_step}")
         if self._has_final_checkpoint and folder.exists():
             return

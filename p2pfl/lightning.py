@@ -10,9 +10,10 @@ from typing import Any
 
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.trainers.callback import TrainerPeer, overrides
-from p2pfl.loop.trainers.checkpoints import LastCheckpoints
+from p2pfl.loop.trainers.checkpoints import SAVING_METHODS, LastCheckpoints
 from p2pfl.loop.trainers.weight_averaging import AveragedCopy, averages_weights
 from p2pfl.loop.wrapping import wrap_method
+from p2pfl.private_names import find_private, require_private
 
 __all__ = ["GossipCallback"]
 
@@ -35,6 +36,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
     _has_reached_limit = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        for callback in trainer.early_stopping_callbacks:
+            require_private(callback, "_run_early_stopping_check", "early stopping with GossipCallback")
         copies = [AveragedCopy(callback, pl_module) for callback in trainer.callbacks if averages_weights(callback)]
         total_steps = trainer.estimated_stepping_batches if pl_module.automatic_optimization else trainer.max_steps
         peer = self._start(pl_module, trainer.optimizers, trainer.global_step, total_steps, trainer.world_size)
@@ -81,6 +84,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         checkpoint_class = _package_of(trainer).callbacks.ModelCheckpoint
         for callback in trainer.checkpoint_callbacks:
             if isinstance(callback, checkpoint_class) and not trainer.fast_dev_run:
+                if not self._can_save_checkpoint(callback, SAVING_METHODS, "Call save_checkpoint() after fit()."):
+                    continue
                 self._checkpoints.complete(trainer, callback)
                 if self._checkpoints.is_earlier(callback.best_model_path):
                     self._warn_of_best_checkpoint(callback.best_model_path, _advice_on_best(callback))
@@ -99,7 +104,8 @@ class GossipCallback(TrainerPeer, _Callback):  # type: ignore[misc]  # Lightning
         trainer = self._trainer
         if self._is_in_batch or _may_change_final_weights(trainer):
             return False
-        return self._has_reached_limit or bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+        stops_early = trainer.should_stop and find_private(trainer.fit_loop, "_can_stop_early")
+        return self._has_reached_limit or bool(stops_early)
 
     def _swap_weights(self, peer: LoopPeer, stack: ExitStack) -> None:
         super()._swap_weights(peer, stack)

@@ -21,9 +21,11 @@ LAYERS = {
     "lazy_torch": 0,
     "old_names": 0,
     "printable": 0,
+    "private_names": 0,
     "reasons": 0,
     "seeds": 0,
     "specs": 0,
+    "torch_fallbacks": 0,
     "types": 0,
     "wording": 0,
     # mathematics

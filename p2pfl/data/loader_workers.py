@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 
 from p2pfl.data.examples import Batch
 from p2pfl.errors import DataError
+from p2pfl.private_names import find_private
 
 
 @dataclass(frozen=True)
@@ -147,7 +148,8 @@ class _WorkerGroup:
         try:
             return next(running.batches, None)
         except Exception:  # the traceback keeps the DataLoader, and so its workers, until the user drops the error
-            running.loader._iterator._shutdown_workers()  # type: ignore[union-attr]  # set for persistent workers
+            if stop_workers := find_private(running.loader, "_iterator._shutdown_workers"):
+                stop_workers()
             raise
 
     def _create_loader(self) -> "DataLoader[Any]":

@@ -12,6 +12,7 @@ from torch import nn
 from p2pfl.errors import ModelError
 from p2pfl.learning.devices import fork_default_rng, is_gpu
 from p2pfl.runtime.random_state import fork_global_rngs
+from p2pfl.torch_fallbacks import convert_tensors, forward_hooks, forward_pre_hooks, tensor_hooks
 from p2pfl.vectors.layout import is_half
 
 OWN_LOOP_ADVICE = 'To keep your own training, use p2pfl.gossip or its callbacks. See the guide "Keep your own loop".'
@@ -106,13 +107,9 @@ def try_gradient(loss: torch.Tensor, trial_model: nn.Module) -> None:
 
 def gradient_hooks(parameter: torch.Tensor) -> list[tuple[Any, Any]]:
     """Return each gradient hook of a parameter, after the method that registers it."""
-    if nn.parameter.is_lazy(parameter):
+    if nn.parameter.is_lazy(parameter) or not (parameter.requires_grad and parameter.is_leaf):
         return []
-    kinds = {
-        torch.Tensor.register_hook: parameter._backward_hooks,
-        torch.Tensor.register_post_accumulate_grad_hook: parameter._post_accumulate_grad_hooks,
-    }
-    return [(register, hook) for register, hooks in kinds.items() for hook in (hooks or {}).values()]
+    return tensor_hooks(parameter)
 
 
 def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
@@ -123,14 +120,15 @@ def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
         is_kept = not tensor.is_floating_point() or (keeps_half and is_half(tensor.dtype))
         return tensor if is_kept else tensor.to(dtype)
 
-    return module._apply(cast)  # type: ignore[no-any-return,no-untyped-call]  # `to` would make complex tensors real
+    convert_tensors(module, cast)  # `to` would make complex tensors real
+    return module
 
 
 def has_only_known_layers(module: nn.Module) -> bool:
     """Return whether a module runs no user code, so that it is known to have no side effects and to scale linearly."""
     return all(
         type(layer).__module__.startswith(("torch.nn.", "p2pfl."))
-        and not (layer._forward_hooks or layer._forward_pre_hooks or "forward" in vars(layer))
+        and not (forward_hooks(layer) or forward_pre_hooks(layer) or "forward" in vars(layer))
         and getattr(layer, "max_norm", None) is None  # such an embedding modifies the rows that it looks up
         for layer in module.modules()
     )

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from p2pfl.averaging.algorithms.algorithm import StepCorrection
+from p2pfl.torch_fallbacks import copy_each
 
 ParameterViews: TypeAlias = Callable[[torch.Tensor], Sequence[torch.Tensor]]
 _CorrectedParameter: TypeAlias = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]
@@ -147,7 +148,7 @@ def stack_step_corrections(steerings: Sequence[StepCorrection | None]) -> Iterat
     pull, velocity = (torch.stack(values) if values else None for values in (pulls, velocities))
     yield replace(corrections[0], pull=pull, velocity=velocity)
     if velocity is not None:
-        torch._foreach_copy_(velocities, list(velocity.unbind()))
+        copy_each(velocities, list(velocity.unbind()))
 
 
 def trainable_slices(module: nn.Module, excluded: Container[str] = ()) -> list[slice]:

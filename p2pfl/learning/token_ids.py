@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from p2pfl.learning.modules import copy_module
+from p2pfl.torch_fallbacks import forward_pre_hooks
 
 _EMBEDDING_LAYERS = (nn.Embedding, nn.EmbeddingBag)
 
@@ -31,7 +32,7 @@ def register_token_id_cast(model: nn.Module, shape: Sequence[int]) -> nn.Module:
 
 def has_token_id_cast(model: nn.Module) -> bool:
     """Return whether `register_token_id_cast` has added its hook that casts the model's inputs to token ids."""
-    return _cast_to_token_ids in model._forward_pre_hooks.values()
+    return _cast_to_token_ids in forward_pre_hooks(model)
 
 
 def _cast_to_token_ids(model: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -17,6 +17,7 @@ from p2pfl.errors import ModelError
 from p2pfl.learning.devices import is_thread_safe
 from p2pfl.learning.modules import lazy_tensor_names
 from p2pfl.learning.step.flat_module import UnsharedTensorSnapshot
+from p2pfl.torch_fallbacks import is_batch_norm, is_loss_module
 from p2pfl.types import Buffers
 from p2pfl.vectors.borrowed import BorrowedVector, Loan, can_borrow
 from p2pfl.vectors.layout import (
@@ -62,7 +63,7 @@ def as_module(model: nn.Module | Iterable[nn.Module]) -> nn.Module:
 def find_uncounted_statistics(model: nn.Module) -> str:
     """Return the name of a BatchNorm layer that has a cumulative average without its count, or an empty string."""
     for name, layer in model.named_modules():
-        is_cumulative = isinstance(layer, nn.modules.batchnorm._BatchNorm) and layer.momentum is None
+        is_cumulative = is_batch_norm(layer) and layer.momentum is None
         if is_cumulative and layer.num_batches_tracked == 0 and layer.get_buffer("running_mean").any():
             return str(name)
     return ""
@@ -189,7 +190,7 @@ class LoopWeights:
 
 def _belongs_to_loss(model: nn.Module, buffer: str) -> bool:
     """Return whether a buffer configures a loss, as class weights do, which each site derives from its own data."""
-    return isinstance(submodule(model, buffer.rpartition(".")[0]), nn.modules.loss._Loss)
+    return is_loss_module(submodule(model, buffer.rpartition(".")[0]))
 
 
 def _is_mask(buffer: torch.Tensor) -> bool:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from weakref import WeakSet
 
 from p2pfl.errors import NetworkError, suppress_warnings
+from p2pfl.private_names import find_private
 from p2pfl.runtime.signals import HANGUP
 
 if TYPE_CHECKING:
@@ -247,8 +248,8 @@ def ensure_fork_server(preloaded: Sequence[str]) -> None:
 
 def stop_fork_server() -> None:
     """Stop the multiprocessing fork server to free its memory. Starting another child restarts the server."""
-    if server := _running_fork_server():
-        server._stop()
+    if stop := find_private(_running_fork_server(), "_stop"):
+        stop()
 
 
 def _running_fork_server() -> Any:
@@ -257,7 +258,7 @@ def _running_fork_server() -> Any:
     This uses private attributes, because `multiprocessing` has no public API to query or stop the server.
     """
     server = getattr(sys.modules.get("multiprocessing.forkserver"), "_forkserver", None)
-    return server if server is not None and server._forkserver_pid is not None else None
+    return server if find_private(server, "_forkserver_pid") is not None else None
 
 
 @contextmanager

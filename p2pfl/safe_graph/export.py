@@ -17,10 +17,12 @@ from torch import fx, nn
 from torch.export import Dim, ExportedProgram
 
 from p2pfl.errors import ModelError, ProtocolError, suppress_warnings
+from p2pfl.private_names import require_private
 from p2pfl.safe_graph.graph import SafeGraph
 from p2pfl.safe_graph.replacements import suggest_replacement
 from p2pfl.safe_graph.shape_inference import find_cross_sample_call
 from p2pfl.safe_graph.translation import GraphTranslator, is_in_place, operation_name, unsupported_calls
+from p2pfl.torch_fallbacks import is_batch_norm
 
 Loss: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 _TRACE_BATCH_SIZE = 3  # batch size for tracing; PyTorch treats a size of 0 or 1 as a constant
@@ -39,7 +41,7 @@ def export(model: nn.Module, example: torch.Tensor) -> tuple[SafeGraph, dict[str
             gives the location and a fix.
     """
     for name, module in model.named_modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
+        if is_batch_norm(module):
             raise ModelError(
                 f"{name or 'the model'} is a {type(module).__name__}, which mixes the samples of a batch. Use "
                 "GroupNorm instead."
@@ -167,6 +169,8 @@ def _explain_trace_error(error: BaseException) -> str:
 
 
 def _translate(program: ExportedProgram, parameters: Mapping[str, nn.Parameter]) -> tuple[GraphTranslator, SafeGraph]:
+    for path in ("_ops.OpOverload", "_ops.HigherOrderOperator", "ops.aten.add.Tensor._schema"):
+        require_private(torch, path, "exporting a safe graph")  # or in-place operations would go unnoticed
     if unsupported_calls(program):
         program = _decompose_unsupported(program)
     translation = GraphTranslator(program, parameters)

@@ -9,6 +9,8 @@ from typing import Any, TypeAlias
 import torch
 from torch.nn.functional import linear
 
+from p2pfl.private_names import find_private
+
 RecurrentStates: TypeAlias = tuple[torch.Tensor, ...]  # the hidden state and, for an LSTM, the cell state
 _Cell: TypeAlias = Callable[
     [torch.Tensor, torch.Tensor, RecurrentStates], RecurrentStates
@@ -48,9 +50,10 @@ _CELLS: dict[str, _Cell] = {
 def make_vectorizable(name: str, native: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a recurrent operation so that it runs unrolled inside `torch.func` transforms and natively otherwise."""
     cell = _CELLS[name]
+    current_level = find_private(torch, "_C._functorch.maybe_current_level")
 
     def run(inputs: torch.Tensor, states: Any, weights: Sequence[torch.Tensor], *rest: Any) -> Any:
-        if not torch._C._functorch.maybe_current_level():  # None outside torch.func
+        if current_level is not None and not current_level():  # the level is None outside torch.func
             return native(inputs, states, weights, *rest)
         return run_unrolled(cell, inputs, [states] if isinstance(states, torch.Tensor) else states, weights, *rest)
 

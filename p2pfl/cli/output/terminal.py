@@ -27,7 +27,7 @@ class Terminal(Console):
 
     @file.setter
     def file(self, new_file: IO[str]) -> None:
-        self._file = new_file
+        vars(Console)["file"].fset(self, new_file)  # `super()` does not support assignment
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         """Render an object with its control characters escaped.

@@ -43,8 +43,8 @@ def _frame_variables(frame: FrameType) -> list[tuple[str, Any]]:
 
 def _find_loss_name(frame: FrameType) -> str:
     """Return the name of the loss function used in a stack frame, or an empty string if none is recognized."""
-    from torch.nn.modules.loss import _Loss
+    from p2pfl.torch_fallbacks import is_loss_module
 
-    module_name = next((name for name, value in _frame_variables(frame) if isinstance(value, _Loss)), "")
+    module_name = next((name for name, value in _frame_variables(frame) if is_loss_module(value)), "")
     function_names = (f"torch.nn.functional.{name}" for name in frame.f_code.co_names if name in _LOSS_FUNCTIONS)
     return module_name or next(function_names, "")

@@ -109,19 +109,17 @@ def sendable(thing: nn.Module | torch.Tensor) -> SendableModule | RemoteTensor:
     hook = make_gradient_hook(placement)
     converted: dict[int, nn.Parameter] = {}  # preserves tied parameters
     for module in thing.modules():
-        for name, parameter in module._parameters.items():
-            if parameter is not None:
-                if id(parameter) not in converted:
-                    sendable_parameter = nn.Parameter(
-                        wrap_local_tensor(parameter.detach(), placement), parameter.requires_grad
-                    )
-                    if parameter.requires_grad:
-                        sendable_parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
-                    converted[id(parameter)] = sendable_parameter
-                module._parameters[name] = converted[id(parameter)]
-        for name, buffer in module._buffers.items():
-            if buffer is not None:
-                module._buffers[name] = wrap_local_tensor(buffer, placement)
+        for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            if id(parameter) not in converted:
+                sendable_parameter = nn.Parameter(
+                    wrap_local_tensor(parameter.detach(), placement), parameter.requires_grad
+                )
+                if parameter.requires_grad:
+                    sendable_parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+                converted[id(parameter)] = sendable_parameter
+            setattr(module, name, converted[id(parameter)])  # a recurrent layer also updates its list of weights
+        for name, buffer in list(module.named_buffers(recurse=False, remove_duplicate=False)):
+            setattr(module, name, wrap_local_tensor(buffer, placement))
         adapt_recurrent_layer(module)
     original_class = type(thing)
     thing.__class__ = type(
@@ -174,13 +172,14 @@ def initial_hidden_state(layer: nn.Module, input: torch.Tensor) -> Any:
 @contextmanager
 def _onednn_disabled() -> Iterator[None]:
     """Temporarily disable oneDNN, whose fused LSTM operation is not supported by workers."""
+    onednn: Any = torch.backends.mkldnn
     with _ONEDNN_LOCK:  # otherwise a thread could save and later restore another thread's temporary value
-        was_enabled = torch._C._get_mkldnn_enabled()
-        torch._C._set_mkldnn_enabled(False)
+        was_enabled = onednn.enabled
+        onednn.enabled = False
         try:
             yield
         finally:
-            torch._C._set_mkldnn_enabled(was_enabled)
+            onednn.enabled = was_enabled
 
 
 def adapt_recurrent_layer(layer: nn.Module) -> None:
@@ -188,8 +187,6 @@ def adapt_recurrent_layer(layer: nn.Module) -> None:
 
     The layer's parameters must already be sendable.
     """
-    if isinstance(layer, nn.RNNBase):
-        layer._flat_weights = [getattr(layer, name) for name in layer._flat_weights_names]
     if isinstance(layer, nn.RNNBase | nn.RNNCellBase):
         original_class = type(layer)
         layer.__class__ = type(

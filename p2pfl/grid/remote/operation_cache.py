@@ -4,11 +4,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch._ops import OpOverload
 
 from p2pfl.errors import UsageError
 from p2pfl.grid.remote.messages import Argument, NumberSlot, OperationTemplate, TensorSlot, TorchConstant
-from p2pfl.grid.remote.operations import data_dependent_shape_error, operation_name
+from p2pfl.grid.remote.operations import OpOverload, data_dependent_shape_error, operation_name
 from p2pfl.grid.remote.prepared_operations import PreparedOperation, TensorType
 from p2pfl.grid.remote.store import MAX_TEMPLATES
 

@@ -5,11 +5,13 @@ arguments.
 """
 
 import functools
+from typing import TypeAlias
 
 import torch
-from torch._ops import OpOverload
 
 from p2pfl.errors import ProtocolError, UsageError
+
+OpOverload: TypeAlias = "torch._ops.OpOverload"
 
 _NAMES = """
 _adaptive_avg_pool2d _adaptive_avg_pool2d_backward _log_softmax _log_softmax_backward_data _safe_softmax
@@ -67,7 +69,7 @@ def operation_name(overload: OpOverload) -> str:
         UsageError: Workers do not support the operation. The message suggests an alternative.
     """
     packet = overload.overloadpacket.__name__
-    name = packet if overload._overloadname == "default" else f"{packet}.{overload._overloadname}"
+    name: str = overload.__name__.removesuffix(".default")
     if overload.namespace == "aten" and name in _SUPPORTED:
         return name
     if packet in _VALUE_READING_OPS:

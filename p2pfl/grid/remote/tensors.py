@@ -5,22 +5,28 @@ For simulated or mock data only: a scientist can read all data on a worker.
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any, ClassVar, NoReturn
 
 import torch
-from torch._ops import OpOverload
 
 from p2pfl.errors import UsageError
 from p2pfl.grid.remote.location_errors import invalid_location_error
 from p2pfl.grid.remote.operation_cache import IGNORED_ARGUMENTS, OPERATION_CACHE, add_to_cache
-from p2pfl.grid.remote.operations import operation_name
+from p2pfl.grid.remote.operations import OpOverload, operation_name
 from p2pfl.grid.remote.placement import Placement, TensorHandle, fetch_values, new_tensor_id
 from p2pfl.grid.remote.prepared_operations import tensor_type
 from p2pfl.grid.remote.workers import Location, RemoteWorker, RemoteWorkerGroup, fetch_tensors
+from p2pfl.private_names import require_private
 
 _aten = torch.ops.aten
 _ALIAS_OPS = (_aten.detach.default, _aten.alias.default)  # these return the same tensor, so workers are not involved
 _TRUE, _FALSE = object(), object()  # stand-ins for booleans in cache keys, since True == 1
+
+
+@cache
+def _tensor_factory() -> Any:
+    return require_private(torch, "Tensor._make_wrapper_subclass", "creating a remote tensor")
 
 
 class RemoteTensor(torch.Tensor):
@@ -31,14 +37,12 @@ class RemoteTensor(torch.Tensor):
     """
 
     held: TensorHandle
-    __torch_function__: ClassVar[Any] = torch._C._disabled_torch_function_impl
+    __torch_function__: ClassVar[Any] = torch.nn.Parameter.__torch_function__  # disabled, as for a parameter
 
     @staticmethod
     def __new__(cls, handle: TensorHandle) -> "RemoteTensor":
         kind = handle.kind
-        tensor: RemoteTensor = torch.Tensor._make_wrapper_subclass(
-            cls, kind.shape, strides=kind.strides, dtype=kind.dtype
-        )
+        tensor: RemoteTensor = _tensor_factory()(cls, kind.shape, strides=kind.strides, dtype=kind.dtype)
         tensor.held = handle
         return tensor
 
@@ -273,7 +277,7 @@ def _send_scalar_argument(value: Any, func: OpOverload, location: Location) -> A
 def _run_locally(func: OpOverload, args: Sequence[Any], kwargs: Mapping[str, Any], placement: Placement | None) -> Any:
     """Run an operation in the local process. If `placement` is set, the result belongs to that model."""
     result = func(*_unwrap(args), **{name: _unwrap(value) for name, value in kwargs.items()})
-    if func._schema.name.endswith("_"):
+    if func.overloadpacket.__name__.endswith("_"):
         return args[0]
     return result if placement is None else _wrap_result(result, placement)
 

@@ -28,6 +28,7 @@ from p2pfl.learning.learner import Loss, as_class_indices, is_classification
 from p2pfl.learning.modules import perturbed_weights
 from p2pfl.privacy.differential import PrivacyPlan
 from p2pfl.privacy.secure_random import SecureGenerator
+from p2pfl.torch_fallbacks import is_batch_norm
 
 NUM_CHECK_SAMPLES = 4  # number of samples used to check a module
 _RELATIVE_TOLERANCE = 1e-3  # relative tolerance for comparing norms and outputs
@@ -297,13 +298,14 @@ class _GhostClipping:
 
     def close(self) -> None:
         self._optimizer.zero_grad(set_to_none=True)
-        self._module._close()
+        self._module.to_standard_module()  # removes the hooks
 
 
 def _describe_mixing_layers(model: nn.Module) -> str:
     """Return an error message clause that names the layer types that mix the samples of a batch."""
-    layer_types = (nn.modules.batchnorm._BatchNorm, nn.LSTM, nn.GRU, nn.RNN, nn.MultiheadAttention)
-    layer_names = sorted({type(module).__name__ for module in model.modules() if isinstance(module, layer_types)})
+    layer_types = (nn.LSTM, nn.GRU, nn.RNN, nn.MultiheadAttention)
+    layers = [layer for layer in model.modules() if is_batch_norm(layer) or isinstance(layer, layer_types)]
+    layer_names = sorted({type(layer).__name__ for layer in layers})
     return (
         f"its {' and '.join(layer_names)} layers would mix the samples of a batch"
         if layer_names

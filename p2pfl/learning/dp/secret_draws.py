@@ -18,11 +18,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.data.examples import Examples
 from p2pfl.data.lazy_examples import LazyExamples
 from p2pfl.learning.devices import GeneratorFunctions, default_generators
+from p2pfl.private_names import find_private, require_private
 from p2pfl.runtime.random_state import DEFAULT_RNG_LOCK
 
 _TWISTER_WORDS = 624  # the state of a Mersenne Twister, in 32-bit words
@@ -32,6 +32,9 @@ _GENERATOR_TYPES = (torch.Generator, random.Random, np.random.RandomState, np.ra
 _LIBRARIES = sys.stdlib_module_names | {"torch", "numpy", "scipy", "pandas", "opacus", "p2pfl"}  # code is not searched
 _PROCESS_STATE = ("asyncio", "_asyncio", "logging", "threading", "p2pfl.live")  # these objects lead to everything else
 _SEARCHED_ITEMS = 1000  # per container; larger ones contain samples
+_FEATURE = "keeping the random draws of private training secret"
+_DISPATCH_MODE_PATH = "utils._python_dispatch.TorchDispatchMode"
+_DispatchMode: Any = find_private(torch, _DISPATCH_MODE_PATH) or object  # see `check_can_monitor_draws`
 
 
 class SecretDraws:
@@ -40,7 +43,7 @@ class SecretDraws:
     def __init__(self, device: torch.device, owners: Iterable[object]) -> None:
         self._defaults = default_generators(device)
         held = [each for each in _find_generators(owners) if each is not torch.default_generator]
-        self._others = [_functions(each) for each in (random, np.random.mtrand._rand, *held)]
+        self._others = [_functions(each) for each in (random, np.random, *held)]
         self._seed = 0
 
     @contextmanager
@@ -90,7 +93,13 @@ class PossibleDrawInBatch(DrawInBatch):
     """Reports a draw outside PyTorch, which may also come from another thread, such as that of the network."""
 
 
-class DrawMonitor(TorchDispatchMode):
+def check_can_monitor_draws() -> None:
+    """Raise `UsageError` if PyTorch lacks a private name that `DrawMonitor` needs."""
+    require_private(torch, _DISPATCH_MODE_PATH, _FEATURE)
+    require_private(torch.ops.aten.bernoulli.p, "_schema", _FEATURE)
+
+
+class DrawMonitor(_DispatchMode):  # type: ignore[misc]  # the base class may be missing
     """A context in which PyTorch's random operations draw from secret states.
 
     With `interrupts`, such an operation raises `DrawInBatch` instead.
@@ -101,7 +110,7 @@ class DrawMonitor(TorchDispatchMode):
     """
 
     def __init__(self, draws: SecretDraws, *, interrupts: bool = False) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._draws = draws
         self.has_drawn = False
         self.has_own_generator = False
@@ -170,13 +179,20 @@ def _secret_numpy_state(generator: Any) -> Any:
     return type(generator)(np.random.SeedSequence(secrets.randbits(256), pool_size=8)).state
 
 
+def _bit_generator_of(generator: Any) -> Any:
+    if generator is np.random:
+        return generator.get_bit_generator()
+    return require_private(generator, "_bit_generator", _FEATURE)
+
+
 def _functions(generator: Any) -> tuple[Callable[[], Any], Callable[[Any], object], Callable[[], object]]:
     """Return the functions that read a generator's state, set it, and replace it with a secret one."""
     if isinstance(generator, torch.Generator):
         functions = generator.get_state, generator.set_state, generator.manual_seed
         return generator.get_state, generator.set_state, partial(_randomize_torch, functions)
-    if isinstance(generator, np.random.RandomState):
-        bits, read = generator._bit_generator, partial(generator.get_state, legacy=False)
+    if generator is np.random or isinstance(generator, np.random.RandomState):
+        bits = _bit_generator_of(generator)
+        read = partial(generator.get_state, legacy=False)
         return read, generator.set_state, lambda: generator.set_state(_secret_numpy_state(bits))
     if isinstance(generator, np.random.BitGenerator):
         write = partial(setattr, generator, "state")

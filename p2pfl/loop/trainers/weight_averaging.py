@@ -17,14 +17,18 @@ from torch.optim.swa_utils import AveragedModel
 
 from p2pfl.loop.peer import LoopPeer
 from p2pfl.loop.wrapping import wrap_method
+from p2pfl.private_names import require_private
 
 _CALLBACK_CLASSES = {"StochasticWeightAveraging", "WeightAveraging"}  # older versions lack the second
+_FEATURE = "weight averaging with GossipCallback"
 
 
 def averages_weights(callback: object) -> bool:
     """Return whether a callback is one of Lightning's for weight averaging."""
-    is_known = any(kind.__name__ in _CALLBACK_CLASSES for kind in type(callback).__mro__)
-    return is_known and hasattr(callback, "_average_model")
+    known = [kind for kind in type(callback).__mro__ if kind.__name__ in _CALLBACK_CLASSES]
+    if any(kind.__module__.startswith(("lightning.", "pytorch_lightning.")) for kind in known):
+        return True
+    return bool(known) and hasattr(callback, "_average_model")  # the user's copy of such a class
 
 
 class AveragedCopy:
@@ -33,7 +37,9 @@ class AveragedCopy:
     def __init__(self, callback: Any, model: nn.Module) -> None:
         self._callback = callback
         self._model = model
-        self._own = callback._average_model
+        self._own = require_private(callback, "_average_model", _FEATURE)
+        if not isinstance(self._own, AveragedModel):
+            require_private(callback, "_init_n_averaged", _FEATURE)
         self._shared: AveragedModel | None = None
         self._module: nn.Module = self._own.module if isinstance(self._own, AveragedModel) else self._own
         self._initial = [parameter.detach().to("cpu", copy=True) for parameter in model.parameters()]

@@ -19,7 +19,7 @@ from aiohttp.client import ClientTimeout
 from aiohttp.client_proto import ResponseHandler
 
 from p2pfl.errors import FetchError, Unreachable
-from p2pfl.network.addresses.host_port import indirect_peer, join_address, split_address
+from p2pfl.network.addresses.host_port import indirect_peer, is_loopback_host, join_address, split_address
 from p2pfl.network.addresses.setup_times import extra_time_s
 from p2pfl.network.addresses.sockets import (
     CONNECT_S,
@@ -41,6 +41,7 @@ from p2pfl.network.http.websockets import WebSocketLink
 from p2pfl.network.limits import TransportLimits
 from p2pfl.network.paths.signals import SIGNALS_HEADER
 from p2pfl.network.transport import BANNED_STATUS
+from p2pfl.private_names import describe_missing
 from p2pfl.seeds import derive_seed
 from p2pfl.trust.network_key import KeyRing
 from p2pfl.types import PeerId
@@ -127,9 +128,10 @@ class _VerifyingConnector(aiohttp.TCPConnector):
 
     async def _start_tls(self, sock: socket.socket, req: aiohttp.ClientRequest, address: str) -> ResponseHandler:
         """Perform the TLS handshake on a connected socket, or raise `ProxyError` if the proxy interferes with it."""
+        loop = asyncio.get_running_loop()
         try:
-            _, protocol = await asyncio.get_running_loop().create_connection(
-                self._factory,
+            _, protocol = await loop.create_connection(
+                lambda: ResponseHandler(loop=loop),
                 sock=sock,
                 ssl=req.ssl if isinstance(req.ssl, ssl.SSLContext) else None,
                 server_hostname=req.server_hostname,
@@ -144,6 +146,11 @@ class _VerifyingConnector(aiohttp.TCPConnector):
     async def connect(
         self, req: aiohttp.ClientRequest, traces: list[Any], timeout: ClientTimeout
     ) -> aiohttp.connector.Connection:
+        host = req.url.host or ""
+        if not hasattr(aiohttp.TCPConnector, "_create_connection") and not is_loopback_host(host):
+            # aiohttp would open the socket itself, regardless of the chosen interface, proxies and forwarders.
+            text = describe_missing(aiohttp, "TCPConnector._create_connection", "connecting to another machine")
+            raise Unreachable(text, address=join_address(host, req.url.port or 0))
         connection = await super().connect(req, traces, timeout)
         if connection.transport is not None and connection.transport not in self._opened_transports:
             self._opened_transports.add(connection.transport)

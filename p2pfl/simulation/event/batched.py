@@ -32,6 +32,7 @@ from p2pfl.simulation.training.vector_evaluator import VectorEvaluator
 from p2pfl.simulation.training.vectorized import VectorizedTrainer
 from p2pfl.simulation.training.verification import FastPathVerifier
 from p2pfl.specs import is_function_reference
+from p2pfl.torch_fallbacks import copy_each
 from p2pfl.vectors.layout import ModelLayout, Vector
 
 _BLOCK_PARAMETERS = 1 << 20  # parameters per block, so that they and their gradients fit in the last-level cache
@@ -80,7 +81,7 @@ class BatchedTrainer:
         for start in range(0, len(tasks), self._block_size):
             block = tasks[start : start + self._block_size]
             peers, steps, models = zip(*((task.peer, task.steps, task.out) for task in block), strict=True)
-            torch._foreach_copy_(models, [task.vector for task in block])
+            copy_each(models, [task.vector for task in block])
             with stack_step_corrections([task.step_correction for task in block]) as correction:
                 train = partial(self._stepper.train, round, peers, models, correction, steps)
                 losses += self._verifier.run(train, round, peers, models, correction, steps)

@@ -10,6 +10,7 @@ from p2pfl.averaging.mixing.slices import join_slices
 from p2pfl.averaging.peer_mix import DivergenceGuard, MixInputs, MixResult, mix_peer
 from p2pfl.protocol.participant import Mix
 from p2pfl.simulation.setup.engine_interface import PeerFloats
+from p2pfl.torch_fallbacks import stacked_norms
 from p2pfl.vectors.layout import Vector
 
 
@@ -43,7 +44,7 @@ def mixes_without_divergence(mixes: Sequence[tuple[int, Mix]], parameter_count: 
     vectors = list(shares.values())
     if len(vectors[0]) > parameter_count:
         vectors = [share[:parameter_count] for share in vectors]
-    norm_values = torch.stack(torch._foreach_norm(vectors)).tolist()
+    norm_values = stacked_norms(vectors).tolist()
     norms = dict(zip(shares, norm_values, strict=True))
     return [
         (peer, effect)

@@ -16,8 +16,6 @@ from p2pfl.simulation.identity.code import ObjectHasher
 from p2pfl.simulation.identity.data import restore_generators
 from p2pfl.simulation.identity.files import FileHasher, hash_parts
 
-_TORCH_ATTRIBUTES = vars(nn.Module()).keys() - {"_parameters", "_buffers"}  # such as hooks, whose IDs vary
-
 
 @dataclass(frozen=True)
 class ModelCall:
@@ -56,15 +54,24 @@ def _build_and_hash(function: Builder, call: ModelCall) -> str:
         return ""
 
 
+def _bookkeeping_attributes() -> set[str]:
+    """Return the attributes of every module, such as hooks, whose IDs vary, except those that contain its tensors."""
+    probe = nn.Module()
+    probe.register_parameter("parameter", None)
+    probe.register_buffer("buffer", None)
+    return {name for name, value in vars(probe).items() if value not in ({"parameter": None}, {"buffer": None})}
+
+
 def _describe_layers(model: nn.Module) -> Iterator[object]:
     """Yield each layer's name and class, and then the name and hash of each of its attributes, including the weights.
 
     PyTorch's own bookkeeping and attributes that cannot be hashed are left out.
     """
     hasher = ObjectHasher(FileHasher())
+    bookkeeping = _bookkeeping_attributes()
     for layer_name, layer in model.named_modules():
         yield layer_name, type(layer).__qualname__
         for name, value in vars(layer).items():
-            if name not in _TORCH_ATTRIBUTES and not isinstance(value, RemovableHandle):
+            if name not in bookkeeping and not isinstance(value, RemovableHandle):
                 with suppress(Exception):  # such as an open file
                     yield name, hasher(value)

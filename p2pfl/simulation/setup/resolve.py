@@ -73,6 +73,7 @@ from p2pfl.simulation.setup.round_topologies import check_rounds_can_differ
 from p2pfl.simulation.setup.topology import topology_spec, unweighted_schedule
 from p2pfl.specs import is_function_reference
 from p2pfl.specs.matching import respell
+from p2pfl.torch_fallbacks import is_batch_norm
 
 __getattr__ = lazy_getattr(
     __name__,
@@ -352,7 +353,7 @@ def _adapt_data_to_model(recipe: Recipe, data: Data, step: BatchLoss) -> tuple[D
 def _check_single_samples(recipe: Recipe, data: Data, step: BatchLoss, parts: Mapping[str, partition.Indices]) -> None:
     """Raise `DataError` if a peer has only one sample, and the model's BatchNorm layers cannot train on it."""
     names = [name for name, part in parts.items() if len(part) == 1]
-    has_batch_norm = any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in step.model.modules())
+    has_batch_norm = any(is_batch_norm(layer) for layer in step.model.modules())
     if not names or not has_batch_norm:
         return
     sample = data.train.subset(torch.from_numpy(parts[names[0]]))

@@ -12,10 +12,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._functorch.pyfunctorch import retrieve_current_functorch_interpreter
 from torch.nn import functional
 
-_functorch: Any = torch._C._functorch
 _Layer = Callable[..., Tensor]  # maps (number of peers, images, *tensors with one row per channel) to images
 
 
@@ -23,18 +21,20 @@ def _apply_layer(layer: _Layer, images: Tensor, *tensors: Tensor | None) -> Tens
     """Apply a layer to the tensors of all peers, with the peers merged into the channels.
 
     This unwraps and wraps tensors as `vmap` does. An `autograd.Function` could do that with a public interface, but
-    its overhead is as large as the computation of a small layer.
+    its overhead is as large as the computation of a small layer. If PyTorch lacks one of these private names, the trial
+    step fails, and the peers train one by one.
     """
-    transform: Any = retrieve_current_functorch_interpreter()
+    functorch: Any = torch._C._functorch
+    transform: Any = torch._functorch.pyfunctorch.retrieve_current_functorch_interpreter()
     level, peers = transform.level(), transform.batch_size()  # only `vmap` has a batch size
 
     def of_all_peers(tensor: Tensor, dim: int) -> Tensor:
-        return torch.flatten(_functorch._remove_batch_dim(tensor, level, peers, dim), dim, dim + 1)
+        return torch.flatten(functorch._remove_batch_dim(tensor, level, peers, dim), dim, dim + 1)
 
     outputs = layer(
         peers, of_all_peers(images, 1), *(None if each is None else of_all_peers(each, 0) for each in tensors)
     )
-    wrapped: Tensor = _functorch._add_batch_dim(torch.unflatten(outputs, 1, (peers, -1)), 1, level)
+    wrapped: Tensor = functorch._add_batch_dim(torch.unflatten(outputs, 1, (peers, -1)), 1, level)
     return wrapped
 
 

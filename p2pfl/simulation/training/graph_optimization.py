@@ -13,7 +13,6 @@ from torch.fx import GraphModule, Node, map_arg
 _aten: Any = torch.ops.aten
 _RESHAPES = {
     _aten.view.default,
-    _aten._unsafe_view.default,
     _aten.expand.default,
     _aten.permute.default,
     _aten.transpose.int,
@@ -52,7 +51,7 @@ _METHODS = {  # the operations whose tensor method takes the same arguments
 def remove_redundant_nodes(module: GraphModule) -> None:
     """Remove no-op reshapes and common subexpressions from a traced graph."""
     for node in list(module.graph.nodes):
-        if node.op == "call_function" and node.target in _RESHAPES:
+        if node.op == "call_function" and (node.target in _RESHAPES or is_unsafe_view(node)):
             source = node.args[0]
             if _tensor_signature(source) == _tensor_signature(node):
                 node.replace_all_uses_with(source)
@@ -161,13 +160,21 @@ def _analyze_storage(module: GraphModule) -> tuple[dict[Node, Node], dict[Node, 
     return storages, last_use
 
 
+def is_unsafe_view(node: Node) -> bool:
+    """Return whether a node is the private operation whose schema hides that it is a view.
+
+    If PyTorch renames that operation, this raises `AttributeError`, so that the step runs without a trace.
+    """
+    return node.target is _aten._unsafe_view.default
+
+
 def _is_view(node: Node) -> bool:
     """Return whether a graph node's output may share memory with its first argument."""
     if node.op != "call_function" or not node.args or not isinstance(node.args[0], Node):
         return False
     if not isinstance(node.target, torch._ops.OpOverload):
         return True  # an element of a tuple
-    if node.target is _aten._unsafe_view.default:  # its schema hides that it is a view
+    if is_unsafe_view(node):
         return True
     return any(result.alias_info is not None for result in node.target._schema.returns)
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import torch
 
+from p2pfl.torch_fallbacks import copy_each
 from p2pfl.vectors.row_views import Vectors, row_range
 
 
@@ -32,7 +33,7 @@ class ParameterStack:
         if isinstance(vectors, torch.Tensor):
             row_range(self._flat, 0, count).copy_(vectors)
         else:
-            torch._foreach_copy_(self._rows[:count], list(vectors))
+            copy_each(self._rows[:count], list(vectors))
         for values, view in self._view_pairs:
             row_range(values, 0, count).copy_(row_range(view, 0, count))
 
@@ -44,7 +45,7 @@ class ParameterStack:
         if isinstance(vectors, torch.Tensor):
             vectors.copy_(row_range(self._flat, 0, count))
         else:
-            torch._foreach_copy_(list(vectors), self._rows[:count])
+            copy_each(list(vectors), self._rows[:count])
 
 
 def _count_rows(vectors: Vectors) -> int:

@@ -15,13 +15,13 @@ from p2pfl.simulation.training.graph_optimization import (
     convert_to_in_place,
     convert_to_methods,
     fold_constants,
+    is_unsafe_view,
     remove_redundant_nodes,
 )
 
 _aten: Any = torch.ops.aten
 _VIEWS = {
     _aten.view.default,
-    _aten._unsafe_view.default,
     _aten.transpose.int,
     _aten.t.default,
     _aten.permute.default,
@@ -134,7 +134,7 @@ def trace_step(
 
 def _bmm_operands(node: Node) -> tuple[Node, Node] | None:
     """Return the two operands if a graph node is a batched matrix product, or a view of one. Otherwise return None."""
-    while node.op == "call_function" and node.target in _VIEWS:
+    while node.op == "call_function" and (node.target in _VIEWS or is_unsafe_view(node)):
         assert isinstance(node.args[0], Node)
         node = node.args[0]
     if node.op != "call_function" or node.target is not _aten.bmm.default:

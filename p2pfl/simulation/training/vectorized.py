@@ -24,6 +24,7 @@ from p2pfl.simulation.training.optimizer_state import BlockOptimizerState
 from p2pfl.simulation.training.parameter_stack import ParameterStack
 from p2pfl.simulation.training.quiet_vmap import quiet_vmap
 from p2pfl.simulation.training.traced import TracedStep, trace_step
+from p2pfl.torch_fallbacks import add_each, scale_each
 from p2pfl.vectors.layout import ModelLayout
 from p2pfl.vectors.row_views import Vectors, row_range
 
@@ -290,8 +291,8 @@ class VectorizedTrainer:
             self._stateful_optimizer_step(self._optimizer_state, trainable, gradients, selected)
             return losses
         if decay_factor != 1:
-            torch._foreach_mul_(list(trainable.values()), decay_factor)
-        torch._foreach_add_(list(trainable.values()), gradients, alpha=-self._lr)
+            scale_each(list(trainable.values()), decay_factor)
+        add_each(list(trainable.values()), gradients, alpha=-self._lr)
         return losses
 
     def _gradients(

@@ -12,8 +12,6 @@ from p2pfl.storage.files.sharing import replace_path
 
 if sys.platform == "darwin":
     import fcntl
-elif sys.platform == "win32":
-    import _winapi
 
 # Identifies this process together with the PID, which is often reused after a container restarts.
 _PROCESS_TAG = secrets.token_hex(4)
@@ -141,6 +139,10 @@ def _is_process_alive(pid: int, tag: str) -> bool:
 if sys.platform == "win32":
 
     def _is_running(pid: int) -> bool:
+        try:
+            import _winapi
+        except ImportError:
+            return True  # keeps the temporary files of the process
         try:
             process = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)  # signal 0 would be Ctrl-C
         except PermissionError:
