@@ -16,8 +16,11 @@ from p2pfl.cli.output.help import CommandApp
 from p2pfl.cli.output.shutdown import graceful_shutdown
 from p2pfl.errors import P2pflError, UnusedInput
 from p2pfl.printable import printable_lines
+from p2pfl.runtime.opened_files import skip_import_records
 from p2pfl.specs import plugins
 from p2pfl.telemetry.streams import escaping_streams
+
+_RELOADING_COMMANDS = ("sweep", "serve", "page")  # these check later whether the inputs of the user's code have changed
 
 app = CommandApp(
     name="p2pfl",
@@ -44,12 +47,15 @@ def _version(asked: bool) -> None:
 
 @app.callback()
 def options(
+    context: typer.Context,
     debug: Annotated[bool, typer.Option("--debug", help="Show the full traceback if an error occurs.")] = False,
     version: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
     """Handle the global options that precede the subcommand."""
+    if context.invoked_subcommand not in _RELOADING_COMMANDS:
+        context.with_resource(skip_import_records())
 
 
 @cache

@@ -30,6 +30,7 @@ _FOLDER_FUNCTIONS = ("iterdir", "walk", "_walk")
 _EXISTENCE_TESTS = ("exists", "isfile", "isdir", "is_file", "is_dir")  # these raise no audit event
 _recorders: list["OpenedFiles"] = []
 _temporary_folders: set[Path] = set()  # created during any recording, because a later run may use them too
+_records_imports = True
 
 
 class FileState(NamedTuple):
@@ -112,6 +113,23 @@ class OpenedFiles:
             yield
         finally:
             _recorders.remove(self)
+
+
+def records_imports() -> bool:
+    """Return whether the files that the user's code reads on import are recorded, for sweeps and later runs."""
+    return _records_imports
+
+
+@contextmanager
+def skip_import_records() -> Iterator[None]:
+    """Import the user's code without the audit hook, in a process that no sweep or later run will use."""
+    global _records_imports
+    previous = _records_imports
+    _records_imports = False
+    try:
+        yield
+    finally:
+        _records_imports = previous
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from p2pfl.live.processes.messages import (
     PulseReply,
     encode_child_message,
 )
+from p2pfl.runtime.opened_files import skip_import_records
 from p2pfl.runtime.processes import describe_exception, listen_to_parent, raise_open_file_limit
 from p2pfl.telemetry.streams import escape_streams
 
@@ -76,6 +77,7 @@ class _ParentPipe:
         listen_to_parent(self._pipe, on_message, on_end)
 
 
+@skip_import_records()
 def run_peers(connection: Connection, encoded: bytes) -> None:
     """Run one or more peers in a single event loop. This is the entry point of a child process."""
     import asyncio
@@ -188,6 +190,7 @@ def enter_namespace(name: str) -> None:
             raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
 
 
+@skip_import_records()
 def run_baselines(connection: Connection, encoded: bytes) -> None:
     """Train baseline models one after another. This is the entry point of a child process.
 

@@ -12,7 +12,7 @@ import multiprocessing
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -20,7 +20,7 @@ from typing import Any
 
 from p2pfl.errors import P2pflError, UsageError
 from p2pfl.recipe.user_code import objects
-from p2pfl.runtime.opened_files import OpenedFiles
+from p2pfl.runtime.opened_files import OpenedFiles, records_imports
 from p2pfl.specs import is_file_function_reference, load_function, parse_name, plugins
 
 # Settings that may name a custom function. `model` is handled separately.
@@ -145,7 +145,7 @@ def import_user_function(text: str) -> Callable[..., Any]:
         try:
             if (module_name := text.rpartition(":")[0]) in sys.modules:
                 return load_function(text)
-            with _import_reads.setdefault(module_name, OpenedFiles()).record():
+            with _record_import(module_name):
                 return load_function(text)
         except P2pflError:
             raise
@@ -170,6 +170,10 @@ def import_user_function(text: str) -> Callable[..., Any]:
     return wrapper
 
 
+def _record_import(key: Path | str) -> AbstractContextManager[None]:
+    return _import_reads.setdefault(key, OpenedFiles()).record() if records_imports() else nullcontext()
+
+
 def files_read_on_import(reference: str) -> list[Path]:
     """Return the files that the user's code has read while `import_user_function` imported a function."""
     location = reference.rpartition(":")[0]
@@ -182,7 +186,8 @@ def unload_modified_files() -> None:
     for name, path in list(_loaded_files.items()):
         reads = _import_reads.get(path, OpenedFiles()).states
         has_same_data = all(state.matches(file) for file, state in reads.items())
-        if not has_same_data or _latest_mtime_ns(path.parent) != _modified_ns.get(name):
+        lacks_record = records_imports() and path not in _import_reads
+        if lacks_record or not has_same_data or _latest_mtime_ns(path.parent) != _modified_ns.get(name):
             _import_reads.pop(path, None)
             sys.modules.pop(name, None)
             _modified_ns.pop(name, None)
@@ -231,7 +236,7 @@ def _import_file(file: Path) -> ModuleType:
     _loaded_files[name] = path
     sys.modules[name] = module  # dataclasses and pickle look up the module here
     try:
-        with _import_reads.setdefault(path, OpenedFiles()).record():
+        with _record_import(path):
             spec.loader.exec_module(module)
     except BaseException:
         del sys.modules[name]
@@ -259,7 +264,7 @@ class _ChildImporter:
     def add(cls, name: str, path: Path) -> None:
         """Let all later child processes import a file under this name."""
         # A child unpickles `_config` before its function and arguments. There is no public hook that runs so early.
-        inherited = vars(multiprocessing.current_process())["_config"]
+        inherited = vars(multiprocessing.current_process()).get("_config", {})
         inherited.setdefault(__name__, cls())._files[name] = path
 
     def __setstate__(self, state: dict[str, Any]) -> None:
