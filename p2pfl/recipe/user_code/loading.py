@@ -9,6 +9,7 @@ import hashlib
 import importlib.util
 import linecache
 import multiprocessing
+import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -313,8 +314,10 @@ def _track_imports() -> Iterator[None]:
 
 def _latest_mtime_ns(folder: Path) -> int:
     """Return the latest modification time of the code in a folder, and of the imported code in its subfolders."""
-    imported = [Path(module.__file__ or "") for module in loaded_user_modules()]
-    files = [*folder.glob("*.py"), *(file for file in imported if file.is_relative_to(folder) and file.exists())]
+    prefix = os.path.normcase(folder).rstrip(os.sep) + os.sep  # comparing `Path` objects is many times slower
+    names = [module.__file__ or "" for module in loaded_user_modules()]
+    imported = [Path(name) for name in names if os.path.normcase(name).startswith(prefix)]
+    files = [*folder.glob("*.py"), *filter(Path.exists, imported)]
     return max((file.stat().st_mtime_ns for file in files), default=0)
 
 
