@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 # threads, and other workers use the remaining cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# Some tests import onnxruntime themselves, and it sends telemetry by default.
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+
 # A worker holds millions of objects, so frequent passes of the garbage collector would take much of its time.
 gc.set_threshold(20_000)
 
@@ -94,7 +97,9 @@ def pytest_xdist_setupnodes(config: pytest.Config, specs: Sequence[XSpec]) -> No
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection(session: pytest.Session) -> None:
     """Make each worker start collecting at a different folder, so that workers reuse each other's bytecode."""
+    gc.disable()  # until the collection has finished, nearly all new objects stay alive
     if "PYTEST_XDIST_WORKER" in os.environ:
+        sys.dont_write_bytecode = False
         scheduling.rotate_collection_order(session.config)
 
 
@@ -116,6 +121,7 @@ def pytest_collection_finish() -> None:
         # If a test exported a model first, autograd would start threads, and later tests could not fork workers.
         torch.ones((), requires_grad=True).backward()
     gc.freeze()
+    gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

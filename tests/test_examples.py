@@ -207,6 +207,7 @@ def test_topology_comparison_runs_and_stays_short(tmp_path: Path) -> None:
     assert len(code) <= 32
 
 
+@pytest.mark.slow
 def test_custom_topology_is_predicted_and_trained() -> None:
     output = run("experiments/own_topology.py", "10")
     assert "villages: 16 peers, 24 edges, spectral gap 0.0656" in output

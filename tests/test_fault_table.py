@@ -22,6 +22,7 @@ def fault_cases() -> list[FaultCase]:
     return find_fault_tests()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", FAULTS)
 def test_every_fault_is_tested_in_required_environment(number: int, fault_cases: list[FaultCase]) -> None:
     tools = {case.tool for case in fault_cases if case.fault == number}
@@ -33,16 +34,19 @@ def test_every_fault_is_tested_in_required_environment(number: int, fault_cases:
         )
 
 
+@pytest.mark.slow
 def test_every_fault_mark_refers_to_listed_fault(fault_cases: list[FaultCase]) -> None:
     assert [case for case in fault_cases if case.fault not in FAULTS] == []
     assert list(FAULTS) == list(range(1, 59))
 
 
+@pytest.mark.slow
 def test_readme_table_is_up_to_date(fault_cases: list[FaultCase]) -> None:
     text = README.read_text(encoding="utf-8")
     assert text == replace_table(text, format_table(fault_cases)), "run: python tests/support/fault_table.py"
 
 
+@pytest.mark.slow
 def test_fault_tests_have_no_skip_or_xfail(fault_cases: list[FaultCase]) -> None:
     assert [case for case in fault_cases if case.skips] == []
 

@@ -200,6 +200,7 @@ def modules() -> dict[str, ast.Module]:
     return trees
 
 
+@pytest.mark.slow
 def test_every_module_respects_its_layer() -> None:
     assert len(modules()) > 50
     assert [violation for module, tree in modules().items() for violation in violations(module, tree)] == []
@@ -228,6 +229,7 @@ def topological_order(graph: Mapping[str, Collection[str]]) -> list[str]:
     return list(TopologicalSorter(graph).static_order())
 
 
+@pytest.mark.slow
 def test_torch_load_reads_only_weights_of_init_file() -> None:
     importers = [module for module, imported in import_graph().items() if WEIGHTS_READER in imported]
     assert importers == ["p2pfl.extensions.initial_weights.live"]
@@ -235,6 +237,7 @@ def test_torch_load_reads_only_weights_of_init_file() -> None:
     assert source.count("torch.load(") == source.count("weights_only=True)") == 1
 
 
+@pytest.mark.slow
 def test_modules_have_no_import_cycle() -> None:
     assert len(topological_order(import_graph())) == len(modules())
 
@@ -245,6 +248,7 @@ def folder_of(module: str, depth: int) -> str:
     return ".".join((module if is_folder else module.rpartition(".")[0]).split(".")[: 1 + depth])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2, 3])
 def test_folders_have_no_import_cycle(depth: int) -> None:
     """A folder and its subfolder count as two folders, so they must not import each other either."""
@@ -257,6 +261,7 @@ def test_folders_have_no_import_cycle(depth: int) -> None:
     assert order.index("p2pfl.graphs") < order.index("p2pfl.cli")
 
 
+@pytest.mark.slow
 def test_only_extensions_import_extensions() -> None:
     imported = {
         name for module, names in import_graph().items() if top_level_name(module) != "extensions" for name in names
@@ -264,6 +269,7 @@ def test_only_extensions_import_extensions() -> None:
     assert [name for name in imported if top_level_name(name) == "extensions"] == []
 
 
+@pytest.mark.slow
 def test_no_test_file_imports_another() -> None:
     """Shared test code belongs in `tests.support`."""
     importing = re.compile(r"^ *(?:from [\w.]+ import (?:\(\s*)?|from |import )(?:\w+\.)*test_\w+", re.MULTILINE)
@@ -278,6 +284,7 @@ def test_import_cycle_is_detected() -> None:
         topological_order({"a": {"b"}, "b": {"c"}, "c": {"a"}})
 
 
+@pytest.mark.slow
 def test_layer_table_matches_package_contents() -> None:
     assert {name.split(".")[1] for name in modules() if "." in name} == set(LAYERS) - {""}
 
@@ -331,6 +338,7 @@ def test_compliant_module_has_no_violations() -> None:
     assert violations("p2pfl.vectors.layout", ast.parse(source)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["p2pfl", "p2pfl.analysis", "p2pfl.live.processes.pool"])
 def test_import_loads_no_heavy_library(module: str) -> None:
     heavy = ("torch", "torchvision", "pandas", "scipy", "networkx", "numpy", "aiohttp", "zeroconf", "matplotlib")
@@ -339,6 +347,7 @@ def test_import_loads_no_heavy_library(module: str) -> None:
     assert (process.stdout, process.stderr) == ("[]\n", "")
 
 
+@pytest.mark.slow
 def test_command_is_imported_on_first_use_and_loads_no_heavy_library() -> None:
     heavy = ("torch", "torchvision", "pandas", "scipy", "networkx", "numpy", "aiohttp", "zeroconf", "matplotlib")
     program = (
@@ -396,6 +405,7 @@ def test_plain_peer_loads_no_unused_feature(tmp_path: Path) -> None:
         assert {name.removeprefix(f"{folder}.") for name in loaded if name.startswith(f"{folder}.")} <= needed
 
 
+@pytest.mark.slow
 def test_protocol_messages_and_events_import_no_io_modules() -> None:
     program = (
         "import sys, p2pfl.protocol.messages, p2pfl.events; print('asyncio' in sys.modules, 'socket' in sys.modules)"

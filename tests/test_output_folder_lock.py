@@ -53,6 +53,7 @@ def test_command_is_rejected_while_empty_folder_is_locked(tmp_path: Path, words:
     assert list(folder.parent.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_simulation_is_rejected_if_another_finishes_while_it_loads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +71,7 @@ def test_simulation_is_rejected_if_another_finishes_while_it_loads(
     assert "seed = 1" in (folder / "recipe.toml").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_simulation_holds_lock_while_baselines_run(tmp_path: Path) -> None:
     baselines_started = []
 
@@ -115,6 +117,7 @@ def peer(name: str, folder: Path, **overrides: object) -> Peer:
     return Peer(name, nn.Linear(2, 2), data, out=folder, **options)
 
 
+@pytest.mark.slow
 def test_peers_share_folder_only_under_different_names(tmp_path: Path) -> None:
     async def scenario() -> None:
         listening = asyncio.Event()

@@ -33,6 +33,7 @@ def test_moshpit_table_matches_published_values():
     assert float(largest) == max(map(abs, scores))
 
 
+@pytest.mark.slow
 def test_authors_seeds_reproduce_published_values_exactly():
     lines = run("papers/moshpit_seeds.py").splitlines()
     pairs = [re.search(r": (.+?), published ([\d.() ]+)", line).groups() for line in lines]
@@ -40,6 +41,7 @@ def test_authors_seeds_reproduce_published_values_exactly():
     assert all(measured == published for measured, published in pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["base_graph", "d2", "outer_momentum"])
 def test_paper_recipe_runs(name: str):

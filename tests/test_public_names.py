@@ -114,6 +114,7 @@ def test_unknown_name_raises_attribute_error() -> None:
         p2pfl.Pear  # noqa: B018
 
 
+@pytest.mark.slow
 def test_dir_lists_public_names_without_importing_them() -> None:
     program = "import p2pfl, sys; print(set(p2pfl.__all__) <= set(dir(p2pfl)), 'torch' in sys.modules)"
     process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)

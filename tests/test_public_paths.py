@@ -58,6 +58,7 @@ def is_public(path: str) -> bool:
     return first in p2pfl.__all__
 
 
+@pytest.mark.slow
 def test_programs_use_only_public_paths() -> None:
     used = {(file, path) for file, source in programs() for path in used_paths(source)}
     assert ("compare.py", "p2pfl.plots") in used

@@ -90,6 +90,7 @@ def network_modules() -> dict[str, ast.Module]:
     }
 
 
+@pytest.mark.slow
 def test_scanned_classes_and_functions_exist() -> None:
     """Otherwise, renaming one of them would silently remove its reasons from the scan."""
     defined = {
@@ -101,12 +102,14 @@ def test_scanned_classes_and_functions_exist() -> None:
     assert (CLASSES_WITH_REASON | REASON_FUNCTIONS) - defined == set()
 
 
+@pytest.mark.slow
 def test_every_used_reason_is_listed() -> None:
     codes = used_reasons(list(network_modules().values()))
     assert len(codes) > 20
     assert codes - set(EXPLANATIONS) == set()
 
 
+@pytest.mark.slow
 def test_every_listed_reason_is_used() -> None:
     literals = {
         node.value

@@ -54,6 +54,7 @@ def public_names(module: ModuleType) -> Iterator[str]:
             yield from (key for key in members if not key.startswith("_"))
 
 
+@pytest.mark.slow
 def test_generated_pages_are_current() -> None:
     stale = [
         name

@@ -79,6 +79,7 @@ def test_declared_summary_keys_are_documented(kind: type, heading: str) -> None:
     assert undocumented(specific, "run_files.md", heading) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_summary_of_a_real_simulation_is_documented(engine: str, tmp_path: Path) -> None:
     p2pfl.simulate({**TINY_SIMULATION, "engine": engine}, out=tmp_path / "run", references=["alone"])
@@ -87,6 +88,7 @@ def test_summary_of_a_real_simulation_is_documented(engine: str, tmp_path: Path)
     assert undocumented(nested_keys({**written, "metrics": {}}), "run_files.md", "## summary.json") == set()
 
 
+@pytest.mark.slow
 def test_results_of_a_real_sweep_are_documented(tmp_path: Path) -> None:
     p2pfl.sweep(TINY_SIMULATION, {"seed": [0]}, out=tmp_path, workers=1, references=["alone", "pooled", "fedavg"])
     header = next(csv.reader((tmp_path / run_layout.SWEEP_RESULTS_FILE).read_text(encoding="utf-8").splitlines()))
@@ -94,6 +96,7 @@ def test_results_of_a_real_sweep_are_documented(tmp_path: Path) -> None:
     assert undocumented([*header, *plan], "run_files.md", "## Sweep folders") == {"seed"}
 
 
+@pytest.mark.slow
 def test_files_of_a_real_local_network_are_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PFL_HOME", str(tmp_path / "home"))
     network, folder = p2pfl.LocalNetwork(), tmp_path / "run"
@@ -105,6 +108,7 @@ def test_files_of_a_real_local_network_are_documented(tmp_path: Path, monkeypatc
         assert undocumented(metadata_keys(folder / subfolder / "alice.safetensors"), "run_files.md", heading) == set()
 
 
+@pytest.mark.slow
 def test_environment_variables_are_documented() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in sources.PACKAGE.rglob("*.py"))
     variables = set(re.findall(r"\bP2PFL_[A-Z_]+", source))
@@ -112,6 +116,7 @@ def test_environment_variables_are_documented() -> None:
     assert undocumented(variables, "home_folder.md", "## Environment variables") == set()
 
 
+@pytest.mark.slow
 def test_every_grid_request_has_a_section() -> None:
     """The generator lists the modules that define requests, so it would miss a request in a new module."""
     requests = {

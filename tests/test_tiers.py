@@ -13,6 +13,12 @@ def test_case_marker_overrides_function_marker(request, tier):
     assert get_tier(request.node) == tier
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("tier", [pytest.param("fast", marks=pytest.mark.fast), "system"])
+def test_slow_test_belongs_to_system_tier_by_default(request, tier):
+    assert get_tier(request.node) == tier
+
+
 @pytest.mark.parametrize(
     ("total", "count", "expected"), [(9, 1, {0}), (9, 2, {0, 8}), (9, 3, {0, 4, 8}), (2, 5, {0, 1})]
 )

@@ -44,6 +44,7 @@ def test_each_group_uses_its_best_learning_rate(runs):
     assert [plot.name for plot in setting_sweeps.plot_numeric_settings(result)] == ["over-lr"]
 
 
+@pytest.mark.slow
 def test_best_value_at_grid_boundary_warns(runs):
     result = study([run for run in runs if run.recipe.lr < 1], best="lr")
     assert len(result.best.at_edge) == 2
@@ -52,6 +53,7 @@ def test_best_value_at_grid_boundary_warns(runs):
     assert mentions(result.best.notes[1], "outside", "values tried")
 
 
+@pytest.mark.slow
 def test_boundary_warning_names_all_group_settings(runs):
     best_group = study([run for run in runs if run.recipe.lr < 1], best="lr").groups[0]
     group = replace(best_group, label="ring", within=("d2", 16))
@@ -79,6 +81,7 @@ def test_grid_boundary_is_detected_for_any_numeric_setting(setting, at, tried, f
     assert bool(edge) == bool(facts)
 
 
+@pytest.mark.slow
 def test_failed_larger_value_suppresses_boundary_warning(runs):
     completed, failed = [run for run in runs if run.recipe.lr < 1], [run for run in runs if run.recipe.lr > 1]
     assert study(completed, failed, best="lr").best.at_edge == ()
@@ -102,6 +105,7 @@ def test_best_value_is_selected_on_validation_set_if_present(runs):
     assert mentions(result.best.notes[0], "best lr", "mean validation accuracy")
 
 
+@pytest.mark.slow
 def test_constant_setting_has_no_best_value(runs):
     with pytest.raises(UsageError, match=naming("peers", "does not vary", "topology or lr")):
         study(runs, best="peers")

@@ -19,6 +19,7 @@ def network_metrics(models, round) -> dict[str, float]:
     return {"count": len(models), "twice": 2 * round}
 
 
+@pytest.mark.slow
 def test_custom_curves_include_peer_means_and_network_metrics() -> None:
     run = p2pfl.simulate(**SMALL, metrics=[progress, network_metrics])
     assert own_curves(run).to_dict("list") == {"progress": [1, 2], "count": [3, 3], "twice": [2, 4]}
@@ -43,6 +44,7 @@ def test_each_custom_metric_has_plot_with_one_line_per_run() -> None:
     assert plot_custom_metrics({"a": [plain]}, {"a": measures.curves(plain)}) == []
 
 
+@pytest.mark.slow
 def test_run_summary_has_final_custom_metric_values() -> None:
     run = p2pfl.simulate(**SMALL, metrics=[progress, network_metrics])
     summary = overview.of_run(run, measures.curves(run))

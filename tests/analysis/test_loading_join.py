@@ -60,6 +60,7 @@ def write_peer_folders(folder: Path, **settings) -> list[Path]:
     return [folder / name for name in PEERS]
 
 
+@pytest.mark.slow
 def test_peer_folders_of_one_run_are_joined(tmp_path: Path) -> None:
     full_run = synthetic_run("ring", peers=3, rounds=4, simulated=False)
     (run,) = find_runs(write_peer_folders(tmp_path))
@@ -70,6 +71,7 @@ def test_peer_folders_of_one_run_are_joined(tmp_path: Path) -> None:
     assert run.partition["count"].sum() == full_run.partition["count"].sum()
 
 
+@pytest.mark.slow
 def test_share_recorded_by_sender_and_receiver_counts_once(tmp_path: Path) -> None:
     (run,) = find_runs(write_peer_folders(tmp_path))
     assert set(volume(run).by_edge["bytes"]) == {4 * SHARE_BYTES}
@@ -92,6 +94,7 @@ def test_consensus_distance_excludes_peer_that_left_early(tmp_path: Path) -> Non
     assert "peers per round ranges from 2 to 3." in accuracy.caption
 
 
+@pytest.mark.slow
 def test_runs_with_same_peers_and_different_seeds_stay_separate(tmp_path: Path) -> None:
     folders = write_peer_folders(tmp_path / "first") + write_peer_folders(tmp_path / "second", seed=1)
     (ring,) = study(find_runs(folders)).groups
@@ -106,6 +109,7 @@ def test_live_runs_are_compared_by_neighbor_distance(tmp_path: Path) -> None:
     assert [len(line.get_xdata()) for line in consensus.figure.axes[0].get_lines()] == [4, 4]
 
 
+@pytest.mark.slow
 def test_duplicate_run_with_same_seed_is_rejected(tmp_path: Path) -> None:
     folders = write_peer_folders(tmp_path / "first") + write_peer_folders(tmp_path / "second")
     with pytest.raises(DataError, match=naming("same settings", "same seed")):

@@ -45,6 +45,7 @@ TWO_ROUNDS = [
 ]
 
 
+@pytest.mark.slow
 def test_curves_accumulate_costs_and_summarize_accuracy() -> None:
     curve = curves(stub_run(TWO_ROUNDS))
     assert curve["rounds"].tolist() == [1, 2]
@@ -67,6 +68,7 @@ def test_costs_of_absent_peer_remain_in_totals() -> None:
     assert curve["peers"].tolist() == [2, 1]
 
 
+@pytest.mark.slow
 def test_rounds_without_evaluation_have_no_accuracy() -> None:
     curve = curves(synthetic_run(evaluate_every=4, rounds=6, peers=4))
     assert curve["accuracy"].notna().tolist() == [False, False, False, True, False, True]
@@ -75,6 +77,7 @@ def test_rounds_without_evaluation_have_no_accuracy() -> None:
     assert curve["relative_distance"].notna().all()
 
 
+@pytest.mark.slow
 def test_live_run_has_consensus_distance_only_in_last_round() -> None:
     curve = curves(stub_run(TWO_ROUNDS, summary={"consensus_distance": 0.25}))
     assert curve["consensus_distance"].isna().tolist() == [True, False]
@@ -121,24 +124,29 @@ def test_spread_ignores_peers_without_value() -> None:
         spread([np.nan])
 
 
+@pytest.mark.slow
 def test_cost_to_target_is_interpolated_between_evaluations() -> None:
     costs = to_target(curves(stub_run(TWO_ROUNDS)), 0.65)
     assert costs == pytest.approx({"rounds": 1.5, "steps": 22.5, "bytes": 300, "wall_s": 4, "simulated_s": None})
 
 
+@pytest.mark.slow
 def test_target_reached_at_first_evaluation_uses_its_cost() -> None:
     assert to_target(curves(stub_run(TWO_ROUNDS)), 0.3)["rounds"] == 1
 
 
+@pytest.mark.slow
 def test_cost_to_target_uses_first_crossing() -> None:
     up_and_down = [{"round": r, "peer": "a", "test_accuracy": a} for r, a in enumerate((0.1, 0.6, 0.3, 0.9))]
     assert to_target(curves(stub_run(up_and_down)), 0.6)["rounds"] == pytest.approx(2)
 
 
+@pytest.mark.slow
 def test_unreached_target_has_no_cost() -> None:
     assert set(to_target(curves(stub_run(TWO_ROUNDS)), 0.9).values()) == {None}
 
 
+@pytest.mark.slow
 def test_interpolation_skips_unevaluated_rounds() -> None:
     rows = [{"round": r, "peer": "a", "steps": 1, "test_accuracy": a} for r, a in enumerate((0.2, np.nan, np.nan, 0.8))]
     assert to_target(curves(stub_run(rows)), 0.5)["steps"] == pytest.approx(2.5)
@@ -247,6 +255,7 @@ def test_predicted_distance_converges_to_noise_floor() -> None:
     assert predicted[-1] == pytest.approx(RING_16_FLOOR, abs=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "star", "torus"])
 def test_predicted_distance_matches_simulated_independent_noise(topology: str) -> None:
     schedule, generator = named.schedule(topology, 16), np.random.default_rng(1)
@@ -265,6 +274,7 @@ def test_predicted_distance_matches_simulated_independent_noise(topology: str) -
     assert np.abs(predicted / distances - 1).max() < 0.05
 
 
+@pytest.mark.slow
 def test_predicted_distance_matches_simulation_with_overlap() -> None:
     schedule, generator = named.schedule("ring", 16), np.random.default_rng(1)
     matrix = mixing_matrix(schedule.at(0))

@@ -65,6 +65,7 @@ def _has_settings(run, topology, peers, lr):
     return (run.recipe.topology, run.recipe.peers, run.recipe.lr) == (topology, peers, lr)
 
 
+@pytest.mark.slow
 def test_groups_are_sorted_by_compared_number():
     result = study([synthetic_run(rounds=2, peers=n) for n in (16, 4, 9)])
     assert [group.label for group in result.groups] == ["4", "9", "16"]
@@ -72,6 +73,7 @@ def test_groups_are_sorted_by_compared_number():
     assert {test.against for test in result.comparisons()} == {best.label}
 
 
+@pytest.mark.slow
 def test_distance_within_rounding_error_is_not_plotted():
     rates = NumericSetting("lr", {"0.1": 0.1, "0.2": 0.2, "0.3": 0.3})
     final_accuracies = {name: {lr: MeanStd(0.5, None, 1) for lr in (0.1, 0.2, 0.3)} for name in ("ring", "complete")}

@@ -31,12 +31,14 @@ def lines_by_label(figure: Figure) -> dict[str, np.ndarray]:
     return {line.get_label(): np.array(line.get_xydata()) for line in figure.axes[0].get_lines()}
 
 
+@pytest.mark.slow
 def test_accuracy_is_plotted_in_percent_against_rounds(curve: pd.DataFrame) -> None:
     lines = lines_by_label(figures.against({"ring": curve, "other": curve}, "accuracy", ["rounds"]))
     assert lines["ring"][:, 0].tolist() == list(range(1, 21))
     assert lines["ring"][:, 1].tolist() == pytest.approx(list(100 * curve["accuracy"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cost", "label", "unit"), [("bytes", "sent per peer (MB)", 1e6), ("wall_s", "wall-clock time (s)", 1)]
 )
@@ -46,6 +48,7 @@ def test_costs_are_plotted_in_labeled_units(curve: pd.DataFrame, cost: str, labe
     assert lines_by_label(figure)["ring"][-1, 0] == pytest.approx(curve[cost].iloc[-1] / unit)
 
 
+@pytest.mark.slow
 def test_each_cost_has_panel_with_shared_accuracy_scale(curve: pd.DataFrame) -> None:
     figure = figures.against({"ring": curve}, "accuracy", ["rounds", "bytes", "simulated_s"])
     assert [axes.get_xlabel() for axes in figure.axes] == ["rounds", "sent per peer (MB)", "simulated time (s)"]
@@ -73,6 +76,7 @@ def test_consensus_axis_is_logarithmic_with_positive_band(curve: pd.DataFrame) -
     assert figure.axes[0].collections[0].get_paths()[0].vertices[:, 1].min() > 0
 
 
+@pytest.mark.slow
 def test_line_keeps_its_color_when_another_line_is_omitted(curve: pd.DataFrame) -> None:
     exact = curve.assign(consensus_distance=1e-30)
     both = {"complete": exact, "ring": curve}
@@ -94,6 +98,7 @@ def test_plotting_unmeasured_metric_raises(curve: pd.DataFrame) -> None:
         figures.plot_against_noise_floor({"ring": (np.nan, 1.0, 0.5)})
 
 
+@pytest.mark.slow
 def test_single_run_plot_shows_averaged_model_mean_and_worst_peer(curve: pd.DataFrame) -> None:
     assert list(lines_by_label(figures.one_run(curve, ["rounds"]))) == [
         "averaged model",
@@ -104,6 +109,7 @@ def test_single_run_plot_shows_averaged_model_mean_and_worst_peer(curve: pd.Data
     assert list(large) == ["mean over peers", "5th percentile", "worst peer"]
 
 
+@pytest.mark.slow
 def test_consensus_plot_shows_predicted_and_measured_distance(curve: pd.DataFrame) -> None:
     schedule = schedule_of(synthetic_run("ring", rounds=1))
     assert schedule is not None
@@ -135,6 +141,7 @@ def test_distance_panel_is_omitted_for_single_nonzero_distance() -> None:
     assert [panel.get_ylabel() for panel in figure.axes] == ["test accuracy (%)"]
 
 
+@pytest.mark.slow
 def test_prediction_plot_omits_topologies_without_noise_floor() -> None:
     points = {"ring": (2.5, 0.05, 0.92), "torus": (0.3, 0.004, 0.94), "random": (np.nan, 0.01, 0.93)}
     figure = figures.plot_against_noise_floor(points)
@@ -200,6 +207,7 @@ def test_plotting_leaves_matplotlib_settings_unchanged(curve: pd.DataFrame) -> N
     assert dict(mpl.rcParams) == before
 
 
+@pytest.mark.slow
 def test_run_report_has_expected_figures() -> None:
     run = synthetic_run("ring", rounds=6)
     plots = report_figures.of_run(run, curves(run))
@@ -223,11 +231,13 @@ def test_study_report_has_figures_for_each_block() -> None:
     assert names == ["accuracy-alpha-0.1", "ranking-alpha-0.1", "consensus-alpha-0.1", "prediction-alpha-0.1"]
 
 
+@pytest.mark.slow
 def test_baseline_run_has_no_network_figures() -> None:
     plots = report_figures.of_network(synthetic_run("ring", rounds=2, algorithm="alone"))
     assert [captioned.name for captioned in plots] == ["labels"]
 
 
+@pytest.mark.slow
 def test_available_costs_prefer_simulated_time() -> None:
     assert figures.available_costs([curves(synthetic_run(rounds=3))]) == ["rounds", "bytes", "simulated_s"]
     live = curves(synthetic_run(rounds=3, simulated=False))
@@ -244,6 +254,7 @@ def test_constant_round_cost_is_reported_in_caption_without_panel(curve: pd.Data
     assert figures.constant_round_costs([curve, curve.assign(bytes=2 * curve["bytes"])], ["rounds", "bytes"]) == {}
 
 
+@pytest.mark.slow
 def test_widely_different_costs_use_logarithmic_axis(curve: pd.DataFrame) -> None:
     for factor, scale in ((2, "linear"), (20, "log")):
         both = {"ring": curve, "complete": curve.assign(bytes=factor * curve["bytes"])}
@@ -269,6 +280,7 @@ def test_live_run_with_identical_models_plots_only_neighbor_distance(curve: pd.D
     assert figure.axes[0].get_ylabel() == "mean squared distance\nto neighbors"
 
 
+@pytest.mark.slow
 def test_equally_accurate_peers_are_plotted_as_one_line(curve: pd.DataFrame) -> None:
     identical = curve.assign(accuracy_worst=curve["accuracy"])
     assert list(lines_by_label(figures.one_run(identical, ["rounds"]))) == ["mean over peers"]
@@ -305,6 +317,7 @@ def test_group_has_same_color_in_all_study_figures() -> None:
     assert colors == {"complete": {style.COLORS[0]}, "ring": {style.COLORS[1]}, "star": {style.COLORS[2]}}
 
 
+@pytest.mark.slow
 def test_numeric_legend_labels_include_setting_name() -> None:
     plots = report_figures.of_study(study([synthetic_run("ring", rounds=4, lr=lr) for lr in (0.02, 0.1)]))[""]
     legends = {

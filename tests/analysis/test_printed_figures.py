@@ -171,6 +171,7 @@ def test_nodes_are_not_clipped_and_names_do_not_overlap(width: float, name: str,
     assert [1 for first, second in combinations(names, 2) if first.overlaps(second)] == []
 
 
+@pytest.mark.slow
 def test_legend_groups_long_names_to_fit_more_columns() -> None:
     curve = curves(synthetic_run("ring", rounds=3))
     names = ["ring", "random-regular:k=4,seed=11", "star", "erdos-renyi:p=0.4", "torus", "one-peer-exponential", "tree"]
@@ -190,6 +191,7 @@ def test_evenly_spaced_ticks_have_equal_decimals() -> None:
     assert [label.get_text() for label in panel.get_yticklabels()] == ["10.0", "10.2"]
 
 
+@pytest.mark.slow
 def test_axis_switched_to_log_scale_gets_automatic_limits() -> None:
     figure = figures.against({"ring": curves(synthetic_run("ring", rounds=20))}, "accuracy", ["bytes"])
     assert figure.axes[0].get_xlim()[0] == 0

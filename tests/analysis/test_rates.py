@@ -124,6 +124,7 @@ def test_rate_with_fast_lr_decay_is_limited_by_smallest_curvature():
     assert predicted == pytest.approx(-0.25, abs=0.03)  # exact only asymptotically
 
 
+@pytest.mark.slow
 def test_periodic_topology_contraction_is_bounded_per_round():
     run = p2pfl.simulate(
         data="quadratic:dim=50",
@@ -166,6 +167,7 @@ def test_theory_table_compares_measured_and_predicted_values(tmp_path):
     assert np.allclose(rates.beside_theory(stored, curves(stored))["theory"], table["theory"], rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("setting", ["algorithm", "lr_schedule"])
 def test_run_with_untrusted_code_is_measured_without_prediction(tmp_path, setting):
@@ -178,11 +180,13 @@ def test_run_with_untrusted_code_is_measured_without_prediction(tmp_path, settin
     assert (measured.first > 0, theory) == (True, None)
 
 
+@pytest.mark.slow
 def test_complete_topology_contracts_distance_to_zero():
     run = p2pfl.simulate(data="quadratic", rounds=3, **{**COMMON_SETTINGS, "topology": "complete"})
     assert rates.contraction(run) < 1e-25
 
 
+@pytest.mark.slow
 def test_other_algorithms_and_datasets_have_no_prediction():
     rate = rates.Rate("linear", 0.9, 1, 10)
     tracking = p2pfl.simulate(data="quadratic", rounds=2, algorithm="gradient-tracking", **COMMON_SETTINGS)

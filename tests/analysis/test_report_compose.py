@@ -46,6 +46,7 @@ def test_mean_and_std_are_computed_per_round_over_seeds(runs: list[object]) -> N
     assert ring.std["accuracy"].iloc[-1] == pytest.approx(np.std(finals, ddof=1))
 
 
+@pytest.mark.slow
 def test_rounds_measured_by_only_one_seed_are_excluded_from_mean() -> None:
     runs = [synthetic_run(rounds=6, seed=s) for s in (0, 1)]
     for run, evaluated in zip(runs, ((2, 5), (2, 3, 5)), strict=True):  # the second run was stopped after round 3
@@ -58,18 +59,21 @@ def test_rounds_measured_by_only_one_seed_are_excluded_from_mean() -> None:
     assert list(study(runs).groups[0].mean["accuracy"].dropna().index) == [2, 5]
 
 
+@pytest.mark.slow
 def test_other_varying_settings_form_blocks() -> None:
     result = study([synthetic_run(t, rounds=3, alpha=a, peers=4) for t in ("ring", "star") for a in (0.1, 10.0)])
     assert result.within == ("alpha",)
     assert [result.describe(within) for within in result.blocks] == ["alpha = 0.1", "alpha = 10"]
 
 
+@pytest.mark.slow
 def test_other_setting_is_compared_if_topology_is_constant() -> None:
     result = study([synthetic_run("ring", rounds=3, lr=lr) for lr in (0.1, 0.2)])
     assert result.compared == "lr"
     assert result.agreements() == []
 
 
+@pytest.mark.slow
 def test_execution_settings_do_not_split_groups() -> None:
     result = study(
         [synthetic_run(rounds=2, seed=0, workers=1), synthetic_run(rounds=2, seed=1, workers=2, engine="event")]
@@ -77,11 +81,13 @@ def test_execution_settings_do_not_split_groups() -> None:
     assert len(result.groups) == 1
 
 
+@pytest.mark.slow
 def test_patience_setting_splits_groups() -> None:
     result = study([synthetic_run(rounds=2, patience=patience, engine="event") for patience in (1.0, 3.0)])
     assert (result.compared, len(result.groups)) == ("patience", 2)
 
 
+@pytest.mark.slow
 def test_baseline_runs_become_references_instead_of_groups() -> None:
     runs = [synthetic_run(t, rounds=2, alpha=a) for t in ("ring", "star") for a in (0.1, 10.0)]
     runs += [synthetic_run("complete", rounds=2, alpha=0.1, algorithm="fedavg", seed=s) for s in (0, 1)]
@@ -92,12 +98,14 @@ def test_baseline_runs_become_references_instead_of_groups() -> None:
     assert result.references((10.0,)) == pytest.approx({"alone": 0.2, "pooled": 0.98})
 
 
+@pytest.mark.slow
 def test_baselines_are_per_group_if_compared_setting_affects_them() -> None:
     result = study([synthetic_run("ring", rounds=2, alpha=a) for a in (0.1, 10.0)])
     assert result.references(()) == {}
     assert result.references_of(result.groups[0]) == {"alone": 0.2, "pooled": 0.98}
 
 
+@pytest.mark.slow
 def test_baselines_are_compared_if_there_are_no_other_runs() -> None:
     result = study([synthetic_run("ring", rounds=2, algorithm=a) for a in ("alone", "fedavg")])
     assert {group.label for group in result.groups} == {"alone", "fedavg"}
@@ -136,6 +144,7 @@ def test_duplicate_runs_and_empty_study_are_rejected() -> None:
         study([])
 
 
+@pytest.mark.slow
 def test_noise_floor_and_spectral_gap_match_theory() -> None:
     (ring,) = study([synthetic_run("ring", peers=25, rounds=1)]).groups
     assert ring.noise_floor == pytest.approx(2.583, abs=1e-3)  # theoretical value for a ring of 25 peers
@@ -234,6 +243,7 @@ def test_agreement_and_significance_tables_contain_strings(runs: list[object]) -
     assert set(tests["p, Wilcoxon"]) == {".500"}  # 2 / 2³, doubled for the best of four groups
 
 
+@pytest.mark.slow
 def test_overview_has_predictions_and_measurements() -> None:
     run = synthetic_run("ring", peers=16, rounds=10)
     summary = overview.of_run(run, curves(run), 0.2)
@@ -247,6 +257,7 @@ def test_overview_has_predictions_and_measurements() -> None:
     assert overview.title(run) == "16 peers on ring, seed 0"
 
 
+@pytest.mark.slow
 def test_overview_of_single_live_peer_covers_only_that_peer() -> None:
     full_run = synthetic_run("ring", peers=4, rounds=4)
     live_summary = {key: value for key, value in full_run.summary.items() if key != "engine"}
@@ -258,6 +269,7 @@ def test_overview_of_single_live_peer_covers_only_that_peer() -> None:
     assert not {"worst peer", "sent in a round, by all"} & set(row_labels)
 
 
+@pytest.mark.slow
 def test_regression_overview_has_loss_and_no_accuracy() -> None:
     run = synthetic_run("ring", rounds=4)
     run.metrics["test_accuracy"] = np.nan
@@ -266,6 +278,7 @@ def test_regression_overview_has_loss_and_no_accuracy() -> None:
     assert "test loss, mean over peers" in overview.readable(summary)[""].tolist()
 
 
+@pytest.mark.slow
 def test_find_runs_includes_sweep_baselines_but_not_run_baselines(tmp_path: Path) -> None:
     first = write_run_files(synthetic_run("ring", rounds=2), tmp_path / "sweep" / "ring-0")
     write_run_files(synthetic_run("ring", rounds=2, algorithm="alone"), first / "references" / "alone")
@@ -289,6 +302,7 @@ def write_incomplete_run(topology: str, folder: Path, **summary_fields: object) 
     return write_run_files(replace(run, recipe=msgspec.structs.replace(run.recipe, rounds=20)), folder)
 
 
+@pytest.mark.slow
 def test_sweep_skips_stopped_runs_and_reports_early_ends(tmp_path: Path) -> None:
     stopped = write_incomplete_run("ring", tmp_path / "a" / "ring", stopped=True)
     with pytest.raises(DataError, match=naming("no run", "Resume")):
@@ -309,6 +323,7 @@ def test_stopped_run_passed_directly_is_loaded_with_warning(tmp_path: Path) -> N
     assert mentions(message, stopped, "stopped", "2 of 20", "last rounds")
 
 
+@pytest.mark.slow
 def test_failed_run_is_reported_with_its_error(tmp_path: Path) -> None:
     failed = write_incomplete_run("ring", tmp_path / "ring", stopped=True, error="the loss became nan")
     write_run_files(synthetic_run("complete", rounds=20), tmp_path / "whole")

@@ -20,11 +20,13 @@ def run():
     return replace(synthetic_run(rounds=5, data="quadratic:dim=5"), rounds=rounds)
 
 
+@pytest.mark.slow
 def test_metric_measured_in_too_few_rounds_is_not_plotted(run):
     names = [plot.name for plot in suboptimality.plot_suboptimality({"ring": curves(run)}, suffix="-lr-0.1")]
     assert names == ["suboptimality-lr-0.1"]
 
 
+@pytest.mark.slow
 def test_excess_loss_axis_is_logarithmic_and_omits_zero(run):
     (plot,) = suboptimality.plot_suboptimality({"ring": curves(run)})
     (panel,) = plot.figure.axes
@@ -41,6 +43,7 @@ def test_run_summary_reports_final_excess_loss(run):
     assert "suboptimality" in [plot.name for plot in figures.of_run(run, curves(run))]
 
 
+@pytest.mark.slow
 def test_run_from_earlier_release_has_neither_metric(run):
     run = replace(run, rounds=run.rounds[["round"]])
     assert curves(run)["suboptimality"].isna().all()
@@ -51,6 +54,7 @@ def test_excess_loss_formula_is_converted_to_latex():
     assert tables.escape("f(x̄) − f*") == r"$f(\bar{x}) - f^*$"
 
 
+@pytest.mark.slow
 def test_traffic_is_also_shown_in_bits():
     curve = pd.DataFrame({"bytes": [1e6, 2e6, 3e6], "suboptimality": [3.0, 2.0, 1.0], "gradient_norm": 0.0})
     (plot,) = suboptimality.plot_suboptimality({"ring": curve}, costs=["bytes"])

@@ -22,6 +22,7 @@ def run_of(round_s, clock="simulated_time_s", rounds=None, evaluate_every=1):
     return stub_run(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clock", "cost"), [("simulated_time_s", "simulated_s"), ("wall_time_s", "wall_s")])
 def test_curves_and_target_use_the_models_that_exist_at_each_moment(clock, cost):
     round_s = {"a": 1.0, "b": 1.125, "c": 1.4375, "slow": 50.5}
@@ -44,6 +45,7 @@ def test_curves_and_target_use_the_models_that_exist_at_each_moment(clock, cost)
     assert cost in choose_x_axes([curve], use_wall_time=True)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evaluate_every", [1, 4])
 @pytest.mark.parametrize("seconds", [0.0, 2.0])
 def test_synchronous_peers_have_the_same_curve_against_time_and_rounds(evaluate_every, seconds):
@@ -63,6 +65,7 @@ def test_run_without_accuracy_has_none_against_time():
     assert measures.curves(run)["latest_accuracy"].isna().all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slow_s", "is_drawn"), [(1.1, True), (50.0, False)])
 def test_averaged_model_is_not_drawn_against_time_if_peers_are_rounds_apart(slow_s, is_drawn):
     curve = measures.curves(run_of({"a": 1.0, "slow": slow_s})).assign(mean_model_accuracy=0.95, accuracy_worst=0.0)

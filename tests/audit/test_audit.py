@@ -127,6 +127,7 @@ class TestCommand:
         assert mentions(run.stdout, "fail", "3 of 3")
         assert (tmp_path / "out" / "rebuilt.png").read_bytes().startswith(b"\x89PNG")
 
+    @pytest.mark.slow
     def test_json_output_has_verdict_and_results(self) -> None:
         run = CliRunner().invoke(app, [*self.FAST, "--noise", "1", "--canaries", "2", "--json"])
         assert run.exit_code == 0
@@ -140,6 +141,7 @@ class TestCommand:
         assert [set(canary["attacks"]) for canary in result["canaries"]] == [{"first-layer"}] * 2
         assert result["labels"]["chance"] == pytest.approx(0.1, abs=0.02)
 
+    @pytest.mark.slow
     def test_output_shows_spent_privacy_budget(self) -> None:
         home().mkdir(parents=True)
         spent = Release(
@@ -150,6 +152,7 @@ class TestCommand:
         assert result["ledger"]["epsilon"] > 0.1
         assert result["privacy"] is None
 
+    @pytest.mark.slow
     def test_table_rows_are_reconstructed_without_image(self, tmp_path: Path) -> None:
         table = Path(__file__).parents[2] / "examples" / "own_model" / "diabetes.csv"
         arguments = ["audit", "--data", str(table), "--target", "progression", "--attacks", "first-layer", "--json"]

@@ -182,6 +182,7 @@ class TestSimilarity:
 
 
 class TestMembership:
+    @pytest.mark.slow
     def test_auc_matches_scikit_learn(self) -> None:
         from sklearn.metrics import roc_auc_score  # imported here because the import takes seconds
 

@@ -146,6 +146,7 @@ def assert_same(actual: Array, expected: Array) -> None:
     np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("spec", "local", "reference", "graphs"),
@@ -177,6 +178,7 @@ def test_push_sum_matches_stochastic_gradient_push() -> None:
     assert_same(trajectory("push-sum", gradient, x, averaging_exchange(RING_AND_TREE)), expected)
 
 
+@pytest.mark.slow
 def test_relay_matches_relay_sgd() -> None:
     gradient, _, x = problem()
     assert_same(trajectory("relay", gradient, x, relay_exchange(TREE)), golden.relay_sgd(gradient, x, TREE, LR, ROUNDS))
@@ -190,6 +192,7 @@ def test_chebyshev_matches_d_psgd_with_fast_mix(mixes: int) -> None:
         assert_same(actual[::mixes], golden.d_psgd_fast_mix(gradient, x, w, LR, ROUNDS // mixes, mixes))
 
 
+@pytest.mark.slow
 def test_choco_matches_choco_sgd() -> None:
     def largest_two(rows: Array) -> Array:
         return np.where(np.abs(rows) >= np.sort(np.abs(rows), axis=1)[:, -2:-1], rows, 0.0)
@@ -219,6 +222,7 @@ def test_gossip_does_not_reach_consensus_on_skewed_data() -> None:
     assert last == pytest.approx(0.5 * np.linalg.inv(np.eye(3) - 0.5 * chain) @ chain @ b, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("spec", "local"),
@@ -238,6 +242,7 @@ def test_corrected_algorithms_reach_optimum_on_skewed_data(spec: str, local: int
     np.testing.assert_allclose(last, np.tile(optimum, (NODES, 1)), rtol=0, atol=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("spec", ["d2", "exact-diffusion", "relay"])
 def test_per_round_corrections_are_biased_with_several_local_steps(spec: str) -> None:
@@ -253,6 +258,7 @@ def test_per_round_corrections_are_biased_with_several_local_steps(spec: str) ->
     assert abs(last[0] - optimum) > 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", ["gradient-tracking", "momentum-tracking:beta=.5", "d2", "exact-diffusion"])
 def test_rounding_errors_do_not_accumulate_if_average_is_preserved(spec: str) -> None:
     gradient, optimum, x = problem()
@@ -270,6 +276,7 @@ def test_corrections_sum_to_zero(spec: str) -> None:
         assert memory["correction"].sum(dim=0).abs().max() < 1e-13
 
 
+@pytest.mark.slow
 def test_push_sum_conserves_mass_and_converges_to_average() -> None:
     x = np.random.default_rng(1).normal(size=(NODES, 5))
     for _, memory in islice(

@@ -90,6 +90,7 @@ def test_gaussian_attack_depends_only_on_attacker_and_round() -> None:
     assert float(many.std()) == pytest.approx(3, rel=0.05)
 
 
+@pytest.mark.slow
 def test_alie_matches_byzfl() -> None:
     import byzfl  # imported here because the import takes seconds
 

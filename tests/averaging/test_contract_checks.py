@@ -44,6 +44,7 @@ def test_algorithm_mistake_is_reported_with_its_location(parts, facts):
         validate_algorithm(algorithm(**parts))
 
 
+@pytest.mark.slow
 def test_non_elementwise_algorithm_is_detected_and_run_per_model():
     def clipped(local, own, mixed, memory):
         moved = mixed[0] - local.before

@@ -27,6 +27,7 @@ def to_bytes(body: torch.Tensor) -> bytes:
     return body.numpy().tobytes()
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.binary(min_size=1, max_size=3000), st.binary(max_size=100))
 def test_encoding_round_trips(first: bytes, second: bytes) -> None:
@@ -59,6 +60,7 @@ def test_compression_is_detected_from_length() -> None:
         assert torch.equal(decompress_if_needed(compress_if_smaller(plain), plain.numel()), plain)
 
 
+@pytest.mark.slow
 def test_decompression_bomb_is_rejected_with_bounded_memory() -> None:
     bomb = to_tensor(zlib.compress(bytes(50 << 20), wbits=-15))
     assert bomb.numel() < 60_000

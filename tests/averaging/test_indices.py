@@ -21,6 +21,7 @@ def test_indices_are_encoded_as_gaps_with_continuation_bytes() -> None:
     ]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.sets(st.integers(0, 5000), min_size=1, max_size=300), st.integers(0, 300))
 def test_indices_round_trip(indices: set[int], padding: int) -> None:

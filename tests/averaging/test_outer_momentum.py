@@ -60,6 +60,7 @@ def slowmo(x: Array, optima: Array, rates: list[float], tau: int, alpha: float, 
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ENGINES)
 def test_complete_topology_matches_diloco_with_adamw(engine: str) -> None:
@@ -81,6 +82,7 @@ def test_complete_topology_matches_diloco_with_adamw(engine: str) -> None:
     assert (ENGINES[engine](case)[0].vectors - expected).abs().max() < 1e-10
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ENGINES)
 def test_heavy_ball_matches_slowmo_with_changing_learning_rate(engine: str) -> None:
@@ -98,6 +100,7 @@ def test_heavy_ball_matches_slowmo_with_changing_learning_rate(engine: str) -> N
     assert np.abs(ENGINES[engine](case)[0].vectors.numpy() - expected).max() < 1e-12
 
 
+@pytest.mark.slow
 def test_each_peer_of_ring_takes_nesterov_step_toward_its_average() -> None:
     """Unlike SlowMo, DiLoCo does not rescale its momentum when the inner learning rate changes."""
     case = quadratic_runs.problem("outer-momentum", rounds=6, lr_schedule="inverse")
@@ -111,6 +114,7 @@ def test_each_peer_of_ring_takes_nesterov_step_toward_its_average() -> None:
     assert np.abs(actual[-1] - x.numpy()).max() < 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", ["true", "false"])
 def test_unit_rate_without_momentum_has_same_bits_as_gossip(nesterov: str) -> None:
     gossip, outer = (
@@ -127,6 +131,7 @@ def normalized_module() -> nn.Module:
     return nn.Sequential(first, nn.BatchNorm1d(6), *rest)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ENGINES)
 def test_running_statistics_are_only_averaged(engine: str) -> None:
@@ -196,6 +201,7 @@ def test_overlap_is_rejected() -> None:
         build_run_recipe({"algorithm": "outer-momentum", "overlap": True})
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "topology", "is_stable"),

@@ -36,6 +36,7 @@ def test_stochastic_rounding_is_determined_by_key() -> None:
     assert round_trip(values, 8, 2).tolist() == [127, 1, 0, 0, 0, 0, 1, 0, 1, 0, 0, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("bits", [8, 4])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -58,6 +59,7 @@ def test_errors_are_uncorrelated_within_and_between_blocks(monkeypatch: pytest.M
     assert float(correlations.abs().max()) < 4 / 1000**0.5 + 1 / 512
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.integers(1, 3000), st.sampled_from([8, 4]), st.integers(0, 2**63 - 1), SCALES, st.booleans())
 def test_error_is_at_most_one_step(count: int, bits: int, key: int, scale: float, double: bool) -> None:

@@ -58,6 +58,7 @@ def test_every_changing_value_is_eventually_sent() -> None:
     assert float((received / model).min()) > 0.5
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.sampled_from([0.0, -0.0, 1.0, -1.0, 2.0, 1e-40, -1e30, math.inf]), min_size=1, max_size=50), st.data()

@@ -52,6 +52,7 @@ def test_averaging_bench_suggests_only_its_own_flag_for_too_few_neighbors() -> N
     assert "topology" not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_averaging_bench_compares_with_memory_copy(tmp_path: Path) -> None:
     metrics = bench_metrics(tmp_path, "averaging", "--parameters", "100000", "--neighbors", "3", "--turns", "3")
     assert (metrics["parameters"], metrics["rule"], metrics["compressor"]) == (100_000, "median", "quantize:bits=8")

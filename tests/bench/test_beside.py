@@ -67,6 +67,7 @@ def test_command_prints_one_row_per_package(tmp_path: Path) -> None:
     assert [row["package"] for row in results["packages"]] == ["p2pfl", "other"]
 
 
+@pytest.mark.slow
 def test_missing_package_error_gives_install_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     absent = write_script(tmp_path, "import a_package_that_nobody_has")
     monkeypatch.setitem(PACKAGES, "absent", comparison.ComparedPackage(absent, "'absent[all]' torch"))
@@ -87,6 +88,7 @@ def test_virtual_environment_folder_selects_interpreter(tmp_path: Path, monkeypa
     assert measure([other], "others", SMALL_WORKLOAD, 1)["packages"][1]["version"] == "7"
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("text", "facts"),

@@ -89,6 +89,7 @@ def test_restoring_latest_ledger_unblocks_releases() -> None:
     assert account("me").refusal() == ""
 
 
+@pytest.mark.slow
 def test_rebuilt_ledger_marks_budgets_spent_and_is_accepted_by_peers(other: LedgerTracker) -> None:
     set_limit("ages", Limit(epsilon=2.0, recipients={"carol": 1.0}))
     latest = other.known_heads[ME.peer]
@@ -124,6 +125,7 @@ def test_damaged_ledger_is_rebuilt_from_readable_entries() -> None:
     assert {entry.name for entry in backup_folder.iterdir()} == {"releases.jsonl", "key"}
 
 
+@pytest.mark.slow
 def test_releases_recorded_during_rebuild_are_not_lost() -> None:
     running = account("me")
     running.record(0, 1, ["bob"])

@@ -75,6 +75,7 @@ def test_resumed_run_remembers_initial_model_file(data):
     assert upload(train(data, "run", rounds=2, noise=4.0, resume=True)).pretrained
 
 
+@pytest.mark.slow
 def test_run_without_noise_warns_if_other_data_has_limit(data):
     events = []
     set_limit("other rows", Limit())

@@ -52,6 +52,7 @@ def test_resumed_run_keeps_reservation_from_before_crash():
     assert [(record.count, record.unsure, record.last_round) for record in summarize(entries).sent] == [(10, 3, 8)]
 
 
+@pytest.mark.slow
 def test_long_run_writes_few_entries():
     entries = []
     reservations = LogReservations(entries.append)

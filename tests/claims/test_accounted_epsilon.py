@@ -49,6 +49,7 @@ def test_leakage_epsilon_is_exact_for_a_sum_of_four_noisy_values():
     assert divergence(pairwise_epsilon(1 / 4, 1.0, DELTA), (2.0, 1, 1)) == pytest.approx(DELTA, rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accountant", ["rdp", pytest.param("prv", marks=pytest.mark.exhaustive)])
 @pytest.mark.parametrize(
     ("question", "batch", "steps"),
@@ -72,6 +73,7 @@ def open_account(run, noise, unit="sample", batch=100):
     return Account(Ledger(), "patients", "me", run, plan)
 
 
+@pytest.mark.slow
 def test_ledger_composes_runs_units_and_repeated_rounds(monkeypatch, capsys):
     for account in (open_account("a", 1.5), open_account("b", 2.0, batch=200), open_account("c", 5.0, "peer")):
         for round in (0, 1, 1):
@@ -81,6 +83,7 @@ def test_ledger_composes_runs_units_and_repeated_rounds(monkeypatch, capsys):
     assert_valid_and_useful(budget["epsilon"], (1.5, 0.1, 30), (2.0, 0.2, 30), (5.0 / 2, 1, 3))
 
 
+@pytest.mark.slow
 def test_everything_that_a_limit_admits_stays_within_it():
     set_limit("patients", Limit(2.0))
     with pytest.raises(BudgetError):
@@ -88,6 +91,7 @@ def test_everything_that_a_limit_admits_stays_within_it():
     assert_valid_and_useful(2.0, (2.0, 0.1, 10 * len(Ledger().releases)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("epsilon", "rate", "steps"), [(0.14, 1, 1), (8, 1, 5), (4, 0.05, 400)])
 def test_risk_in_plain_words_bounds_the_best_attack_on_one_row(epsilon, rate, steps):
     release = calibrate_noise(epsilon, DELTA, rate, steps), rate, steps

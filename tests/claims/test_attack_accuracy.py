@@ -35,6 +35,7 @@ def test_single_subsampled_step_tightly_bounds_closed_form(noise: float, rate: f
     assert exact <= max_attack_accuracy([Spend(noise, rate, 1)]) <= exact + 1e-4
 
 
+@pytest.mark.slow
 def test_two_subsampled_steps_match_numerical_integration() -> None:
     outputs, width = np.linspace(-12, 13, 1500, retstep=True)
     spends = [Spend(0.7, 0.3, 1), Spend(1.5, 0.8, 1)]

@@ -24,6 +24,7 @@ def table(tmp_path):
     return str(file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held_out", [30, 100, 1000])
 def test_membership_attack_without_leak_scores_its_chance_level(held_out):
     generator = torch.Generator().manual_seed(0)

@@ -19,6 +19,7 @@ from tests.support.commands import run_command
 from tests.support.saved_models import make_metadata, write_model
 
 
+@pytest.mark.slow
 def test_exact_coverage_for_every_proportion_and_number_of_cases():
     truths = np.linspace(0.0005, 0.9995, 1000)[:, None]
     for cases in (*range(1, 31), 50, 100, 300):
@@ -27,6 +28,7 @@ def test_exact_coverage_for_every_proportion_and_number_of_cases():
         assert (chances * ((low <= truths) & (truths <= high))).sum(1).min() >= MIN_COVERAGE, cases
 
 
+@pytest.mark.slow
 @repeated(40)
 @pytest.mark.parametrize(
     ("cases", "others", "spread", "truth"),
@@ -45,6 +47,7 @@ def test_printed_intervals_cover_the_truth(cases, others, spread, truth, studies
         assert_coverage(column, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--all",)])
 def test_repeated_visits_do_not_narrow_the_interval(flags, tmp_path, monkeypatch, capsys):
     values, file = np.random.default_rng(0).normal(size=200), tmp_path / "visits.csv"

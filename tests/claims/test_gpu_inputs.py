@@ -133,6 +133,7 @@ def assert_matches_cpu(compute):
     torch.testing.assert_close(compute("gpu"), compute("cpu"), atol=1e-4, rtol=1e-4, check_device=False)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", LIVE_CASES)
 @on_gpu
@@ -148,6 +149,7 @@ def test_live_peers(case: str, tmp_path: Path):
     assert_matches_cpu(train)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("trains_on_gpu", [False, True])
 @pytest.mark.parametrize("case", SIMULATED_CASES)
@@ -165,18 +167,21 @@ def test_simulate(case: str, trains_on_gpu: bool, tmp_path: Path):
     assert_matches_cpu(train)
 
 
+@pytest.mark.slow
 @on_gpu
 def test_model_with_fixed_device_names_remedy():
     with pytest.raises(ModelError, match=naming("fixed device", "device=")):
         p2pfl.simulate(model=FixedDevice("gpu").to("gpu"), train=(INPUTS, TARGETS), peers=2)
 
 
+@pytest.mark.slow
 @on_gpu
 def test_weights_drawn_on_gpu_follow_seed():
     first, same, other = (p2pfl.build_model(lambda: nn.Linear(4, 2, device="gpu"), [4], 2, seed) for seed in (1, 1, 2))
     assert first.weight.tolist() == same.weight.tolist() != other.weight.tolist()
 
 
+@pytest.mark.slow
 @on_gpu
 def test_pretrained_model_uses_channels_last_only_on_cpu():
     backbone = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten())

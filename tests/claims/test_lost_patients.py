@@ -44,6 +44,7 @@ def lookalikes(counts, rng):
             yield (counts := other)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("months", [1, INTERVALS])
 @pytest.mark.parametrize("lost", [1, 2, 4, 5, 9])
@@ -67,6 +68,7 @@ def test_other_numbers_of_lost_patients_give_the_same_result(rows, lost, months)
     assert not solvable
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "arms", [((270, 114, 3), (115, 29, 0)), ((229, 100, 4), (178, 34, 4)), ((205, 76, 3), (192, 49, 4))]

@@ -111,6 +111,7 @@ def as_earlier_release(file):
     return file
 
 
+@pytest.mark.slow
 def test_simulated_model_states_that_it_has_no_protection(run):
     file = simulate(run)
     texts = [card(run, file), publish(run, file), card(run, shutil.copy(file, "copy.safetensors"))]
@@ -120,6 +121,7 @@ def test_simulated_model_states_that_it_has_no_protection(run):
     assert "epsilon" in Path("simulated/summary.json").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_private_model_leaves_with_the_epsilon_of_the_ledger_and_without_totals(run, home, monkeypatch):
     file, epsilon = train("run"), spent()
     text, listing = card(run, file), publish(run, file, "--data", "rows.csv")

@@ -35,6 +35,7 @@ def train(models, inits=(None, None), **settings):
     network.run(1)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"share": "*"}, {"buffers": "local"}])
 def test_peer_with_other_frozen_buffers_is_rejected(settings):
@@ -42,6 +43,7 @@ def test_peer_with_other_frozen_buffers_is_rejected(settings):
         train([custom_model(0), custom_model(1)], **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("mean", "settings"), [(0, {}), (1, {"buffers": "mix"})])
 def test_accepted_peers_have_identical_backbones(mean, settings):
@@ -112,6 +114,7 @@ def test_revision_is_recorded_and_resumed_run_keeps_its_weights(run, publish, tm
     assert not read_model_metadata(file).revision
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "side"), [("dla46_c", 150), ("halonet26t", 64), ("inception_v3", 40)])
 def test_default_size_works_and_unsupported_size_is_rejected(name, side):

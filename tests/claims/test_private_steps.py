@@ -104,6 +104,7 @@ def step_with(draws, name, rows=slice(None), **options):
         return clipped_sum(learner)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_no_draw_follows_from_public_values(name):
     model, inputs, targets = make(name)
@@ -118,6 +119,7 @@ def test_no_draw_follows_from_public_values(name):
         assert not all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_one_row_moves_the_sum_by_one_norm_if_the_others_keep_their_draws(name):
     whole = step_with(draws := Draws(), name)
@@ -133,6 +135,7 @@ def test_one_row_moves_the_sum_by_one_norm_if_the_others_keep_their_draws(name):
         assert 0.9 < moved < 1.001
 
 
+@pytest.mark.slow
 def test_simulated_step_is_reproducible():
     assert torch.equal(*(step_with(Draws(), "custom", noise_seed=3) for _ in range(2)))
 
@@ -154,6 +157,7 @@ def test_mixup_inside_a_model_never_sees_another_row(warm_up_steps):
     assert set(sizes) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", [random.random, np.random.rand], ids=["random", "numpy"])
 def test_mixup_that_starts_late_and_draws_outside_pytorch_moves_the_sum_by_one_norm(draw):
     sums, inputs = [], make("mlp")[1]
@@ -166,6 +170,7 @@ def test_mixup_that_starts_late_and_draws_outside_pytorch_moves_the_sum_by_one_n
     assert 0.9 < (sums[0] - sums[1]).norm() < 1.001
 
 
+@pytest.mark.slow
 def test_mixing_of_only_some_training_batches_moves_the_sum_by_one_norm():
     inputs, sums = make("mlp")[1], []
     inputs[-1] *= 1000  # the checks at the start see only the first rows
@@ -228,6 +233,7 @@ PLACES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     "place", [pytest.param(place, marks=needs_loader_workers if place == "worker" else ()) for place in PLACES]
@@ -279,6 +285,7 @@ def test_numpy_draw_of_a_model_is_not_shared_by_the_batch():
     assert len(set(values)) >= ROWS
 
 
+@pytest.mark.slow
 def test_model_that_seeds_pytorch_still_has_secret_dropout():
     learner = learner_for(Custom(seed_everything), make("mlp")[1:])
     assert (clipped_sum(learner) - clipped_sum(learner)).norm() > 0.1
@@ -295,6 +302,7 @@ def test_states_do_not_follow_from_a_32_bit_seed():
     assert (np.random.RandomState(words[0]).get_state()[1] != words).any()
 
 
+@pytest.mark.slow
 def test_private_peer_in_another_thread_leaves_a_seeded_peer_unchanged():
     def train(learner):
         for round in range(3):

@@ -20,6 +20,7 @@ def printed_and_pooled(values, hospitals=1):
     return printed, np.array([np.quantile(rows, [0.5, 0.25, 0.75]) for rows in (values[::2], values[1::2], values)])
 
 
+@pytest.mark.slow
 @repeated(12)
 def test_quartiles_of_log_normal_values(studies):
     samples = (np.random.default_rng(seed).lognormal(2.6, 1 + seed % 4, ROWS) for seed in range(studies))
@@ -28,6 +29,7 @@ def test_quartiles_of_log_normal_values(studies):
     assert error <= 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "transform",
     [

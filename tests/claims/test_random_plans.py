@@ -181,6 +181,7 @@ def find_recoveries(seeds, mode):
         return [seed for seed in seeds if attack(seed, mode, counts)], counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tries", [3, pytest.param(60, marks=pytest.mark.exhaustive)])
 def test_no_row_is_recovered(tries):
     recoveries, counts = find_recoveries(range(tries), "shared")
@@ -189,6 +190,7 @@ def test_no_row_is_recovered(tries):
     assert not recoveries
 
 
+@pytest.mark.slow
 def test_notes_tell_a_number_from_its_categories():
     assert not attack(411, "shared", Counter())  # its table omits rows from C(count), but not from count
 

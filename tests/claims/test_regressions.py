@@ -35,6 +35,7 @@ def simulate(method, seed, *, dispersion=1.0, time_step=1e-9):
     return fit_study(pd.DataFrame(table), method, f"{'Surv(time, y)' if method == 'cox' else 'y'} ~ {TERMS}")
 
 
+@pytest.mark.slow
 @repeated(15)
 @pytest.mark.parametrize("method", ["linear", "logistic", "poisson", "cox"])
 def test_p_values_and_intervals(method, studies):
@@ -47,6 +48,7 @@ def test_p_values_and_intervals(method, studies):
             assert_valid_test(rows["p_value"], f"{method}, {term}")
 
 
+@pytest.mark.slow
 @repeated(15)
 @pytest.mark.parametrize(
     ("method", "violation", "warning"),
@@ -94,6 +96,7 @@ def simulate_visits(method, seed):
     return run_study(options.pop("parts"), (method, formula), **options)["0"].table.set_index("term")
 
 
+@pytest.mark.slow
 @repeated(8)
 @pytest.mark.parametrize("method", ["linear", "logistic", "poisson", "cox"])
 def test_adjustment_for_site_with_cluster_robust_errors_and_ties(method, studies):
@@ -103,6 +106,7 @@ def test_adjustment_for_site_with_cluster_robust_errors_and_ties(method, studies
     assert_valid_test(tables.loc["placebo", "p_value"], f"{method}, visits")
 
 
+@pytest.mark.slow
 @repeated(8)
 def test_strata_remove_the_confounding_by_their_column(studies):
     def simulate_strata(seed):
@@ -116,6 +120,7 @@ def test_strata_remove_the_confounding_by_their_column(studies):
     assert_coverage((rows["low"] <= TRUTH["treated"]) & (TRUTH["treated"] <= rows["high"]), "cox, strata")
 
 
+@pytest.mark.slow
 @repeated(8)
 def test_interval_of_the_median_survival(studies):
     """In every other study, 40 % of the patients are cured, so the curve is flat for most of the grid."""

@@ -16,6 +16,7 @@ def test_every_old_name_resolves():
             getattr(importlib.import_module(f"p2pfl.{module}"), name)
 
 
+@pytest.mark.slow
 def test_figures():
     from p2pfl.analysis import figures
     from p2pfl.analysis.study import Group

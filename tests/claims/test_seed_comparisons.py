@@ -34,6 +34,7 @@ def covers(row, means):
     return low <= 100 * (means[int(row["algorithm"])] - means[int(row["against"])]) <= high
 
 
+@pytest.mark.slow
 @repeated(20)
 def test_equal_groups_rarely_differ_from_the_one_selected_as_best(studies):
     rng, means = np.random.default_rng(0), [0.8] * 6
@@ -45,12 +46,14 @@ def test_equal_groups_rarely_differ_from_the_one_selected_as_best(studies):
     assert_coverage([covers(row, means) for row in rows])
 
 
+@pytest.mark.slow
 @repeated(20)
 def test_three_seeds_cover_true_differences(studies):
     rng, means = np.random.default_rng(0), [0.8, 0.805, 0.82]
     assert_coverage([covers(row, means) for _ in range(studies) for row in printed_rows(draw_study(rng, means, 3))])
 
 
+@pytest.mark.slow
 @repeated(20)
 def test_overview_of_equal_groups_rarely_has_any_significant_row(studies):
     rng = np.random.default_rng(0)
@@ -58,6 +61,7 @@ def test_overview_of_equal_groups_rarely_has_any_significant_row(studies):
     assert_valid_test([overview.table["holm_p"].min() for overview in overviews])
 
 
+@pytest.mark.slow
 @repeated(50)
 def test_repeated_cross_validation_of_equal_learners(studies):
     """Each learner fits a threshold on one of two equally informative columns."""

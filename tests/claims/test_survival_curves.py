@@ -33,6 +33,7 @@ def pooled_p_value(table):
     return stats.logrank(*(stats.CensoredData.right_censored(table["months"][a], censored[a]) for a in arms)).pvalue
 
 
+@pytest.mark.slow
 @repeated(15)
 @pytest.mark.parametrize("hazard_ratio", [1.0, 0.6])
 @pytest.mark.parametrize(("intervals", "hospitals"), [(36, 1), (9, 3)], ids=["pooled", "stratified"])
@@ -58,6 +59,7 @@ def test_log_rank_test_and_pointwise_intervals(studies, hazard_ratio, intervals,
         assert_coverage(values, name)
 
 
+@pytest.mark.slow
 @repeated(15)
 def test_dropout_right_after_each_grid_point_causes_no_false_claims(studies):
     """This is the worst case for counts on a grid, and a large study makes the smallest bias significant."""
@@ -73,6 +75,7 @@ def test_dropout_right_after_each_grid_point_causes_no_false_claims(studies):
     assert_coverage(covered, "last value")
 
 
+@pytest.mark.slow
 @repeated(40)
 def test_refusing_groups_with_few_events_selects_no_false_positives(studies):
     """The small arm expects 7 events, so its curve is released only if it has unusually many."""
@@ -94,6 +97,7 @@ def test_refusing_groups_with_few_events_selects_no_false_positives(studies):
     assert_coverage([is_right_or_noted(result, 0) for result in models], "coefficient, or has the note")
 
 
+@pytest.mark.slow
 @repeated(40)
 def test_last_interval_covers_the_truth_after_most_patients_are_lost(studies):
     covered = []
@@ -105,6 +109,7 @@ def test_last_interval_covers_the_truth_after_most_patients_are_lost(studies):
     assert_coverage(covered, "last value")
 
 
+@pytest.mark.slow
 def test_stratified_test_is_refused_if_an_owner_with_one_arm_costs_too_much_power():
     table = trial(0, 600, 0.6, hospitals=3)
     assert estimate(table, 9).log_rank.is_stratified
@@ -112,6 +117,7 @@ def test_stratified_test_is_refused_if_an_owner_with_one_arm_costs_too_much_powe
     assert estimate(table, 9).log_rank is None
 
 
+@pytest.mark.slow
 @repeated(30)
 def test_every_grid_is_within_three_points_of_the_pooled_estimate_or_refused(studies):
     errors = []
@@ -129,6 +135,7 @@ def test_every_grid_is_within_three_points_of_the_pooled_estimate_or_refused(stu
     assert max(errors) <= 0.03
 
 
+@pytest.mark.slow
 def test_monthly_curve_and_its_plot_show_only_values_of_the_pooled_estimate():
     table = trial(0, 240, 0.6, hospitals=3)
     result = estimate(table)

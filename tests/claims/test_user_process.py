@@ -30,6 +30,7 @@ def test_public_api_leaves_process_unchanged(tmp_path, calls):
     assert json.loads(process.stdout.splitlines()[-1]) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_filters", [True, False])
 def test_scikit_learn_works_while_warnings_are_suppressed(has_filters):
     """A custom metric runs inside such a block, and scikit-learn passes the filters on to its jobs."""

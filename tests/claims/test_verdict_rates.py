@@ -78,6 +78,7 @@ def assert_valid(results):
         assert_valid_test([found.outcome not in ("better", "worse") for found, _ in results])
 
 
+@pytest.mark.slow
 @repeated(60)
 @pytest.mark.parametrize("condition", CONDITIONS)
 def test_interval_covers_the_true_difference(condition, studies):
@@ -85,6 +86,7 @@ def test_interval_covers_the_true_difference(condition, studies):
     assert_valid([draw(rng, *arguments) for _ in range(studies)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("draw", "arguments", "power"),
     [(accuracy, (200, 1, 0.15, 0.05), 0.8), (accuracy, (20, 10, 0.15, 0.05, 0.1), 0.5), (error, (30, 1, 1, 0.7), 0.9)],
@@ -110,6 +112,7 @@ def test_verdict_on_equal_models_counts_patients_and_not_visits(studies):
     assert_valid(results)
 
 
+@pytest.mark.slow
 @repeated(60)
 @pytest.mark.parametrize("words", [1, 5])
 def test_demo_rarely_finds_a_clear_difference_between_equal_models(words, studies):

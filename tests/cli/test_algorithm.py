@@ -26,6 +26,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> 
     return run
 
 
+@pytest.mark.slow
 def test_list_shows_all_components_within_100_columns(run: Run) -> None:
     status, out, _ = run("algorithm", "list")
     assert status == 0
@@ -64,6 +65,7 @@ def test_show_prints_attack_requirements_and_source(run: Run) -> None:
     assert "source" not in run("algorithm", "show", "replay")[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "setting"), [("relay", "algorithm"), ("sign-flip", "attack")])
 def test_example_command_runs(run: Run, tmp_path: Path, name: str, setting: str) -> None:
     command = json.loads(run("algorithm", "show", name, "--json")[1])["example"]
@@ -82,6 +84,7 @@ def test_unknown_name_error_suggests_closest_match(run: Run) -> None:
     assert mentions(err, "'gradient-traking'", "'gradient-tracking'")
 
 
+@pytest.mark.slow
 def test_show_describes_custom_algorithm_function(run, tmp_path):
     (tmp_path / "mine.py").write_text(
         "import p2pfl\n\n\n"

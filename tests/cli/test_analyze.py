@@ -45,7 +45,7 @@ def sweep(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.system
+@pytest.mark.fast
 def test_single_run_is_summarized_and_plotted_in_its_folder(single_run: Path) -> None:
     text = analyze(single_run, "--target", ".1")
     assert line_mentions(text, "9 peers", "ring", "seed 0")

@@ -172,6 +172,7 @@ def test_invalid_data_or_model_gives_one_line_error_with_fix(
     assert mentions(start_error(run, "--out", "run", *arguments), *facts)
 
 
+@pytest.mark.slow
 def test_failed_start_can_be_retried_with_same_folder(run: Run, tmp_path: Path) -> None:
     start_error(run, "--out", "run", "--model", "mpl")
     assert not (tmp_path / "run").exists()
@@ -209,6 +210,7 @@ def test_demo_child_processes_add_no_error_output(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_port_in_use_is_reported(run: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
@@ -254,6 +256,7 @@ def late():
 """
 
 
+@pytest.mark.slow
 def test_custom_code_error_is_reported_with_file_and_line(run: Run, tmp_path: Path) -> None:
     (tmp_path / "late.py").write_text(LATE_FAILURE_ALGORITHM)
     small = ("--data", "quadratic", "--peers", "4", "--steps", "1", "--rounds", "20", "--engine", "event")

@@ -25,6 +25,7 @@ def run(monkeypatch, capsys, tmp_path):
     return partial(run_command, monkeypatch, capsys)
 
 
+@pytest.mark.slow
 def test_expanded_file_names_are_clients_with_their_own_scores(run):
     status, out, _ = run("simulate", "--clients", *sorted(Path("sites").iterdir()), *TABLE, "--out", "run")
     assert status == 0
@@ -33,6 +34,7 @@ def test_expanded_file_names_are_clients_with_their_own_scores(run):
     assert {*pd.read_csv("run/metrics.csv")["peer"]} == {*SITES}
 
 
+@pytest.mark.slow
 def test_recipe_finds_its_clients_from_another_folder(run, monkeypatch):
     Path("recipe.toml").write_text('clients = "sites"\n')
     Path("elsewhere").mkdir()
@@ -41,6 +43,7 @@ def test_recipe_finds_its_clients_from_another_folder(run, monkeypatch):
     assert (status, [(row["seed"], row["own_loss_mean"] > 0) for row in json.loads(out)["rows"]]) == (0, [(1, True)])
 
 
+@pytest.mark.slow
 def test_compare_shows_neighborhood_skew_beside_spectral_gap(run):
     arguments = ("ring", "complete", "stl-fw:k=2", "--clients", "sites", "--target", "outcome", "--limit", 0)
     rows = json.loads(run("topology", "compare", *arguments, "--json")[1])["topologies"]
@@ -49,6 +52,7 @@ def test_compare_shows_neighborhood_skew_beside_spectral_gap(run):
     assert rows[2]["neighborhood_skew"] < 0.05
 
 
+@pytest.mark.slow
 def test_saved_design_puts_live_peers_on_the_nodes_of_their_names(run):
     files = [f"sites/{site}.csv" for site in ("dent", "ashby", "corfe", "brill")]
     assert run("topology", "save", "stl-fw:k=2", "graph.toml", "--target", "outcome", "--clients", *files)[0] == 0

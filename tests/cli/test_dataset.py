@@ -53,6 +53,7 @@ def text_output(run: Run, *arguments: str) -> str:
 ADD = ("add", "patients", "patients.csv", "--target", "ill")
 
 
+@pytest.mark.slow
 def test_add_publishes_table_and_prints_public_description(run: Run, home: Path) -> None:
     text = text_output(run, *ADD, "--policy", "research", "--column", "age=0:120")
     for part in (
@@ -75,6 +76,7 @@ def test_add_publishes_table_and_prints_public_description(run: Run, home: Path)
     assert "p2pfl dataset update again --policy research" in second_text
 
 
+@pytest.mark.slow
 def test_patient_ids_are_flagged_and_never_suggested(run: Run) -> None:
     rows = (f"{7000 + row},P{row:03},Zoe {chr(65 + row)}.,{row % 7},{('no', 'yes')[row % 2]}\n" for row in range(40))
     Path("ward.csv").write_text("case_id,patient,name,days,ill\n" + "".join(rows))
@@ -89,6 +91,7 @@ def test_patient_ids_are_flagged_and_never_suggested(run: Run) -> None:
     assert (status, mentions(err, "no columns usable", "names", "IDs"), "--column" in err) == (2, True, False)
 
 
+@pytest.mark.slow
 def test_columns_suggests_working_publish_command(run: Run) -> None:
     text = text_output(run, "columns", "patients.csv")
     assert "patients.csv: 40 rows" in text
@@ -103,6 +106,7 @@ def test_columns_suggests_working_publish_command(run: Run) -> None:
     assert mentions(run("columns", "patients.csv", "--target", "agee")[2], "'agee'", "'age'")
 
 
+@pytest.mark.slow
 def test_numeric_class_column_is_suggested_as_classification(run: Run) -> None:
     Path("wine.csv").write_text("acid,class\n" + "".join(f"{row / 8},{row % 3 + 1}\n" for row in range(90)))
     text = text_output(run, "columns", "wine.csv")
@@ -110,6 +114,7 @@ def test_numeric_class_column_is_suggested_as_classification(run: Run) -> None:
     assert (schema["target"], schema["task"], schema["labels"]) == ("class", "classification", ["1", "2", "3"])
 
 
+@pytest.mark.slow
 def test_missing_category_option_adds_category_for_empty_cells(run: Run) -> None:
     with Path("patients.csv").open("a") as file:
         file.write("50,,yes\n" * 10)
@@ -123,6 +128,7 @@ def test_missing_category_option_adds_category_for_empty_cells(run: Run) -> None
     assert Counter(columns["city"].tolist()) == {0: 20, 1: 20, 2: 10}
 
 
+@pytest.mark.slow
 def test_add_show_and_list_return_same_json(run: Run, tmp_path: Path) -> None:
     dataset = json_output(run, *ADD, "--tags", "#Ill people", "--describe", "Those of Ulm")
     assert dataset["tags"] == ["ill", "people"]
@@ -156,6 +162,7 @@ def test_dataset_is_updated_listed_and_removed(run: Run) -> None:
     assert Path("patients.csv").exists()
 
 
+@pytest.mark.slow
 def test_reading_flags_reach_suggested_command_and_update(run: Run) -> None:
     text = text_output(run, "columns", "patients.csv", "--rename", "city=town", "--recode", "ill:no=well")
     schema = json_output(run, *split_command(text.partition("p2pfl dataset ")[2]))["schema"]
@@ -164,6 +171,7 @@ def test_reading_flags_reach_suggested_command_and_update(run: Run) -> None:
     assert (schema["columns"][1]["name"], schema["labels"]) == ("town", ["no", "sick"])
 
 
+@pytest.mark.slow
 def test_add_publishes_partition_of_mnist(run: Run) -> None:
     dataset = json_output(run, "add", "mnist-train", "mnist10k", "--part", "2/4")
     assert (dataset["tags"], dataset["samples"], dataset["schema"]["shape"]) == (["mnist", "train"], 2000, [1, 28, 28])
@@ -210,6 +218,7 @@ finally:
     assert process.stdout.splitlines()[-1] == "[]"
 
 
+@pytest.mark.slow
 def test_renamed_file_keeps_privacy_budget_and_reports_origin(run: Run) -> None:
     old, new = Path("patients.csv").resolve(), Path("p_2026.csv").resolve()
     set_limit(str(old), Limit(1.0))
@@ -220,6 +229,7 @@ def test_renamed_file_keeps_privacy_budget_and_reports_origin(run: Run) -> None:
     assert Ledger().limit(str(new)) == Limit(1.0)
 
 
+@pytest.mark.slow
 def test_renamed_file_keeps_count_of_answered_queries(run: Run) -> None:
     old, new = Path("patients.csv").resolve(), Path("p_2026.csv").resolve()
     text_output(run, *ADD)
@@ -233,6 +243,7 @@ def test_renamed_file_keeps_count_of_answered_queries(run: Run) -> None:
     assert count_answers(open_release_log().entries, str(new), "bob") == 0
 
 
+@pytest.mark.slow
 def test_spreadsheet_export_with_decimal_commas_is_published(run: Run) -> None:
     lines = [f"{row};{20 + row},5;{row % 2}.0" for row in range(40)]
     Path("homes.csv").write_text("id;age;ill\n" + "\n".join(lines))

@@ -583,6 +583,7 @@ def test_peers_without_mdns_connect_by_address(tmp_path: Path) -> None:
     assert consensus_distance_from_files([tmp_path / "models" / "nobody.safetensors"]) is None
 
 
+@pytest.mark.slow
 def test_job_results_are_ordered_and_include_errors(tmp_path: Path) -> None:
     counts: list[int] = []
     with PeerProcessPool() as processes:
@@ -603,6 +604,7 @@ def test_job_results_are_ordered_and_include_errors(tmp_path: Path) -> None:
     assert read_model_metadata(saved_model).peer == NAMES[0]
 
 
+@pytest.mark.slow
 def test_closing_pool_stops_its_processes(tmp_path: Path) -> None:
     with PeerProcessPool() as processes:
         number = processes.launch(make_spec(0, tmp_path, settings={"min_peers": 2, "rounds": 0}))

@@ -57,6 +57,7 @@ def test_each_hospital_is_evaluated_on_its_own_patients(hospitals):
         assert member["verdict"] in ("gains", "loses", "no clear difference")
 
 
+@pytest.mark.slow
 def test_scenario_holders_match_dataset():
     for scenario in SCENARIOS.values():
         if not scenario.extra:
@@ -105,6 +106,7 @@ def test_unknown_demo_error_suggests_valid_names():
         scenario_named("banks")
 
 
+@pytest.mark.slow
 def test_keyboard_demo_has_one_peer_per_custom_text_file(tmp_path):
     for name in ("ann", "ben", "cem"):
         (tmp_path / f"{name}.txt").write_text("I like tea.\n" * 10)

@@ -23,6 +23,7 @@ def run(monkeypatch, capfd, tmp_path):
     return lambda *arguments: run_command(monkeypatch, capfd, "describe", *arguments)
 
 
+@pytest.mark.slow
 def test_columns_are_listed_with_the_flags_that_load_them(run):
     status, out, _ = run("a.csv", "--target", "ill")
     assert status == 0
@@ -32,6 +33,7 @@ def test_columns_are_listed_with_the_flags_that_load_them(run):
     assert roles == ["group", "ignored", "input", "input", "input"]
 
 
+@pytest.mark.slow
 def test_written_schema_reads_a_later_export_like_the_flags(run):
     flags = shlex.split("--target ill --recode ill:B=no,M=yes --rename SEX=gender")
     assert run("a.csv", *flags, "--out", "site.toml")[0] == 0
@@ -45,6 +47,7 @@ def test_written_schema_reads_a_later_export_like_the_flags(run):
     assert torch.allclose(data.test.inputs.sum(0), expected.test.inputs.sum(0), atol=1e-4)
 
 
+@pytest.mark.slow
 def test_no_command_is_suggested_for_a_table_that_cannot_be_loaded(run):
     out = run("a.csv", "--target", "il")[1]
     assert mentions(out, "error", "'il'")
@@ -57,6 +60,7 @@ def test_out_never_replaces_a_data_file(run):
     assert Path("a.csv").read_bytes() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [(), ("--target", "ill")])
 def test_differences_between_files_are_reported_together(run, target):
     Path("b.csv").write_text(

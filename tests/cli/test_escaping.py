@@ -190,6 +190,7 @@ def find_bypasses(path: str, tree: ast.Module) -> list[str]:
     return violations
 
 
+@pytest.mark.slow
 def test_no_module_bypasses_escaping() -> None:
     assert {
         path: violations for path, tree in sources.modules().items() if (violations := find_bypasses(path, tree))
@@ -230,6 +231,7 @@ def test_chmod_commands_keep_tab_in_path(monkeypatch: pytest.MonkeyPatch, tmp_pa
     assert warning.endswith(finding.mend)
 
 
+@pytest.mark.slow
 def test_simulate_escapes_names_and_quotes_its_folder(run: Run) -> None:
     rows = [f"{index},{('=1+1', chr(27) + '[2Jlow')[index % 2]}" for index in range(60)]
     Path("given.csv").write_text("\n".join(["\x1b]0;title\x07age,risk", *rows]))

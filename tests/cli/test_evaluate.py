@@ -127,6 +127,7 @@ def test_evaluate_matches_metrics_of_training_run(run: Run, digits: TrainedModel
     assert result["mse"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [60, 80])
 def test_ten_class_confusion_matrix_fits_terminal(run: Run, digits: TrainedModel, columns: int) -> None:
     code, out, err = run("evaluate", digits.file, "--data", "mnist10k", columns=columns)
@@ -139,6 +140,7 @@ def test_ten_class_confusion_matrix_fits_terminal(run: Run, digits: TrainedModel
     assert lines[header + 6].split()[:11] == ["5", *(str(count or "·") for count in confusion[5])]
 
 
+@pytest.mark.slow
 def test_narrow_terminal_lists_misclassifications_instead_of_matrix(run: Run, digits: TrainedModel) -> None:
     _, out, _ = run("evaluate", digits.file, "--data", "mnist10k", columns=40)
     assert "most frequent misclassifications" in out
@@ -197,6 +199,7 @@ def patients(tmp_path: Path) -> str:
     return write_model(tmp_path / "patients.safetensors", model, data.facts("logistic"))
 
 
+@pytest.mark.slow
 def test_binary_evaluation_reports_clinical_metrics_and_positive_class(run: Run, patients: str) -> None:
     result = json_report(run, "evaluate", patients, "--data", "heart")
     (true_negatives, false_positives), (false_negatives, true_positives) = result["confusion"]
@@ -283,6 +286,7 @@ def test_numbered_classes_match_by_position_with_notice(run: Run, tmp_path: Path
     assert mentions(err, "numbers", "0 is bird", "1 is cat", "2 is dog")
 
 
+@pytest.mark.slow
 def test_many_classes_list_most_frequent_misclassifications(run: Run, tmp_path: Path) -> None:
     names = tuple(f"class {chr(97 + n)}" for n in range(26))
     file, _ = write_animals(tmp_path, names)
@@ -308,6 +312,7 @@ def test_custom_model_is_imported_only_with_model_option(
     assert result["labels"] == ["bird", "cat", "dog"]
 
 
+@pytest.mark.slow
 def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "few.csv"
     rows = [(a, 1) for a in range(10)]
@@ -327,6 +332,7 @@ def test_regression_errors_are_in_target_units(run: Run, houses: TrainedModel, t
     assert "".join(out.split()).startswith("".join(expected.split()))  # the path may be wrapped
 
 
+@pytest.mark.slow
 def test_regression_reports_r_squared(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "many.csv"
     rows = [(a, b) for a in range(10) for b in range(1, 5)]
@@ -339,6 +345,7 @@ def test_regression_reports_r_squared(run: Run, houses: TrainedModel, tmp_path: 
     assert mentions(out, f"R² {result['r2']:.3f}", "perfect", "mean")
 
 
+@pytest.mark.slow
 def test_model_and_data_mismatch_error_describes_both(
     run: Run, digits: TrainedModel, houses: TrainedModel, tmp_path: Path
 ) -> None:
@@ -354,6 +361,7 @@ def test_model_and_data_mismatch_error_describes_both(
     assert "Check --model" in usage_error(run, "evaluate", digits.file, "--data", "mnist10k", "--model", "cnn")
 
 
+@pytest.mark.slow
 def test_invalid_file_or_option_gives_one_line_error(run: Run, digits: TrainedModel, tmp_path: Path) -> None:
     noise = tmp_path / "noise.safetensors"
     noise.write_bytes(b"\x00" * 100)
@@ -448,6 +456,7 @@ def test_images_are_transposed_for_model_trained_on_raw_emnist(
     assert result["predictions"][0]["label"] == label
 
 
+@pytest.mark.slow
 def test_table_predictions_are_in_target_units(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "new.csv"
     table.write_text("id,age,rooms\nx,1,2\ny,5,8\nz,,8\n")
@@ -463,6 +472,7 @@ def test_table_predictions_are_in_target_units(run: Run, houses: TrainedModel, t
     assert out.splitlines()[2].split() == ["2", f"{values[1]:.6g}"]
 
 
+@pytest.mark.slow
 def test_row_can_be_passed_as_arguments(run: Run, houses: TrainedModel, patients: str) -> None:
     (result,) = json_report(run, "predict", houses.file, "Rooms=8", "age=5,0")["predictions"]
     assert result["input"] == "Rooms=8, age=5,0"
@@ -474,6 +484,7 @@ def test_row_can_be_passed_as_arguments(run: Run, houses: TrainedModel, patients
     )
 
 
+@pytest.mark.slow
 def test_spreadsheet_export_is_parsed_as_in_training(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "new.csv"
     table.write_text("Homes;\n;\nage;rooms\n1,0;2\n;3\n5,0;8\n")
@@ -491,6 +502,7 @@ def test_spreadsheet_export_is_parsed_as_in_training(run: Run, houses: TrainedMo
     assert run("predict", houses.file, table, "--ignore", "age", "--missing", "mean")[0] == 0  # the suggested fix
 
 
+@pytest.mark.slow
 def test_column_in_different_unit_causes_warning(run: Run, houses: TrainedModel, tmp_path: Path) -> None:
     table = tmp_path / "months.csv"
     rows = [(i % 10, i // 10) for i in range(100)]
@@ -501,6 +513,7 @@ def test_column_in_different_unit_causes_warning(run: Run, houses: TrainedModel,
         assert "'rooms'" not in err
 
 
+@pytest.mark.slow
 def test_invalid_predict_input_gives_one_line_error(
     run: Run, digits: TrainedModel, houses: TrainedModel, digit: tuple[Path, Path, str], tmp_path: Path
 ) -> None:
@@ -558,6 +571,7 @@ def test_piped_output_is_plain_text_or_pure_json(digits: TrainedModel, digit: tu
     assert json.loads(as_json.stdout)["predictions"][0]["label"] == digit[2]
 
 
+@pytest.mark.slow
 def test_command_modules_import_no_heavy_library() -> None:
     code = "import sys, p2pfl.cli.models.evaluate, p2pfl.cli.models.predict, p2pfl.cli.peer.peers; print(*sys.modules)"
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}

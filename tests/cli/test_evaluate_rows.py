@@ -30,6 +30,7 @@ def simulate(folder, data, rounds=1, **settings):
     return p2pfl.simulate(data=data, peers=2, rounds=rounds, model="logistic", out=folder, **settings).problem
 
 
+@pytest.mark.slow
 def test_rows_outside_the_record_are_used(tmp_path, evaluate, home):
     file = write(tmp_path / "old.csv", patients(100))
     data = simulate(tmp_path / "run", file, target="ill", validation=0.2, keep="1").data
@@ -44,6 +45,7 @@ def test_rows_outside_the_record_are_used(tmp_path, evaluate, home):
     assert "may have seen" in warning
 
 
+@pytest.mark.slow
 def test_arrays_are_recorded_and_an_own_test_set_is_kept(tmp_path, evaluate):
     x, y = np.random.default_rng(0).normal(size=(50, 3)), np.arange(50) % 2
     np.savez(tmp_path / "a.npz", x=x, y=y)

@@ -52,6 +52,7 @@ def test_simulate_full_help_describes_every_setting(output_of: OutputOf) -> None
     assert [entry.name for entry in SETTINGS.values() if entry.about.text.removesuffix(".") not in full] == []
 
 
+@pytest.mark.slow
 def test_short_help_shows_first_sentence_and_default(output_of: OutputOf) -> None:
     first = "Passes over the local data per round"
     assert f"{first} [default: 1].\n" in output_of("start", "--help", columns=200)

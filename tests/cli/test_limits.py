@@ -246,6 +246,7 @@ def test_shard_count_is_limited_by_sample_count(run: Run) -> None:
     assert (status, "1438" in err) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("peers", [2, 64])
 def test_huge_batch_size_trains_on_the_full_batch(peers: int) -> None:

@@ -294,6 +294,7 @@ def test_rotate_keeps_old_key_until_retired(run: Run) -> None:
     assert load_key_ring("home") == KeyRing(ring.key, 1)
 
 
+@pytest.mark.slow
 def test_rotate_reports_peers_that_have_not_loaded_new_key(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_changes, "KEY_ADOPTION_TIMEOUT_S", 0.2)
     ring = create_network("home")
@@ -305,6 +306,7 @@ def test_rotate_reports_peers_that_have_not_loaded_new_key(run: Run, monkeypatch
         assert line_mentions(out, "waiting", "alice, bob", "p2pfl network list")
 
 
+@pytest.mark.slow
 def test_rotate_waits_for_running_local_peers(run: Run) -> None:
     create_network("home")
     program = """

@@ -164,6 +164,7 @@ def test_invalid_arguments_are_rejected_and_nothing_is_written(
     assert {file.name for file in Path("full").iterdir()} == {"model.py"}
 
 
+@pytest.mark.slow
 def test_project_can_be_created_in_existing_folder(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("empty").mkdir()
     assert run("recipe", "new", "empty")[0] == 0
@@ -184,6 +185,7 @@ def test_windows_path_round_trips_through_recipe() -> None:
     assert tomllib.loads(text) == {"data": r"C:\Users\ann\rows.csv"}
 
 
+@pytest.mark.slow
 def test_error_in_project_code_reports_file_and_line(run: Run) -> None:
     run("recipe", "new", "study/")
     code = Path("study/data.py")

@@ -49,6 +49,7 @@ def start_command(*arguments: str, folder: Path) -> Iterator["subprocess.Popen[s
             process.kill()
 
 
+@pytest.mark.slow
 @needs_posix_signals
 def test_machine_page_lists_peer_pages_until_ctrl_c(tmp_path: Path) -> None:
     with (
@@ -76,6 +77,7 @@ def printed_lines(process: "subprocess.Popen[str]") -> list[str]:
 SHARED = ("--page", "0", "--allow-host", "lab.example.org", "--no-open", "--interface", "127.0.0.1")
 
 
+@pytest.mark.slow
 def test_shared_page_of_named_folders_is_read_only(tmp_path: Path) -> None:
     for name in ("one", "two", "unshared"):
         write_run(tmp_path / "runs" / name, name)
@@ -93,6 +95,7 @@ def test_shared_page_of_named_folders_is_read_only(tmp_path: Path) -> None:
         assert send_request(address, Host="lab.example.org")[0] == 200
 
 
+@pytest.mark.slow
 def test_shared_console_prints_a_viewer_and_an_owner_address(tmp_path: Path) -> None:
     with start_command("page", *SHARED, folder=tmp_path) as process:
         viewer, owner = printed_lines(process)
@@ -133,6 +136,7 @@ def test_allow_host_requires_page_port() -> None:
         check_page_options(None, allow_host=["lab.example.org"])
 
 
+@pytest.mark.slow
 def test_page_json_lists_running_pages(tmp_path: Path) -> None:
     with (
         serve_page(Console(), SingleRunSite(RunView("peer")), PAGE_RECORD, "0", allow_host=["lab"]) as address,

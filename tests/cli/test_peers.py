@@ -319,6 +319,7 @@ def test_unresolvable_host_is_listed_as_unknown_name(run: Run, monkeypatch: pyte
 # No peers and invalid arguments
 
 
+@pytest.mark.slow
 def test_no_peers_gives_empty_list_and_hint(run: Run, network: str) -> None:
     code, out, err = run("peers", "--seconds", "0.1", "--interface", LOOPBACK, "--network", network, "--json")
     assert code == 0

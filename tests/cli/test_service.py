@@ -114,6 +114,7 @@ def test_retryable_errors_have_distinct_exit_status_in_service(
     assert status_of("start", "--insecure", "--data", "/not/mounted/yet.csv") == retry_status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("manager", "status"), [(None, 0), ("systemd", 143), ("launchd", 143)])
 def test_service_stopped_by_signal_exits_with_restart_status(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, manager: str | None, status: int

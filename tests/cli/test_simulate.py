@@ -69,12 +69,14 @@ def test_run_description_pluralizes_counts() -> None:
     assert "2 rounds of 2 epochs," in describe_run(Recipe(rounds=2, epochs=2))
 
 
+@pytest.mark.slow
 def test_overlap_notice_explains_which_models_are_measured(run: Run) -> None:
     status, out, _ = run("simulate", *SMALL, "--rounds", "1", "--overlap")
     assert status == 0
     assert mentions(out.splitlines()[1], "overlap", "last round")
 
 
+@pytest.mark.fast
 def test_simulate_prints_settings_results_and_next_commands(run: Run) -> None:
     arguments = (
         "--rounds",
@@ -118,6 +120,7 @@ def test_simulate_prints_settings_results_and_next_commands(run: Run) -> None:
     assert (recipe.peers, recipe.topology, recipe.alpha, recipe.seed, recipe.samples) == (4, "star", 0.5, 3, 20)
 
 
+@pytest.mark.slow
 def test_attack_run_reports_attacker_count_and_rule_tolerance(run: Run) -> None:
     attack_options = ("--topology", "complete", "--robust", "median", "--attack", "sign-flip", "--attackers", "3")
     status, out, _ = run("simulate", *SMALL, "--rounds", "1", *attack_options)
@@ -139,6 +142,7 @@ def test_custom_metrics_are_printed_after_run(run: Run) -> None:
     assert re.search(r" 0\.5 ± 0 +4 ± 0$", out, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_json_output_matches_summary_file(run: Run) -> None:
     status, out, err = run("simulate", *SMALL, "--rounds", "2", "--json", "--out", "here")
     summary = json.loads(out)
@@ -148,6 +152,7 @@ def test_json_output_matches_summary_file(run: Run) -> None:
     assert "round 1/2" not in err
 
 
+@pytest.mark.slow
 def test_flags_override_recipe_file(run: Run) -> None:
     Path("recipe.toml").write_text('topology = "star"\nrounds = 9\nseed = 4\n')
     status, out, _ = run("simulate", "recipe.toml", *SMALL, "--rounds", "1", "--json")
@@ -156,6 +161,7 @@ def test_flags_override_recipe_file(run: Run) -> None:
     assert summary["folder"].startswith(f"runs{os.sep}star-")
 
 
+@pytest.mark.slow
 def test_resume_uses_recipe_in_run_folder(run: Run) -> None:
     run("simulate", *SMALL, "--rounds", "2", "--out", "here", "--topology", "chain")
     status, out, _ = run("simulate", "--resume", "--out", "here", "--rounds", "3", "--json")
@@ -163,6 +169,7 @@ def test_resume_uses_recipe_in_run_folder(run: Run) -> None:
     assert sorted(p2pfl.load_run("here").metrics["round"].unique()) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_regression_run_prints_test_loss_and_optimum(run: Run) -> None:
     status, out, _ = run("simulate", "--data", "quadratic:dim=3", "--peers", "4", "--rounds", "2", "--workers", "1")
     assert status == 0
@@ -215,6 +222,7 @@ def test_invalid_simulate_arguments_print_one_line_error(
 # Recipes
 
 
+@pytest.mark.slow
 def test_new_recipe_passes_check_and_is_described(run: Run) -> None:
     status, out, _ = run("recipe", "new", "made/recipe.toml")
     assert (status, "p2pfl simulate made/recipe.toml" in out) == (0, True)
@@ -228,6 +236,7 @@ def test_new_recipe_passes_check_and_is_described(run: Run) -> None:
     assert "engine: matrix" in out
 
 
+@pytest.mark.slow
 def test_new_sweep_file_is_checked_as_sweep(run: Run) -> None:
     run("recipe", "new", "sweep.toml", "--sweep")
     status, out, _ = run("recipe", "check", "sweep.toml", "--json")
@@ -243,6 +252,7 @@ def test_existing_recipe_is_overwritten_only_with_force(run: Run) -> None:
     assert run("recipe", "new", "recipe.toml", "--force")[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "facts"),
     [
@@ -277,6 +287,7 @@ def test_sweep_file_prints_table_and_writes_results(run: Run) -> None:
     assert "4/4 runs (4 finished earlier)" in run("sweep", "grid.toml", *SMALL, "--at-once", "1")[1]
 
 
+@pytest.mark.slow
 def test_grid_and_setting_flags_override_sweep_file(run: Run) -> None:
     Path("grid.toml").write_text("seed = [0, 1]\nrounds = 1\n")
     grid = ("--grid", "topology=ring star", "--grid", "batched=true", "--seed", "5")
@@ -303,6 +314,7 @@ def test_sweep_worst_reports_worst_case_settings(run: Run) -> None:
     assert "lr 1e-09" in out
 
 
+@pytest.mark.slow
 def test_sweep_with_failed_run_reports_it_and_exits_with_status_1(run: Run) -> None:
     arguments = ("--rounds", "1", "--topology", "torus", "--grid", "peers=4 7", "--at-once", "1")
     status, out, _ = run("sweep", *SMALL[2:], *arguments)
@@ -343,6 +355,7 @@ def test_format_duration_uses_readable_units() -> None:
     assert [format_duration(s) for s in (4.4, 65, 3500, 7260)] == ["4 s", "1 min", "58 min", "2 h 01 min"]
 
 
+@pytest.mark.slow
 def test_table_options_are_applied_and_columns_are_summarized(run: Run) -> None:
     lines = [f"{i};{i % 7},5;{'' if i == 3 else 'ab'[i % 2]};{i % 2}" for i in range(60)]
     Path("rows.csv").write_text("id;size;kind;ill\n" + "\n".join(lines))

@@ -10,6 +10,7 @@ from p2pfl.errors import UsageError
 from p2pfl.extensions.classroom.command import take_orders
 
 
+@pytest.mark.slow
 def test_early_order_is_repeated_and_one_from_an_earlier_run_is_dropped(tmp_path: Path) -> None:
     start, end = Mock(side_effect=[UsageError("not running yet"), RuntimeError("accepted")]), Mock()
     (tmp_path / "end").touch()

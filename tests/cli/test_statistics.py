@@ -81,6 +81,7 @@ def test_exact_totals_are_rejected_for_data_with_privacy_budget(
     assert f"{data} has a privacy budget" in error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", [lambda data: set_limit(data, Limit(4.0)), spend_budget], ids=["limit", "spent"])
 def test_exact_totals_are_rejected_for_copy_of_budgeted_data(
     table: str, budget: Callable[[str], None], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -97,6 +98,7 @@ def write_survey(path: Path, counts: dict[str, int]) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_privacy_separate_allows_similar_data_but_not_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -57,6 +57,7 @@ def test_rows_without_target_are_dropped(tmp_path: Path) -> None:
     assert infer_table_options(file, {"target": "ill"}) == {"missing": "drop"}
 
 
+@pytest.mark.slow
 def test_error_suggests_all_required_options(tmp_path: Path) -> None:
     file = str(write_table(tmp_path, visits=GAPS, name=NAMES))
     with pytest.raises(DataError) as raised, suggest_table_options(file, {"target": "ill"}):
@@ -82,6 +83,7 @@ def test_error_has_no_suggestion_if_table_needs_no_options(tmp_path: Path) -> No
         load_data(file, target="ill", **options)
 
 
+@pytest.mark.slow
 def test_error_repeats_only_the_notes_that_name_a_flag(tmp_path: Path) -> None:
     file = str(write_table(tmp_path, visits=GAPS, weight=[-999 if row % 8 == 0 else 60 + row % 23 for row in ROWS]))
     with pytest.raises(DataError) as raised, suggest_table_options(file, {"target": "ill"}):

@@ -92,6 +92,7 @@ def run_rejected(run: Run, *arguments: object) -> str:
     return err
 
 
+@pytest.mark.slow
 def test_list_includes_all_topologies_and_bundled_files(run: Run) -> None:
     result = run_json(run, "list")
     assert [entry["name"] for entry in result["topologies"]] == [*NAMES, "stl-fw"]
@@ -199,6 +200,7 @@ def test_show_suggests_finite_time_mixing_only_if_usable(run: Run) -> None:
     assert not run_json(run, "show", "barabasi-albert", "--peers", 50)["finite_time_serves"]
 
 
+@pytest.mark.slow
 def test_show_reports_skipped_metrics_as_not_computed(run: Run) -> None:
     arguments = ("show", "one-peer-exponential", "--peers", 5000)
     assert "exact_rounds" in run_json(run, *arguments)["left_out"]
@@ -207,12 +209,14 @@ def test_show_reports_skipped_metrics_as_not_computed(run: Run) -> None:
     assert mentions(output, "exact consensus not computed")
 
 
+@pytest.mark.slow
 def test_show_skips_noise_floor_that_is_too_slow_to_compute(run: Run) -> None:
     result = run_json(run, "show", "equi-dynamic:eta=.002", "--peers", 25)
     assert (result["noise_floor"], result["noise_floor_estimate"]) == (None, None)
     assert result["left_out"] == ["noise_floor", "effective_neighbors"]
 
 
+@pytest.mark.slow
 def test_compare_ranks_by_predicted_noise_floor(run: Run) -> None:
     names = ["star", "ring", "exponential", "base:k=1", "complete", "torus"]
     result = run_json(run, "compare", *names, "--peers", 25)["topologies"]
@@ -278,6 +282,7 @@ def test_show_and_compare_save_plots(run: Run, tmp_path: Path) -> None:
         assert pixels.std() > 5
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ["ring", "torus", "star", "exponential", "random-regular", "epidemic-local", "base"])
 def test_topology_plot_has_matrix_and_spectrum_panels(name: str) -> None:
@@ -289,6 +294,7 @@ def test_topology_plot_has_matrix_and_spectrum_panels(name: str) -> None:
     assert {"eigenvalue", "eigenvalue index"} <= labels or {"real part", "imaginary part"} <= labels
 
 
+@pytest.mark.slow
 def test_network_plot_colors_nodes_and_scales_edge_widths() -> None:
     topology = build("ring", 4)
     volume = {(0, 1): 5.0, (1, 0): 5.0, (1, 2): 2.5, (2, 1): 2.5}
@@ -315,6 +321,7 @@ def test_spectrum_plot_shows_each_eigenvalue() -> None:
     assert np.asarray(line.get_ydata()) == pytest.approx([1, 0.8, 0.8, 0.8, 0], abs=1e-12)
 
 
+@pytest.mark.slow
 def test_comparison_plot_preserves_input_order() -> None:
     ranked = predict([schedule(name, 9) for name in ("star", "ring", "complete")])
     axes = topologies.plot_topology_comparison(ranked, [3e6, 2e6, 1e6]).axes

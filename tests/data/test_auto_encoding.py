@@ -62,6 +62,7 @@ def test_numbers_are_codes_by_name_or_by_their_effect(load, name, effect, is_cod
     assert column(load({name: values, "y": 2 * effects[values] + NOISE}), name).is_code == is_code
 
 
+@pytest.mark.slow
 def test_count_is_a_quantity_but_numbered_classes_are_not(load):
     counts = np.random.default_rng(1).poisson(np.exp(0.6 + 0.4 * X)).clip(max=9)
     assert load({"y": counts}).task == "regression"
@@ -73,6 +74,7 @@ def test_count_is_a_quantity_but_numbered_classes_are_not(load):
     assert load({"y": np.array([3, 7, 0, 5, 9, 1, 8, 2, 6, 4])[counts]}).task == "classification"
 
 
+@pytest.mark.slow
 def test_small_site_decides_neither_the_task_nor_the_scale(load):
     values = (20 + 6 * X).round()
     small, large = load({"y": values, "x": NOISE}, rows=15), load({"y": values})
@@ -82,6 +84,7 @@ def test_small_site_decides_neither_the_task_nor_the_scale(load):
     assert (6 * test.targets[:, 0] + 20).tolist() == pytest.approx(values[test.rows.positions])
 
 
+@pytest.mark.slow
 def test_gap_of_one_site_is_marked_at_all_and_filled_with_the_agreed_mean(load):
     few, many = (
         load({"lab": np.where(np.arange(600) < gaps, np.nan, NOISE + shift)}) for gaps, shift in ((5, 0), (300, 1))
@@ -96,6 +99,7 @@ def test_gap_of_one_site_is_marked_at_all_and_filled_with_the_agreed_mean(load):
     assert sum(len(each.get("categories", [0])) for each in earlier_release) == 3
 
 
+@pytest.mark.slow
 def test_earlier_release_at_the_start_gets_the_basic_encoding(load):
     days = np.datetime64("2024-01-01") + np.arange(600) * DAY
     data = load({"day": days, "zip": np.arange(600) % 50, "lab": np.where(X > 1, np.nan, NOISE)})
@@ -104,6 +108,7 @@ def test_earlier_release_at_the_start_gets_the_basic_encoding(load):
     assert (common.names, convert_to_schema(data, common).data.input_shape) == (("x", "zip", "lab", "y"), (3,))
 
 
+@pytest.mark.slow
 def test_dates_a_week_apart_have_the_same_time_of_the_week(load):
     train = load({"day": np.datetime64("2024-01-01") + 7 * np.arange(600) * DAY}).train
     assert train.rows.frame["day"].tolist() == (19_723 + 7 * train.rows.positions).tolist()
@@ -154,6 +159,7 @@ def test_longitudinal_export_is_explained(load, missing):
         load(columns, missing=missing)
 
 
+@pytest.mark.slow
 def test_minority_or_stranger_does_not_turn_classes_into_a_quantity(load):
     usual, odd = (load({"y": np.arange(600) % classes}, auto_encoding=False) for classes in (20, 21))
     assert decode_agreed_schema(agree(usual, usual, odd, is_auto=False, refused=(2,))).task == "classification"
@@ -161,6 +167,7 @@ def test_minority_or_stranger_does_not_turn_classes_into_a_quantity(load):
     assert decode_agreed_schema(agree(usual, usual, stranger, refused=(2,))).task == "classification"
 
 
+@pytest.mark.slow
 def test_code_is_hashed_alike_in_any_spelling_and_with_a_saved_encoding(load):
     clean = load({"town": [f"Köln {row % 60}" for row in range(600)]})
     messy = {"town": [f"{'Köln' if row % 7 else 'KÖLN '} {row % 60}" for row in range(600)]}
@@ -188,11 +195,13 @@ def test_typed_date_is_read_or_refused_with_an_example(load, text, days):
     assert row["day"][0] == days if days else mentions(problems["day"], "2024-01-31")
 
 
+@pytest.mark.slow
 def test_few_values_are_not_disclosed_as_a_scale(load):
     sites = [load({"lab": np.where(np.arange(600) < 6, value, np.nan)}) for value in (3700, 4900)]
     assert [build_peer_schema(site, ["lab"]).scales["lab"] for site in sites] == [(0, 4000)] * 2
 
 
+@pytest.mark.slow
 def test_simulation_resumes_with_the_choices_that_auto_has_made(load, tmp_path, monkeypatch):
     load({})
     settings = {"data": str(tmp_path / "rows.csv"), "target": "y", "peers": 2, "model": "auto", "out": tmp_path / "run"}
@@ -201,6 +210,7 @@ def test_simulation_resumes_with_the_choices_that_auto_has_made(load, tmp_path, 
     assert p2pfl.simulate(**settings, rounds=2, steps=1, resume=True).recipe.model == first.recipe.model
 
 
+@pytest.mark.slow
 def test_unrelated_whole_numbers_are_no_codes_for_a_rare_class(load):
     random = np.random.default_rng(0)
     columns = {f"m{size}": random.integers(size, size=600) for size in range(40, 100)}
@@ -209,6 +219,7 @@ def test_unrelated_whole_numbers_are_no_codes_for_a_rare_class(load):
     ).code_width
 
 
+@pytest.mark.slow
 def test_rare_categories_are_hashed_and_not_named(load):
     data = load({"ward": [f"W{row % 30}x" for row in range(600)]}, rows=150)
     encoded = agree(data, data)

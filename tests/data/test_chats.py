@@ -26,6 +26,7 @@ def test_schema_keeps_rare_words_because_inputs_use_the_same_numbers(chats_data)
     assert build_peer_schema(chats_data).classes == chats_data.labels
 
 
+@pytest.mark.slow
 def test_each_of_60_writers_has_about_20_percent_held_out(chats_data):
     assert len(chats_data.holders) == 60
     assert chats_data.holders[::59] == ("writer 1", "writer 60")
@@ -38,12 +39,14 @@ def test_each_of_60_writers_has_about_20_percent_held_out(chats_data):
     assert abs(test_fraction.mean() - 0.2) < 0.02
 
 
+@pytest.mark.slow
 def test_fold_option_changes_test_split(chats_data):
     other = p2pfl.load_data("chats:fold=1,writers=2")
     assert other.holders == ("writer 1", "writer 2")
     assert not torch.equal(other.test.inputs[:50], chats_data.test.inputs[:50])
 
 
+@pytest.mark.slow
 def test_partition_uses_train_and_test_samples_of_its_writer(chats_data):
     part = p2pfl.load_data("chats", part=(3, 60))
     writer_data = chats_data.of_holder("writer 3")

@@ -28,6 +28,7 @@ def load(tmp_path):
     return write_and_load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "codes"),
     [
@@ -49,6 +50,7 @@ def test_measurement_with_a_similar_name_stays_a_number(load, name, values):
     assert load({name: values}).input_shape == (2,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [55, 200])
 def test_sites_are_warned_of_another_spelling_even_if_all_codes_are_rare(load, count):
     codes = ICD_10[:count]
@@ -59,10 +61,12 @@ def test_sites_are_warned_of_another_spelling_even_if_all_codes_are_rare(load, c
     assert ("E10.0" in warning) == (count == 55)
 
 
+@pytest.mark.slow
 def test_site_with_only_digits_agrees_with_one_that_has_letters(load):
     assert compare_datasets({"a": load({"icd9": ICD_9}), "b": load({"icd9": [*ICD_9, "V45.1"]})}) == ((), ())
 
 
+@pytest.mark.slow
 def test_codes_are_numbers_beside_an_earlier_release(load):
     data, earlier = load({"icd9": ICD_9}), load({"icd9": ICD_9}, auto_encoding=False)
     own, other = (build_peer_schema(each, local_scales(each)) for each in (data, earlier))
@@ -71,6 +75,7 @@ def test_codes_are_numbers_beside_an_earlier_release(load):
     assert convert_to_schema(data, common).data.train.inputs.equal(convert_to_schema(earlier, common).data.train.inputs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"group": "none"}, {"ignore": ["patient"]}])
 def test_code_of_nine_patients_is_neither_sent_nor_saved(load, options):
     data = load({"patient": ROWS // 5, "icd": ["B20.1"] * 45 + ["C50.9"] * 50 + ["I10"] * 505}, **options)

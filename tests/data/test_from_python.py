@@ -219,6 +219,7 @@ def test_multi_tensor_inputs_train_in_peers_and_simulations(form: str) -> None:
         )
 
 
+@pytest.mark.slow
 def test_multi_tensor_simulation_requires_matching_model() -> None:
     data = MULTI_TENSOR_FORMS["dict"]
     run = p2pfl.simulate(train=data, model=TwoInputs(), peers=2, rounds=1)
@@ -229,6 +230,7 @@ def test_multi_tensor_simulation_requires_matching_model() -> None:
         p2pfl.simulate(train=data, test=(X, Y), model=TwoInputs(), peers=2, rounds=1)
 
 
+@pytest.mark.slow
 def test_same_shape_tuple_is_stacked_for_single_input_model() -> None:
     model = nn.Sequential(nn.Flatten(), nn.Linear(6, 2))
     assert p2pfl.simulate(
@@ -290,6 +292,7 @@ def test_integer_features_are_converted_to_floats() -> None:
         network.run(1)
 
 
+@pytest.mark.slow
 def test_grayscale_images_may_omit_channel_axis() -> None:
     images = torch.zeros(40, 8, 8, dtype=torch.uint8)
     network = p2pfl.LocalNetwork()
@@ -306,12 +309,14 @@ def test_uint8_token_ids_are_rejected() -> None:
         p2pfl.simulate(train=(TOKENS.byte(), TOKEN_LABELS), model=EmbeddingModel(), peers=2, rounds=1)
 
 
+@pytest.mark.slow
 def test_simulation_accepts_one_based_class_indices() -> None:
     run = p2pfl.simulate(train=(X, Y + 1), test=(X, Y + 1), model=nn.Linear(3, 2), peers=2, rounds=20, lr=1.0)
     assert run.summary["accuracy"]["mean"] == pytest.approx(1, abs=0.08)
     assert run.problem.data.labels == ("1", "2")
 
 
+@pytest.mark.slow
 def test_single_output_classifier_reports_no_accuracy() -> None:
     def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return nn.functional.binary_cross_entropy_with_logits(outputs[:, 0], targets.float())

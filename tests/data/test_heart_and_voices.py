@@ -28,6 +28,7 @@ def test_ill_patient_counts_match_source_records():
     assert ill == {"Cleveland": 139, "Hungary": 106, "Switzerland": 115, "VA Long Beach": 149}
 
 
+@pytest.mark.slow
 def test_fold_option_changes_test_split():
     first, second = load_data("heart"), load_data("heart:fold=1")
     assert not torch.equal(first.test.inputs[:50], second.test.inputs[:50])
@@ -58,6 +59,7 @@ def test_invalid_name_or_option_is_rejected(name, message):
         load_data(name)
 
 
+@pytest.mark.slow
 def test_more_partitions_than_owners_are_rejected():
     with pytest.raises(DataError, match="at most 4"):
         parts_of(load_data("heart"), 5, None, 0)
@@ -78,6 +80,7 @@ def test_local_module_function_shadows_builtin_dataset(tmp_path, monkeypatch):
     assert load_data("heart:rows").input_shape == (2,)
 
 
+@pytest.mark.slow
 def test_project_folder_does_not_shadow_builtin_dataset(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "heart").mkdir()

@@ -105,6 +105,7 @@ def test_deep_images_share_one_range_in_training_and_prediction(tmp_path: Path, 
     assert torch.equal(load_data(tmp_path, encoding=data.preparation).test.inputs, data.test.inputs)
 
 
+@pytest.mark.slow
 def test_published_images_keep_their_declared_range(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -240,6 +241,7 @@ def test_labels_come_from_table(tmp_path: Path, cell: str, source: str) -> None:
     assert mentions(" ".join(data.notes), "1 image without a label")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_test_labels", [True, False])
 def test_test_folder_is_used_only_if_it_is_labeled(tmp_path: Path, has_test_labels: bool) -> None:
     for part, offset in (("train", 0), ("test", 100)):
@@ -269,6 +271,7 @@ def test_error_of_label_table_is_reported(tmp_path: Path, folder: str) -> None:
     assert load_data(tmp_path, header_row=0).labels == ("a", "b")
 
 
+@pytest.mark.slow
 def test_missing_files_are_named_or_dropped(tmp_path: Path) -> None:
     for index in range(6):
         save(tmp_path / f"{index}.png", index)
@@ -279,6 +282,7 @@ def test_missing_files_are_named_or_dropped(tmp_path: Path) -> None:
     assert (data.train.targets[:, 0] - data.train.inputs[:, 0, 0, 0]).unique().tolist() == [0.5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"group": "patient_id"}, {}])
 def test_patient_stays_on_one_side(tmp_path: Path, options: Any) -> None:
     for index in range(60):

@@ -33,6 +33,7 @@ def test_iid_split_matches_reference_values() -> None:
     assert [partition.tolist() for partition in split_iid(6, 2, key=7)] == [[0, 2, 5], [1, 3, 4]]
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(
     labels=st.lists(st.integers(0, 4), min_size=1, max_size=60),
@@ -121,6 +122,7 @@ def test_impossible_min_samples_error_gives_max_partitions() -> None:
         split_dirichlet(np.arange(10) % 2, 4, 1.0, key=0, min_samples=3)
 
 
+@pytest.mark.slow
 def test_infeasible_alpha_error_suggests_fewer_partitions() -> None:
     with pytest.raises(DataError, match=naming("alpha", "fewer partitions")):
         split_dirichlet(np.zeros(100, dtype=np.int64), 50, 0.001, key=0)
@@ -210,6 +212,7 @@ def test_dirichlet_sampling_gives_fixed_size_and_label_skew() -> None:
     assert {len(classes_of(partition)) for partition in even} == {10}
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(n=st.integers(1, 50), parts=st.integers(1, 9), each=st.integers(1, 3), key=st.integers(0, 2**63 - 1))
 def test_every_split_assigns_each_sample_once(n: int, parts: int, each: int, key: int) -> None:

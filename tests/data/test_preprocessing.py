@@ -107,6 +107,7 @@ def test_bool_target_implies_classification(people: Path) -> None:
     assert load_data(people, target="member").labels == ("False", "True")
 
 
+@pytest.mark.slow
 def test_preprocessing_round_trips_through_json(people: Path, tmp_path: Path) -> None:
     data = load_data(people, target="buys")
     preprocessing = json.loads(json.dumps(data.preparation))
@@ -122,6 +123,7 @@ def test_preprocessing_round_trips_through_json(people: Path, tmp_path: Path) ->
     assert foreign.train.targets.tolist() == [1] * len(foreign.train)
 
 
+@pytest.mark.slow
 def test_test_split_is_independent_of_seed_and_partition(people: Path) -> None:
     full = load_data(people, target="buys", seed=1)
     part = load_data(people, target="buys", seed=2, part=(2, 4))
@@ -129,6 +131,7 @@ def test_test_split_is_independent_of_seed_and_partition(people: Path) -> None:
     assert len(part.train) == len(full.train) // 4
 
 
+@pytest.mark.slow
 def test_row_split_assignment_is_independent_of_other_rows(people: Path, tmp_path: Path) -> None:
     preprocessing = load_data(people, target="buys").preparation
     # The added row makes the age column non-integer.
@@ -164,6 +167,7 @@ def test_missing_mean_fills_inputs_but_not_target(tmp_path: Path) -> None:
         load_data(write_csv(tmp_path, "x,y\n1,p\n2,q\n3,\n4,p\n5,q\n"), target="y")
 
 
+@pytest.mark.slow
 def test_missing_category_encodes_empty_text_cells(tmp_path: Path) -> None:
     cells = ("oslo,True,1", ",,", "rome,False,3")
     path = write_csv(tmp_path, "city,member,x,y\n" + "".join(f"{cells[i % 3]},{i % 2}\n" for i in range(60)))
@@ -239,6 +243,7 @@ def test_invalid_table_error_suggests_fix(
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_mismatched_preprocessing_is_rejected(people: Path, tmp_path: Path) -> None:
     preprocessing = load_data(people, target="buys").preparation
     with pytest.raises(DataError, match=naming("target", "task")):
@@ -273,6 +278,7 @@ class TestDifferentialPrivacy:
     def preparation(self, tmp_path: Path) -> Path:
         return write_csv(tmp_path, self.preprocessing_toml, "people.toml")
 
+    @pytest.mark.slow
     def test_private_peer_requires_declared_preprocessing(self, people: Path, preparation: Path) -> None:
         private = NetworkRecipe(noise=1.0, model="logistic")
         with pytest.raises(RecipeError, match=naming("computed", "table", "--column age=0:120")):
@@ -301,6 +307,7 @@ class TestDifferentialPrivacy:
         after = LearnerBuilder(str(people), options={"preparation": preparation}).read().train.inputs.tolist()
         assert len({*map(tuple, before)} ^ {*map(tuple, after)}) <= 1
 
+    @pytest.mark.slow
     def test_simulation_warns_about_data_dependent_preprocessing(self, people: Path) -> None:
         run = simulate(noise=1.0, peers=2, rounds=1, data=str(people), target="buys", model="logistic", engine="event")
         assert any(mentions(text, "epsilon", "means") for text in run.record.warnings)
@@ -346,6 +353,7 @@ def test_ignored_columns_equal_deleted_columns(people: Path) -> None:
     assert reduced.train.inputs.tolist() == load_data(people, target="buys").train.inputs.tolist()
 
 
+@pytest.mark.slow
 def test_summary_lists_column_types_notes_and_flags(people: Path, tmp_path: Path) -> None:
     *columns, (_, advice) = summarize_table(load_data(people, target="buys"))
     assert columns == [

@@ -104,6 +104,7 @@ def test_different_rows_have_separate_budget(spent_table: Path, rows: list[tuple
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["copy.txt", "copy.dat", "copy.xlsx"])
 def test_budget_follows_rows_into_text_file_or_later_sheet(tmp_path: Path, name: str) -> None:
     original, copy = tmp_path / "patients.csv", tmp_path / name
@@ -127,6 +128,7 @@ def test_spending_on_copy_is_charged_to_original(spent_table: Path) -> None:
     assert (spent_steps(str(spent_table)), spent_steps(str(other))) == (15, 15)
 
 
+@pytest.mark.slow
 def test_rolling_export_keeps_budget_while_original_rows_remain(spent_table: Path) -> None:
     """Each export contains less than half of the rows of the export from two years earlier."""
     rows, path = PATIENTS, spent_table
@@ -147,6 +149,7 @@ def test_recreated_file_keeps_budget_of_its_path(spent_table: Path) -> None:
     assert spent_steps(str(spent_table)) == 10
 
 
+@pytest.mark.slow
 def test_union_of_two_files_inherits_larger_spending(spent_table: Path) -> None:
     second, both = spent_table.with_name("second.csv"), spent_table.with_name("both.csv")
     second.write_text(to_csv_text(OTHER_ROWS[:20]), encoding="utf-8")
@@ -205,6 +208,7 @@ def test_arrays_are_recognized_in_other_files_and_in_memory(tmp_path: Path) -> N
     assert (spent_steps(str(second)), spent_steps("data 0123")) == (10, 10)
 
 
+@pytest.mark.slow
 def test_data_loaded_in_python_shares_budget_of_its_file(spent_table: Path) -> None:
     """The inputs are scaled using all rows, so one extra row changes every input."""
     with spent_table.open("a", encoding="utf-8") as file:
@@ -214,6 +218,7 @@ def test_data_loaded_in_python_shares_budget_of_its_file(spent_table: Path) -> N
     assert spent_steps("data 0123") == 10
 
 
+@pytest.mark.slow
 def test_builtin_dataset_is_recognized_in_file(tmp_path: Path) -> None:
     set_limit("mnist10k", Limit(2.0))
     data = load_data("mnist10k")
@@ -223,6 +228,7 @@ def test_builtin_dataset_is_recognized_in_file(tmp_path: Path) -> None:
     assert Ledger().limit(str(path)) == Limit(2.0)
 
 
+@pytest.mark.slow
 def test_arrays_keep_budget_with_rounded_inputs_and_new_targets(tmp_path: Path) -> None:
     x, more = np.random.default_rng(0).normal(size=(2, 60, 6))
     for name, inputs, classes in (("first", x, 2), ("rounded", x.round(2)[::-1], 3), ("others", more, 2)):
@@ -254,6 +260,7 @@ def save_and_hash(frame: pd.DataFrame, path: Path) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 def test_joined_files_inherit_largest_spending_and_lowest_limit(tmp_path: Path) -> None:
     parts = [random_table(seed) for seed in range(3)]
     a, b, c = (save_and_hash(part, tmp_path / f"{index}.csv") for index, part in enumerate(parts))
@@ -267,6 +274,7 @@ def test_joined_files_inherit_largest_spending_and_lowest_limit(tmp_path: Path) 
     assert [Ledger().limit(name) for name in (b, joined, larger)] == [None, Limit(1.0), Limit(1.0)]
 
 
+@pytest.mark.slow
 def test_chain_of_modified_copies_keeps_original_budget(tmp_path: Path) -> None:
     frame = random_table(0)
     record_release(save_and_hash(frame, tmp_path / "first.csv"))
@@ -275,6 +283,7 @@ def test_chain_of_modified_copies_keeps_original_budget(tmp_path: Path) -> None:
         assert spent_steps(save_and_hash(frame, tmp_path / f"{column}.csv")) == 10
 
 
+@pytest.mark.slow
 def test_copy_is_recognized_after_limited_file_changes(tmp_path: Path) -> None:
     first = save_and_hash(random_table(0), tmp_path / "first.csv")
     set_limit(first, Limit(1.0))
@@ -283,6 +292,7 @@ def test_copy_is_recognized_after_limited_file_changes(tmp_path: Path) -> None:
     assert Ledger().limit(copy) == Limit(1.0)
 
 
+@pytest.mark.slow
 def test_datasets_that_reused_one_file_name_stay_separate(tmp_path: Path) -> None:
     for seed in range(2):
         save_and_hash(random_table(seed), tmp_path / "export.csv")
@@ -291,6 +301,7 @@ def test_datasets_that_reused_one_file_name_stay_separate(tmp_path: Path) -> Non
     assert spent_steps(second) == 0
 
 
+@pytest.mark.slow
 def test_copy_cannot_loosen_epsilon_delta_or_recipient_limits(spent_table: Path) -> None:
     copy = str(shutil.copy(spent_table, spent_table.with_name("copy.csv")))
     store_row_hashes(copy)
@@ -338,6 +349,7 @@ def as_wrapped(texts: list[str], path: Path) -> Path:
 Saver = Callable[[list[str], Path], Path | str]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [as_folder, as_file, as_column])
 @pytest.mark.parametrize("second", [as_folder, as_file, as_column])
 def test_texts_keep_budget_across_storage_formats(tmp_path: Path, first: Saver, second: Saver) -> None:
@@ -346,6 +358,7 @@ def test_texts_keep_budget_across_storage_formats(tmp_path: Path, first: Saver, 
     assert inherited_steps(second(random_notes(1), tmp_path / "others")) == 0
 
 
+@pytest.mark.slow
 def test_texts_keep_budget_despite_line_breaks_and_case(tmp_path: Path) -> None:
     record_release(name_of(as_column(random_notes(0), tmp_path / "first")))
     assert inherited_steps(as_wrapped(random_notes(0), tmp_path / "wrapped")) == 10
@@ -399,6 +412,7 @@ def test_legacy_names_with_options_are_charged_to_their_file(legacy_home: Path) 
     assert Ledger().limit("/gone/reviews.csv:text=review") == Limit(5.0)
 
 
+@pytest.mark.slow
 def test_legacy_hashes_recognize_table_of_deleted_file(legacy_home: Path) -> None:
     frame = pd.read_csv(legacy_home / "patients.csv", dtype=str)
     frame[::-1].assign(nr=range(1, 41)).to_csv(legacy_home / "renumbered.csv", index=False)
@@ -408,6 +422,7 @@ def test_legacy_hashes_recognize_table_of_deleted_file(legacy_home: Path) -> Non
     assert Ledger().limit(str(legacy_home / "patients.csv")) == Limit(3.0)
 
 
+@pytest.mark.slow
 def test_legacy_hashes_recognize_texts_of_deleted_file(legacy_home: Path) -> None:
     data = f"{legacy_home / 'reviews.csv'}:text=review"
     store_row_hashes(name_of(data))

@@ -91,6 +91,7 @@ CHANGES: dict[str, Change] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(6)
 @pytest.mark.filterwarnings("ignore:obj.round has no effect")
 @pytest.mark.parametrize("change", CHANGES)
@@ -102,6 +103,7 @@ def test_modified_table_shares_limit_and_cannot_be_separated(tmp_path: Path, cha
         mark_separate(str(tmp_path / "second.csv"), [str(tmp_path / "first.csv")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["csv", "xlsx", "parquet"])
 def test_limit_is_shared_across_file_formats(tmp_path: Path, ending: str) -> None:
     first, second = tmp_path / "first.csv", tmp_path / f"second.{ending}"
@@ -143,6 +145,7 @@ def test_excel_dates_times_and_rounded_numbers_match() -> None:
     assert match_fraction(numbers, numbers + 7) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [survey, ratings])
 def test_renumbered_copy_of_low_cardinality_table_shares_limit(
     tmp_path: Path, table: Callable[[int], pd.DataFrame]
@@ -167,6 +170,7 @@ def test_unrelated_tables_with_same_columns_are_never_merged(
     assert [Ledger().same(name) for name in names] == [{name} for name in names]
 
 
+@pytest.mark.slow
 def test_large_table_overlap_is_estimated_from_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(row_values, "MAX_ROWS", 1500)
     full = patients(0, 10_200)
@@ -175,6 +179,7 @@ def test_large_table_overlap_is_estimated_from_samples(tmp_path: Path, monkeypat
     assert overlap == pytest.approx(0.3, abs=0.08)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cells",
     [[1e308, -1e308, 0.0], [5e-324, 0.0, 1e-320], ["inf", "1", "x"], [True, False, None], ["99/99/99", "0:0", None]],
@@ -184,6 +189,7 @@ def test_table_with_extreme_values_is_recognized(tmp_path: Path, cells: list[obj
     assert inherited_limit(frame, renamed(frame), tmp_path) == Limit(1.0)
 
 
+@pytest.mark.slow
 def test_logo_in_text_folder_does_not_affect_matching(tmp_path: Path) -> None:
     for name, seed in (("notes", 1), ("copy", 1), ("other", 2)):
         (tmp_path / name / "ward").mkdir(parents=True)

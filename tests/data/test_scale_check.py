@@ -30,6 +30,7 @@ def site(tmp_path):
     return load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zeros", [0.0, 0.7, 0.95])
 def test_heavy_tails_are_rarely_refused(zeros):
     rng, refused = np.random.default_rng(1), []
@@ -61,6 +62,7 @@ def test_comparison_reports_units_together_with_other_differences(site):
     assert mentions(errors[1], "south", "--factor x=0.4536")
 
 
+@pytest.mark.slow
 def test_same_declared_unit_overrules_refusal(site):
     declared = {"kind": "table", "columns": [{"name": "x", "unit": "kg"}]}
     heavy = site(WEIGHTS * 2.2, preparation=declared)
@@ -68,6 +70,7 @@ def test_same_declared_unit_overrules_refusal(site):
     assert compare_datasets({"north": site(WEIGHTS, preparation=declared), "south": heavy}) == ((), ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "fix"),
     [((0, 1), (1, 2), "--recode x:1=0 --recode x:2=1"), ((1, 2), (0, 1), "--recode x:0=1 --recode x:1=2")],

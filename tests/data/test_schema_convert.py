@@ -33,6 +33,7 @@ def patients(tmp_path):
     return load_data(tmp_path / "rows.csv", target="ill")
 
 
+@pytest.mark.slow
 def test_conversion_matches_loading_with_agreed_preprocessing(patients, tmp_path):
     common = TablePreprocessing(
         (
@@ -73,6 +74,7 @@ def test_absent_column_is_treated_as_missing_values(patients):
     assert mentions(note, "lacks", "weight, ward", "missing")
 
 
+@pytest.mark.slow
 def test_reloading_file_without_column_matches_converted_data(patients, tmp_path):
     common = TablePreprocessing(
         (
@@ -120,6 +122,7 @@ def test_undisclosed_rare_class_does_not_exclude_peer():
     assert len(convert_to_schema(data, TensorSchema("classification", ("0", "1", "2"))).data.train) == 40
 
 
+@pytest.mark.slow
 def test_disjoint_classes_error_lists_both_class_sets(patients, tmp_path):
     peer = LearnerBuilder(str(tmp_path / "rows.csv"), options={"target": "ill"})
     with pytest.raises(DataError, match=naming("classes no, yes", "krank, wohl")):
@@ -143,6 +146,7 @@ def test_very_wide_tables_must_have_identical_columns(tmp_path):
     assert convert_to_schema(data, decode_agreed_schema(agreement.common)).data is data
 
 
+@pytest.mark.slow
 def test_undisclosed_categories_are_reported(tmp_path):
     lines = [f"{row},{'abcde'[row % 5]},{'no' if row % 2 else 'yes'}" for row in range(40)]
     (tmp_path / "rows.csv").write_text("\n".join(["age,city,ill", *lines]), encoding="utf-8")
@@ -157,6 +161,7 @@ def test_undisclosed_categories_are_reported(tmp_path):
         city_only(NetworkRecipe(model="logistic"))
 
 
+@pytest.mark.slow
 def test_overridden_preprocessing_is_reported(patients, tmp_path):
     declared = {**patients.preparation, "labels": ["no", "yes"]}
     peer = LearnerBuilder(str(tmp_path / "rows.csv"), options={"preparation": declared})
@@ -231,6 +236,7 @@ def test_rare_categories_and_classes_are_not_disclosed(tmp_path):
     assert build_peer_schema(data, dealt=True).classes == ("no", "x", "yes")
 
 
+@pytest.mark.slow
 def test_missing_category_is_agreed_if_one_peer_has_empty_cells(tmp_path):
     for name, cells in (("full", ("oslo", "rome")), ("gaps", ("oslo", ""))):
         lines = [f"{cells[row % 2]},{row},{('no', 'yes')[row % 3 % 2]}" for row in range(60)]

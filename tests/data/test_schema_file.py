@@ -54,6 +54,7 @@ def test_columns_are_renamed_recoded_and_converted(export, as_file):
     assert data.measured == {"columns"}
 
 
+@pytest.mark.slow
 def test_saved_encoding_combines_with_the_schema_of_a_site(export):
     trained = load_data(export, **OPTIONS)
     schema = write(export.parent, "s.toml", SCHEMA.replace(', kind = "category"', ""))
@@ -62,6 +63,7 @@ def test_saved_encoding_combines_with_the_schema_of_a_site(export):
     )
 
 
+@pytest.mark.slow
 def test_headers_and_values_match_in_any_case_and_spacing(tmp_path):
     rows = "".join(f"{row},{['Bad Tölz', 'Köln'][row % 2]},{['no', 'yes'][row % 3 > 0]}\n" for row in range(30))
     clean = load_data(write(tmp_path, "a.csv", "age,city,ill\n" + rows), target="ill")
@@ -107,6 +109,7 @@ def test_option_that_changes_no_cell_is_reported(export):
     assert "'b'" not in " ".join(data.notes)
 
 
+@pytest.mark.slow
 def test_absent_column_is_an_error_unless_it_is_optional(export):
     with pytest.raises(DataError, match=naming("patient")):
         load_data(export, **OPTIONS, group="patient")

@@ -30,6 +30,7 @@ EXPORTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("export", EXPORTS)
 def test_trained_rows_are_recognized_and_new_rows_are_not(tmp_path, export):
@@ -40,6 +41,7 @@ def test_trained_rows_are_recognized_and_new_rows_are_not(tmp_path, export):
     assert found.tolist() == sorted(old.train.rows.positions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_row", [False, True])
 def test_rows_return_to_their_side_and_an_unchanged_file_is_left_alone(tmp_path, per_row):
     record, old = recorded(tmp_path, patients(200))
@@ -50,6 +52,7 @@ def test_rows_return_to_their_side_and_an_unchanged_file_is_left_alone(tmp_path,
     assert len(notes) == 1
 
 
+@pytest.mark.slow
 def test_repeated_rows_are_counted_and_new_ones_are_ambiguous(tmp_path):
     def coarse(count, seed):
         frame = patients(count, seed)
@@ -63,6 +66,7 @@ def test_repeated_rows_are_counted_and_new_ones_are_ambiguous(tmp_path):
     assert new.ambiguous.sum() == new.trained.sum() > 40
 
 
+@pytest.mark.slow
 def test_new_visits_of_a_trained_patient_are_found(tmp_path):
     ids = np.arange(200) // 4
     record, old = recorded(tmp_path, patients(200).assign(person=ids), group="person")
@@ -71,6 +75,7 @@ def test_new_visits_of_a_trained_patient_are_found(tmp_path):
     assert np.flatnonzero(matches.same_group).tolist() == sorted(old.train.rows.positions)
 
 
+@pytest.mark.slow
 def test_groups_of_the_record_apply_to_data_without_groups(tmp_path):
     record, old = recorded(tmp_path, patients(200).assign(tumor=np.arange(200) // 4), group="tumor")
     file = write(tmp_path / "new.csv", patients(50, seed=1).assign(tumor=np.arange(50)))
@@ -81,6 +86,7 @@ def test_groups_of_the_record_apply_to_data_without_groups(tmp_path):
     assert "no group column" in match_rows(record, without_column.test).warnings[0]
 
 
+@pytest.mark.slow
 def test_ids_identify_changed_rows_but_row_numbers_do_not(tmp_path):
     def trained(frame):
         data = load_data(write(tmp_path / "new.csv", frame.assign(id=range(200))), encoding=old.preparation, whole=True)
@@ -92,6 +98,7 @@ def test_ids_identify_changed_rows_but_row_numbers_do_not(tmp_path):
     assert trained(patients(200, seed=1)) == []
 
 
+@pytest.mark.slow
 def test_export_without_known_rows_is_reported(tmp_path):
     record, _ = recorded(tmp_path, patients(200))
     new = load_data(write(tmp_path / "new.csv", patients(200, seed=1)), target="ill")

@@ -117,6 +117,7 @@ def test_mnist10k_order_matches_reference_values(digits: Data) -> None:
     assert digits.test.fingerprint() == "66c3e12511d53b176e5706e4d2476247"
 
 
+@pytest.mark.slow
 def test_seed_changes_partitions_but_not_test_split(digits: Data) -> None:
     parts = [load_data("mnist10k", part=(i, 3), alpha=0.3, seed=1) for i in (1, 2, 3)]
     assert sum(len(part.train) for part in parts) == 8000
@@ -193,6 +194,7 @@ def test_about_20_percent_is_held_out_regardless_of_order() -> None:
     assert len(hold_back([b"all alike"] * 2000)[1]) > 340
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [3, 1000])
 def test_adding_one_sample_changes_train_split_by_at_most_one(values: int) -> None:
     random_values = random.Random(1)

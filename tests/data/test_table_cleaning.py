@@ -171,6 +171,7 @@ def test_error_about_empty_cells_names_marker(tmp_path: Path, cells: list[str]) 
         load_data(tmp_path / "a.csv", target="x")
 
 
+@pytest.mark.slow
 def test_excel_percentage_is_reported(tmp_path: Path) -> None:
     book = pytest.importorskip("openpyxl").Workbook()
     for row in (["x", "literal"], [0.95, 95]):

@@ -165,6 +165,7 @@ def people_frame() -> pd.DataFrame:
     return pd.DataFrame({"age": [20, 21], "city": ["Köln", "None"], "income": [1500.25, np.nan]})
 
 
+@pytest.mark.slow
 def test_excel_rows_match_equivalent_csv(tmp_path: Path) -> None:
     pytest.importorskip("openpyxl")
     with pd.ExcelWriter(tmp_path / "people.xlsx") as book:
@@ -178,6 +179,7 @@ def test_excel_rows_match_equivalent_csv(tmp_path: Path) -> None:
         write_and_read(tmp_path, CLEAN, "text.xlsx")
 
 
+@pytest.mark.slow
 def test_parquet_named_index_is_read_as_column(tmp_path: Path) -> None:
     pytest.importorskip("pyarrow")
     people_frame().set_index("age").to_parquet(tmp_path / "people.parquet")
@@ -221,6 +223,7 @@ def test_other_format_is_named(tmp_path: Path, name: str, content: bytes, facts:
         write_and_read(tmp_path, content, name)
 
 
+@pytest.mark.slow
 def test_visible_sheet_with_target_is_chosen(tmp_path: Path) -> None:
     openpyxl = pytest.importorskip("openpyxl")
     book, path = openpyxl.Workbook(), tmp_path / "book.xlsx"

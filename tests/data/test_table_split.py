@@ -43,6 +43,7 @@ def test_table_without_ignored_columns_is_split_by_its_entire_rows(table):
     assert data.test.rows.positions.tolist() == test.tolist()
 
 
+@pytest.mark.slow
 def test_ignored_and_undeclared_columns_do_not_move_rows(table):
     january = load_data(table(day=["2026-01-31"] * 100), target="y", ignore=["day"])
     february = table(day=["2026-02-28"] * 100)
@@ -69,6 +70,7 @@ def test_groups_survive_passing_the_parts_of_a_dataset(table):
     assert not cells(train, "who") & cells(validation, "who")
 
 
+@pytest.mark.slow
 def test_group_keeps_its_side_in_a_later_export(table):
     before = load_data(table(who=[patient % 40 for patient in range(120)]), target="y", group="who")
     after = load_data(table(who=[f"{patient % 60:03}" for patient in range(299)] + ["new"]), target="y", group="who")
@@ -80,6 +82,7 @@ def test_rows_without_group_are_split_singly(table):
     assert 5 < sum(x > 20 for x in cells(data.test)) < 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["patient_id", "PatientID", "patientid", "subject", "MRN", "id", "Patient Nr"])
 def test_repeated_id_becomes_the_group(table, name):
     file = table(**{name: visits()})
@@ -97,6 +100,7 @@ def test_other_columns_are_not_groups(table, name, count):
     assert load_data(table(**{name: [row % count for row in range(200)]}), target="y").train.rows.groups is None
 
 
+@pytest.mark.slow
 def test_private_split_is_never_inferred_from_rows(table):
     file = table(patient=visits(10, 5), day=DAYS)
     declared = load_data(file, target="y", ignore=["day"]).preparation
@@ -131,6 +135,7 @@ def test_ambiguous_dates_need_an_order(table):
     assert cells(load_data(file, target="y", time="day:order=mdy").test) == {4.5}
 
 
+@pytest.mark.slow
 def test_start_of_test_period_needs_unambiguous_dates(table):
     file = table(day=[f"{month:02}/01/2024" for month in range(1, 13)])
     assert len(load_data(file, target="y", time="day").test) == 2  # both readings give the same order
@@ -139,6 +144,7 @@ def test_start_of_test_period_needs_unambiguous_dates(table):
     assert len(load_data(file, target="y", time="day:from=2024-07-01,order=mdy").test) == 6
 
 
+@pytest.mark.slow
 def test_one_row_never_changes_the_side_of_other_rows_in_a_private_split(table):
     def training_rows(who, day, time="day:from=2024-12-01"):
         data = load_data(table(who=who, day=day), target="y", group="who", time=time, private=True)

@@ -29,6 +29,7 @@ def test_state_is_loaded_once_per_stamp(long_load_wait):
     assert reads == [1, 2]
 
 
+@pytest.mark.slow
 def test_slow_load_does_not_block_state():
     may_finish = threading.Event()
     loader = CachedLoader(lambda: {"read": may_finish.wait(60)}, lambda: 1)

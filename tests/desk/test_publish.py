@@ -76,6 +76,7 @@ def test_browse_accepts_pasted_paths_and_rejects_invalid_ones(patients: Path) ->
             browse(str(invalid))
 
 
+@pytest.mark.slow
 def test_read_suggests_name_target_and_columns(tab: PublishTab, patients: Path) -> None:
     publish_dataset("patients-2024", make_dataset_source("mnist10k"))
     preview = tab.actions["read"]({"data": str(patients)})
@@ -85,6 +86,7 @@ def test_read_suggests_name_target_and_columns(tab: PublishTab, patients: Path) 
     assert tab.actions["read"]({"data": "mnist10k"})["already"] == ["patients-2024"]
 
 
+@pytest.mark.slow
 def test_console_publishes_same_dataset_as_command(tab: PublishTab, patients: Path) -> None:
     draft = {"data": str(patients), "name": "From the page", "classes": ["no", "unclear", "yes"], **DRAFT, "budget": 4}
     preview = tab.actions["preview"](draft)
@@ -101,6 +103,7 @@ def test_console_publishes_same_dataset_as_command(tab: PublishTab, patients: Pa
     assert limits()[str(patients)].epsilon == 4
 
 
+@pytest.mark.slow
 def test_publishing_same_rows_again_reports_existing_budget(tab: PublishTab, patients: Path) -> None:
     draft = {"classes": ["no", "unclear", "yes"], **DRAFT}
     tab.actions["publish"]({"data": str(patients), "name": "first", **draft, "budget": 4})
@@ -109,6 +112,7 @@ def test_publishing_same_rows_again_reports_existing_budget(tab: PublishTab, pat
     assert mentions(note, "same rows", patients, "privacy budget")
 
 
+@pytest.mark.slow
 def test_similar_table_suggests_columns_but_never_identifying_ones(patients: Path) -> None:
     advice = analyze_table(patients).columns
     source = make_dataset_source(
@@ -126,11 +130,13 @@ def test_similar_table_suggests_columns_but_never_identifying_ones(patients: Pat
     assert find_similar_table(advice, []) is None
 
 
+@pytest.mark.slow
 def test_preview_asks_before_disclosing_rare_class(tab: PublishTab, patients: Path) -> None:
     preview = tab.actions["preview"]({"data": str(patients), "name": "patients", **DRAFT})
     assert preview == {"rare": ("unclear",), "classes": ("no", "unclear", "yes")}
 
 
+@pytest.mark.slow
 def test_changed_file_is_reported_until_it_is_read_again(tab: PublishTab, patients: Path) -> None:
     def wait_for(field: str) -> str:
         fresh_tab = PublishTab(ConsoleContext())
@@ -153,6 +159,7 @@ def test_changed_file_is_reported_until_it_is_read_again(tab: PublishTab, patien
     assert read_published_datasets() == {}
 
 
+@pytest.mark.slow
 @needs_fifos
 def test_slow_file_does_not_block_tab_state(tab: PublishTab, patients: Path) -> None:
     publish_dataset(

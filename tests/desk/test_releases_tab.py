@@ -191,6 +191,7 @@ def test_budget_shows_usage_and_limit_can_be_changed(overview):
             run_action("limit", data="scans", epsilon=invalid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "texts"),
     [

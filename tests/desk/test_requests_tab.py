@@ -55,6 +55,7 @@ def spend_budget(recipient: str, steps: int, noise: float = 1.0) -> None:
     Ledger().append(msgspec.convert({**fields, "noise": noise, "steps": steps, "recipients": [recipient]}, Release))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("policy", "settings", "title", "facts"),
@@ -75,6 +76,7 @@ def test_risk_rating_depends_on_protection(
     assert mentions(verdict.text, *facts)
 
 
+@pytest.mark.slow
 def test_risk_includes_earlier_releases_and_states_attack_accuracy() -> None:
     queued = queue_request(NOISE_POLICY, epsilon=0.9)
     spend_budget(OTHER, 100)
@@ -87,6 +89,7 @@ def test_risk_includes_earlier_releases_and_states_attack_accuracy() -> None:
     assert "even odds" in verdict.text
 
 
+@pytest.mark.slow
 def test_memorizing_model_is_rated_dangerous_without_noise() -> None:
     facts = GraphSummary(
         GRAPH_SUMMARY.digest, GRAPH_SUMMARY.operations, GRAPH_SUMMARY.shapes, ("Ask for noise (an epsilon).",)
@@ -114,6 +117,7 @@ def test_budgets_are_sorted_by_usage_and_show_before_and_after() -> None:
     assert proposer_only == budget
 
 
+@pytest.mark.slow
 def test_request_over_budget_is_flagged() -> None:
     queued = queue_request(NOISE_POLICY, epsilon=4.0)
     spend_budget(SCIENTIST, 3000)
@@ -123,6 +127,7 @@ def test_request_over_budget_is_flagged() -> None:
     assert mentions(summary.budgets[0].text, "exceeds the limit")
 
 
+@pytest.mark.slow
 def test_approved_request_counts_against_budget_before_it_runs() -> None:
     first, second, third = (queue_request(NOISE_POLICY, nonce, epsilon=4.0) for nonce in range(3))
     RequestQueue().approve(first.id, datetime.now(UTC))
@@ -147,6 +152,7 @@ def test_budget_counts_released_models_without_noise() -> None:
     assert re.search(r"\b2 of 10\b.*\b5 of 10\b", budget.text)
 
 
+@pytest.mark.slow
 def test_summary_names_columns_and_recipients(tmp_path: Path) -> None:
     rows = [f"{20 + row % 60},{('Zoe', 'Ann')[row % 2]} {row},x{row},{row % 2}" for row in range(200)]
     (tmp_path / "scans.csv").write_text("\n".join(["age,name,ward,ill", *rows]) + "\n")

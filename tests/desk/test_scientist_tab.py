@@ -120,6 +120,7 @@ def test_fit_examples_are_valid_formulas_over_the_columns():
         assert make_request(method, example, (0, 1, 1) if method == "kaplan-meier" else None).formula == example
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "files"),
     [("baseline", ["csv", "tex"]), pytest.param("logistic", ["csv", "tex", "svg"], marks=pytest.mark.exhaustive)],
@@ -208,6 +209,7 @@ def test_preview_shows_what_owners_will_read():
         assert fragment in preview
 
 
+@pytest.mark.slow
 def test_every_policy_denial_is_explained_with_fix():
     terms = {"proposer": "s", "samples": 1000, "batch": 100, "rounds": 20, "steps": 200, "noise": 1.0, "clip": 1.0}
     train = DatasetPolicy(recipes=("train",), who=("members",))
@@ -330,6 +332,7 @@ def test_tab_finds_datasets_generates_mocks_and_previews_proposal(tmp_path):
             context.close()
 
 
+@pytest.mark.slow
 def test_run_followed_by_another_process_is_marked_as_out_of_date(monkeypatch):
     p2pfl.create_network("home")
     monkeypatch.setattr(status_poller, "read_run_records", lambda: [make_run("waiting")])

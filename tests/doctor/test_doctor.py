@@ -297,6 +297,7 @@ def test_parse_date_header_returns_date_or_none() -> None:
     assert parse_date_header(b"HTTP/1.1 200 OK\r\nDate: soon\r\n\r\n") is None
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_parsers_never_raise_on_arbitrary_bytes(data: bytes) -> None:
     parse_date_header(data)
@@ -335,6 +336,7 @@ def probe_member(remote_key: NetworkKey | None, *local_keys: NetworkKey) -> Peer
     return asyncio.run(program())
 
 
+@pytest.mark.slow
 def test_probe_recognizes_member_and_measures_clock_offset() -> None:
     result = probe_member(KEY, NetworkKey("lab", bytes(32)), KEY)
     assert (result.tcp, result.member, result.insecure) == ("open", True, False)
@@ -343,6 +345,7 @@ def test_probe_recognizes_member_and_measures_clock_offset() -> None:
     assert check_reachability([result], LOCAL_TAGS) == []
 
 
+@pytest.mark.slow
 def test_probe_with_different_key_is_rejected() -> None:
     result = probe_member(KEY, OTHER_KEY)
     assert (result.tcp, result.member) == ("open", False)

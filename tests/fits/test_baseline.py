@@ -7,6 +7,7 @@ from tests.support.fits import heart_table, run_fit, survival_table
 from tests.support.messages import mentions
 
 
+@pytest.mark.slow
 def test_table_equals_pandas():
     table = heart_table()
     table["timestamp"], table["tiny"] = table["age"] + 1e9, table["age"] * 1e-9
@@ -33,6 +34,7 @@ def test_table_equals_pandas():
     assert result.sums <= 20
 
 
+@pytest.mark.slow
 def test_rare_level_is_merged_with_another_in_all_groups():
     table = survival_table(400)
     table.loc[:2, "arm"] = "secret"
@@ -43,6 +45,7 @@ def test_rare_level_is_merged_with_another_in_all_groups():
     assert result["count"][(result["variable"] == "arm") & (result["group"] == "all")].sum() == 400
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("term", ["rare", "local", "I(age > 88)", "I(age > 200)"])
 def test_revealing_variable_is_withheld(term):
@@ -54,11 +57,13 @@ def test_revealing_variable_is_withheld(term):
     assert mentions(result.notes[-1], "Withheld", term.removeprefix("I(").removesuffix(")"))
 
 
+@pytest.mark.slow
 def test_complete_shows_a_column_with_few_empty_cells():
     result = run_fit(heart_table(), "baseline", "ill ~ ecg + complete(ecg)")
     assert (result.rows, result.dropped, set(result.table["variable"])) == (918, 2, {"rows", "ecg"})
 
 
+@pytest.mark.slow
 def test_small_group_has_no_quartiles():
     table = survival_table(400)
     result = run_fit(table.assign(first=table.index < 39), "baseline", "first ~ age").table

@@ -32,6 +32,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_storage_does_not_change_the_result(variant):
@@ -44,6 +45,7 @@ def test_storage_does_not_change_the_result(variant):
     pd.testing.assert_frame_equal(actual.drop(columns="term"), expected.drop(columns="term"))
 
 
+@pytest.mark.slow
 def test_sites_that_lack_values_equal_evenly_split_rows():
     parts = clean_parts()
     pooled = pd.concat(parts)
@@ -51,6 +53,7 @@ def test_sites_that_lack_values_equal_evenly_split_rows():
     pd.testing.assert_frame_equal(run_fit(parts, "linear", FORMULA).table, expected.table, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_yes_may_be_rare_at_every_owner():
     table = survival_table(400)
     table["ill"] = np.where(table.groupby("hospital").cumcount() < 5, "Yes", "No")
@@ -63,6 +66,7 @@ def test_codes_1_and_2_stay_binary_if_an_owner_has_only_1():
     assert list(run_fit(table, "baseline", "~ code").table["level"].dropna()) == ["1", "2"]
 
 
+@pytest.mark.slow
 def test_numbers_at_one_owner_and_text_at_another_are_refused():
     parts = by_hospital(survival_table(400))
     parts[0] = parts[0].assign(smoker=parts[0]["smoker"].map({0: "no", 1: "yes"}))

@@ -48,6 +48,7 @@ def fit(method, formula, times=(0, 60, 30), table=None):
     return run_fit(trial() if table is None else table, method, formula, times if method == "kaplan-meier" else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "formula", "facts"),
     [
@@ -78,16 +79,19 @@ def test_isolating_formula_is_refused(method, formula, facts):
     assert "secret" not in str(refusal.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("condition", ["> 398", "> 399", "= 399", "= 400"])
 def test_refusal_does_not_reveal_the_maximum(condition):
     with pytest.raises(FitError, match=naming(f"fewer than 10 rows have rank {condition}")):
         fit("linear", f"age ~ I(rank {condition})")
 
 
+@pytest.mark.slow
 def test_sets_of_ten_rows_are_allowed():
     assert fit("linear", "age ~ I(rank > 100) + I(rank > 110) + I(rank < 10)").rows == 400
 
 
+@pytest.mark.slow
 def test_parameters_are_limited_by_rows():
     table = survival_table(400).groupby("hospital").head(10)
     table = table.assign(**dict(zip("abcd", np.random.default_rng(1).random((4, 40)), strict=True)))
@@ -96,6 +100,7 @@ def test_parameters_are_limited_by_rows():
         fit("linear", "months ~ a + b + c + d", table=table)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("first", "second"),
@@ -115,6 +120,7 @@ def test_nearly_equal_subsets_in_successive_fits_are_refused(first, second):
         fit(*second)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("first", "second"),
@@ -134,6 +140,7 @@ def test_fit_on_one_row_fewer_withholds_further_rows(first, second):
     assert fit(*second).to_json()["table"] == result.to_json()["table"]
 
 
+@pytest.mark.slow
 def test_fit_on_one_row_more_uses_the_earlier_rows():
     fit("linear", "age ~ more_gaps")
     result = fit("linear", "age ~ gaps")
@@ -141,6 +148,7 @@ def test_fit_on_one_row_more_uses_the_earlier_rows():
     assert mentions(" ".join(result.notes), "common set of rows")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["I(count > 0)", "I(count ^ 2)", "C(count)"])
 def test_two_forms_of_a_column_do_not_reveal_its_one_rare_value(second):
     table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
@@ -149,6 +157,7 @@ def test_two_forms_of_a_column_do_not_reveal_its_one_rare_value(second):
         fit("linear", f"age ~ {second}", table=table)
 
 
+@pytest.mark.slow
 def test_fit_that_one_owner_refuses_is_recorded_by_none():
     table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
     histories = [MemoryHistory() for _ in range(4)]
@@ -157,6 +166,7 @@ def test_fit_that_one_owner_refuses_is_recorded_by_none():
     assert [history.subsets for history in histories] == [[]] * 4
 
 
+@pytest.mark.slow
 def test_standard_deviation_does_not_reveal_the_group_of_a_rare_value():
     table = trial().assign(count=lambda table: table["smoker"].where(table.index != 17, 2))
     rows = fit("baseline", "died ~ count + age", table=table).table.groupby("variable")
@@ -170,12 +180,14 @@ def test_withheld_rows_depend_on_the_key_and_not_on_the_values():
     assert draws[0][0] == draws[0][2] != draws[0][1]
 
 
+@pytest.mark.slow
 def test_history_of_one_owner_applies_to_all():
     first, others = MemoryHistory(), [MemoryHistory(seed) for seed in range(3)]
     run_fit(trial(), "linear", "age ~ more_gaps", histories=[first, *(MemoryHistory() for _ in others)])
     assert run_fit(trial(), "linear", "age ~ gaps", histories=[*others, first]).rows == 349
 
 
+@pytest.mark.slow
 def test_history_of_an_earlier_release_counts_with_its_rows():
     """That release stored four fields, and its fits in the grid omitted the rows without a training target."""
     folder = network_folder("fits")
@@ -187,6 +199,7 @@ def test_history_of_an_earlier_release_counts_with_its_rows():
     assert mentions(result.flow[0].reason, "earlier release")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["correct", "delete"])
 def test_amendment_is_hidden_among_withheld_rows(change):
     table = trial()
@@ -200,6 +213,7 @@ def test_amendment_is_hidden_among_withheld_rows(change):
     assert (repeated.rows == other.rows == 400) if change == "correct" else repeated.rows <= 389
 
 
+@pytest.mark.slow
 def test_invalid_model_does_not_block_later_fits():
     with pytest.raises(FitError, match="collinear"):
         fit("linear", "age ~ gaps + I(gaps / 2)")
@@ -215,6 +229,7 @@ def run_with(method, formula, histories, minimums=(3, 3, 3, 3)):
     return run_programs([sums.start(position, 4) for position, sums in enumerate(fits)]).only_fit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["linear", "baseline"])
 def test_concurrent_fit_at_one_owner_stops_all_owners(method):
     histories = [SubsetHistory("other", str(owner)) for owner in range(4)]
@@ -222,6 +237,7 @@ def test_concurrent_fit_at_one_owner_stops_all_owners(method):
     assert "in progress" in run_with(method, "died ~ smoker", histories).refusal
 
 
+@pytest.mark.slow
 def test_strictest_minimum_of_owners_applies_to_all():
     histories = [SubsetHistory("other", str(owner)) for owner in range(4)]
     assert "Withheld" in run_with("baseline", "~ three_sites", histories, (3, 4, 3, 3)).notes[-1]

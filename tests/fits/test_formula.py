@@ -100,6 +100,7 @@ _NAMES = st.text("aB1e. -`'\x00\n", min_size=1, max_size=4)
 _PARTS = st.builds(str.format, st.sampled_from(["{}", "`{}`", "I({}=={})", "C({},ref={})", "I({}>{})"]), _NAMES, _NAMES)
 
 
+@pytest.mark.slow
 @given(st.sampled_from("+*: ~"), st.lists(_PARTS, min_size=1, max_size=2))
 def test_canonical_text_parses_to_the_same_formula(separator, parts):
     formula = None

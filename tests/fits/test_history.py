@@ -37,12 +37,14 @@ def correct(table, column):
     return table.assign(**{column: table[column] + (table.index == 0)})
 
 
+@pytest.mark.slow
 def test_table_after_mean_differs_by_ten_patients(table):
     assert run_query(table, "months").sum == table["months"].sum()
     assert 350 < count_summarized(table) <= 390
     assert run_query(table, "months").sum == table["months"].sum()
 
 
+@pytest.mark.slow
 def test_mean_after_table_without_one_patient_is_refused(table):
     assert count_summarized(table) == 399
     for bins in (None, (0, 90, 3)):

@@ -66,6 +66,7 @@ def test_four_hospitals_equal_pooled_fit(method):
     assert any("times as much" in note for note in result.notes) == (method == "poisson")
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "outcome", "column"),
@@ -88,6 +89,7 @@ def test_interactions_references_and_transforms_equal_pooled_fit(method, outcome
     assert any(mentions(note, "Reference", "arm = low") for note in result.notes)
 
 
+@pytest.mark.slow
 def test_interaction_without_main_effect_has_one_slope_per_category():
     table = survival_table(400)
     arms = indicators(table, "arm", "control", "high", "low")
@@ -96,6 +98,7 @@ def test_interaction_without_main_effect_has_one_slope_per_category():
     assert_matches_pooled(result, *pooled_fit("linear", table, np.log(table["months"]), terms))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["logistic", "cox"])
 def test_owners_without_complete_rows_contribute_nothing(method):
@@ -107,6 +110,7 @@ def test_owners_without_complete_rows_contribute_nothing(method):
     assert mentions(result.notes[0], "3 of the 5 owners")
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("method", "outcome"),
@@ -123,6 +127,7 @@ def test_units_do_not_affect_accuracy(method, outcome):
     np.testing.assert_allclose(actual[COLUMNS[:4]] * np.array([[1], [1e-9]]), expected[COLUMNS[:4]], rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_nearly_perfect_linear_fit_has_accurate_errors():
     table = survival_table(400)
     noise = np.random.default_rng(1).normal(size=len(table))
@@ -147,6 +152,7 @@ def troubled_table():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "formula", "facts"),

@@ -62,6 +62,7 @@ def test_survival_table_summary_and_json():
     assert (values["table"][2]["low"], values["table"][2]["events"], values["without"]) == (None, 40, {"d": "declined"})
 
 
+@pytest.mark.slow
 def test_baseline_table_has_one_column_per_group():
     result = run_fit(heart_table(), "baseline", "ill ~ age + sex")
     assert list(result.formatted())[1:] == ["ill = no (n = 411)", "ill = yes (n = 509)", "all (n = 920)"]
@@ -98,6 +99,7 @@ def test_forest_plot_omits_the_intercept():
         make_result("poisson", [term("intercept")]).plot()
 
 
+@pytest.mark.slow
 def test_survival_plot_shows_values_and_numbers_at_risk():
     axes, risk = survival_result().plot().axes
     assert [line.get_xydata().tolist() for line in axes.lines[:3]] == [[[0, 1]], [[5, 0.8]], [[10, 0.4]]]

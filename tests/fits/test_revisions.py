@@ -24,6 +24,7 @@ from tests.support.messages import mentions, naming
 PLAN = StudyPlan((make_request("linear", "died ~ age"),))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("revision", [(), (0,), (2,), (3,)])
 def test_peers_refuse_a_fit_with_an_earlier_release(revision):
     class EarlierSums(FitSums):
@@ -79,6 +80,7 @@ def test_wording_of_notes_counts_only_if_owners_send_no_deviations(fields, expec
     assert [note for note in notes if note in methods] == expected
 
 
+@pytest.mark.slow
 def test_column_name_does_not_turn_a_note_into_a_deviation():
     table = survival_table(400).rename(columns={"died": "withheld"})
     study = run_study(table, ("logistic", "withheld ~ age"))

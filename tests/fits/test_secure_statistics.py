@@ -35,6 +35,7 @@ def query() -> Callable[..., Coroutine[Any, Any, dict[str, Statistics]]]:
     return ask
 
 
+@pytest.mark.slow
 def test_three_peers_get_statistics_of_pooled_rows(query: Callable[..., Any]) -> None:
     async def query_all() -> list[dict[str, Statistics]]:
         return await asyncio.gather(*(query(name, bins=(0, 100, 4)) for name in "abc"))
@@ -63,6 +64,7 @@ def test_consecutive_queries_each_include_all_peers(query: Callable[..., Any]) -
     assert asyncio.run(query_all()) == [[30, 60]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("other", "facts"),
@@ -89,6 +91,7 @@ def test_peer_with_different_query_is_rejected_and_others_continue(
     assert "--run" not in message
 
 
+@pytest.mark.slow
 def test_canceled_peer_leaves_and_others_wait_for_replacement(query: Callable[..., Any]) -> None:
     async def query_all() -> tuple[str, ...]:
         joined = asyncio.Event()
@@ -108,6 +111,7 @@ def test_canceled_peer_leaves_and_others_wait_for_replacement(query: Callable[..
     assert asyncio.run(query_all()) == ("a", "b", "c")
 
 
+@pytest.mark.slow
 def test_query_fails_for_all_peers_if_one_leaves_after_start(query: Callable[..., Any]) -> None:
     async def query_all() -> list[Any]:
         def leave(event: object) -> None:

@@ -11,6 +11,7 @@ def run(program, totals=None):
     return run_programs([encode_program(program(k), k, 3, contribution_bits(3)) for k in range(3)], totals)
 
 
+@pytest.mark.slow
 def test_totals_are_exact_across_several_sums():
     def program(position):
         values = yield from add_over_owners([[1e30, 1.0, -1e30][position], *range(1500)])

@@ -13,6 +13,7 @@ def curves(table, group, times):
     return run_fit(table, "kaplan-meier", f"Surv(months, died) ~ {group}", times)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1, 10])
 def test_whole_times_without_small_counts_give_the_exact_result(unit):
     from statsmodels.duration.survfunc import SurvfuncRight, survdiff
@@ -33,6 +34,7 @@ def test_whole_times_without_small_counts_give_the_exact_result(unit):
     assert (result.log_rank.statistic, result.log_rank.degrees_of_freedom) == (pytest.approx(statistic, rel=1e-10), 2)
 
 
+@pytest.mark.slow
 def test_values_follow_ten_events_and_counts_are_rounded():
     table = survival_table()
     result = curves(table, "arm", (0, 48, 48))
@@ -47,6 +49,7 @@ def test_values_follow_ten_events_and_counts_are_rounded():
     assert result.sums <= 12
 
 
+@pytest.mark.slow
 def test_single_curve_in_another_unit_has_no_test():
     table = survival_table()
     result = run_fit(table, "kaplan-meier", "Surv(I(months / 2), died) ~ 1", (0, 43, 43))
@@ -54,17 +57,20 @@ def test_single_curve_in_another_unit_has_no_test():
     np.testing.assert_allclose(result.table["survival"], pooled_survival(table, 2 * result.table["time"]), atol=0.005)
 
 
+@pytest.mark.slow
 def test_group_without_events_has_no_interval():
     table = survival_table(400)
     row = curves(table.assign(died=table["died"] * table["smoker"]), "smoker", (0, 24, 24)).to_json()["table"][0]
     assert (row["time"], row["survival"], row["low"], row["high"]) == (24, 1, None, None)
 
 
+@pytest.mark.slow
 def test_curve_does_not_date_the_last_death():
     table = survival_table(200).assign(months=np.arange(200) + 0.5, died=1)
     assert curves(table, "1", (0, 300, 150)).table[["time", "survival"]][-2:].values.tolist() == [[190, 0.05], [300, 0]]
 
 
+@pytest.mark.slow
 def test_coarse_grid_gives_the_test_stratified_by_owner():
     from statsmodels.duration.survfunc import survdiff
 
@@ -87,6 +93,7 @@ def test_groups_at_different_owners_need_a_fine_grid_for_the_test():
     assert fine.log_rank.p_value < 0.001
 
 
+@pytest.mark.slow
 def test_stratified_test_is_never_that_of_a_single_owner():
     table = survival_table(3000)
     table["hospital"] = np.where(table.index < 60, np.where(table["smoker"], "a", "b"), "c")
@@ -106,6 +113,7 @@ def test_second_grid_releases_nothing_close_to_the_first():
         assert np.diff(np.unique([rows["died"][rows["months"] <= time].sum() for time in times])).min() >= 10
 
 
+@pytest.mark.slow
 def test_curve_with_only_close_times_is_refused():
     table = survival_table(400).assign(months=np.arange(400), died=1)
     curves(table, "1", (0, 100, 2))
@@ -113,6 +121,7 @@ def test_curve_with_only_close_times_is_refused():
         curves(table, "1", (0, 102, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("group", "intervals", "facts"),
     [("age", 12, ("age", "continuous", "I(age > 60)")), ("arm", 1, ("too coarse", "more intervals"))],
@@ -128,6 +137,7 @@ def dated_table():
     return table.assign(death=end.where(table["died"] == 1), visit=end - table["died"])
 
 
+@pytest.mark.slow
 def test_duration_ends_at_the_first_date_that_exists():
     from statsmodels.duration.hazard_regression import PHReg
 
@@ -142,6 +152,7 @@ def test_duration_ends_at_the_first_date_that_exists():
     assert line_mentions(repr(result), "no value for Death or visit", 20)
 
 
+@pytest.mark.slow
 def test_mean_duration_does_not_reveal_a_rare_end():
     table = dated_table()
     derive = {"time": {"days_from": "entry", "to": ["death", "visit"]}}
@@ -155,6 +166,7 @@ def planned_curves(times, report_at=(), time="months"):
     return "kaplan-meier", f"Surv({time}, died) ~ arm", {"times": list(times), "report_at": list(report_at)}
 
 
+@pytest.mark.slow
 def test_reporting_times_come_first_in_their_order():
     table = survival_table(400).assign(months=np.arange(400) / 4 + 0.1, died=1, arm="a")
     result, again = (run_study(table, planned_curves((0, 40, 40), [19, 18, 1, 39]))["0"] for _ in range(2))
@@ -173,6 +185,7 @@ def test_reporting_time_must_be_on_the_grid(time):
         run_study([], planned_curves((0, 60, 60), [time]))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("year", [1, 12, 365.25])
 def test_ten_year_curve_has_a_value_at_five_years(year):
@@ -181,6 +194,7 @@ def test_ten_year_curve_has_a_value_at_five_years(year):
     assert (curves(table, "arm", (0, 10 * year, 60)).table["time"] == 5 * year).sum() == 3
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(30))
 def test_figure_agrees_with_the_pooled_rows(seed):

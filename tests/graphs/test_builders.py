@@ -144,6 +144,7 @@ def is_prime(number: int) -> bool:
     return number > 1 and all(number % d for d in range(2, number))
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(st.sampled_from(STATIC), st.integers(1, 48))
 def test_static_topology_is_connected_or_rejected(name: str, nodes: int) -> None:
@@ -168,6 +169,7 @@ def test_degree_suggested_for_small_random_regular_is_valid(nodes: int) -> None:
     assert build(f"random-regular:{str(caught.value).split()[-1].removesuffix('.')}", nodes).connected
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.integers(1, 30).flatmap(lambda n: st.tuples(st.just(n), st.integers(0, n - 1))), st.integers(0, 99))
 def test_random_regular_is_regular_and_reproducible(nodes_k: tuple[int, int], seed: int) -> None:
@@ -400,6 +402,7 @@ def test_different_seed_gives_different_graph(name: str) -> None:
     assert build(name, 40, seed=1) == build(f"{name}:seed=1", 40)
 
 
+@pytest.mark.slow
 def test_erdos_renyi_has_expected_edge_count_and_degrees() -> None:
     # 40 samples of 1225 pairs with p = 0.3: mean 14700, standard deviation √(14700 · 0.7) = 101.4.
     counts = [len(build("erdos-renyi:p=0.3", 50, seed=seed).pairs) for seed in range(40)]

@@ -146,6 +146,7 @@ def test_undirected_matrix_is_exactly_symmetric_and_stochastic(topology: Topolog
     assert (spectral_gap(matrix) > 1e-9) == topology.connected  # Metropolis keeps every eigenvalue above -1
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(circulant())
 def test_regular_directed_matrix_is_doubly_stochastic(topology: Topology) -> None:
@@ -164,6 +165,7 @@ def assert_rows_match_live_weights(topology: Topology) -> None:
         assert stored == mixing_weights(topology, node)  # exact equality, without a tolerance
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.one_of(undirected_topologies(), circulant()))
 def test_sparse_rows_match_live_peer_weights_exactly(topology: Topology) -> None:
@@ -211,6 +213,7 @@ def test_sparse_matrix_rejects_undeclared_drift() -> None:
     assert mixing_matrix(declared).sum(axis=1) == pytest.approx([1, 1, 1], abs=1e-15)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(undirected_topologies(), st.data())
 def test_reassigning_missing_weights_changes_only_self_weight(topology: Topology, data: st.DataObject) -> None:

@@ -70,6 +70,7 @@ def test_symmetric_random_schedule_floor_matches_closed_form() -> None:
     assert abs(estimate.value - factor / (1 - factor) * 24 / 25) < 4 * estimate.standard_error
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "nodes", "factor"),
@@ -189,6 +190,7 @@ def test_one_peer_exponential_is_not_exact_between_powers_of_two(nodes: int, lef
     assert (1 - prediction.singular_gap) ** (prediction.schedule.period or 0) == pytest.approx(left, abs=5.1e-5)
 
 
+@pytest.mark.slow
 def test_random_schedule_gaps_use_mean_square_contraction() -> None:
     prediction = Prediction(schedule("random-matching", 16))
     assert prediction.spectral_gap == prediction.singular_gap == pytest.approx(1 - (14 / 30) ** 0.5, rel=1e-9)
@@ -219,6 +221,7 @@ def test_disconnected_topology_has_no_floor_and_never_mixes() -> None:
     assert prediction.spectral_gap == pytest.approx(0, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_drifting_weights_are_not_doubly_stochastic() -> None:
     assert Prediction(schedule("star", 9)).doubly_stochastic
     drifting = Prediction(apply_mixing_method(schedule("star", 9), "uniform"))

@@ -76,6 +76,7 @@ def test_stationary_distribution_is_proportional_to_sample_counts(
     assert np.abs(matrix.sum(axis=1) - 1).max() < 1e-14
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(topologies_with_counts())
 def test_sparse_rows_match_live_peer_weights_exactly(
@@ -96,6 +97,7 @@ def test_sparse_rows_match_live_peer_weights_exactly(
             assert stored == weights(graph, node, counts_by_node)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(undirected_topologies(), st.integers(1, 10**9))
 def test_equal_counts_match_unweighted_mixing_exactly(topology: Topology, count: int) -> None:

@@ -225,6 +225,7 @@ def test_base_graph_has_expected_weights_in_each_round(nodes: int, k: int, round
         assert len(base.at(round).edges) == sum(len(edges.split()) for edges in links.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "dims", "settled"),
     [
@@ -354,6 +355,7 @@ def test_random_matching_leaves_at_most_one_node_unmatched(nodes: int, pairs: in
         assert matching.at(round).degrees.max() == 1
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 40).flatmap(lambda n: st.tuples(st.just(n), st.integers(1, n - 1))), st.integers(0, 99))
 def test_epidemic_oracle_is_regular(nodes_s: tuple[int, int], seed: int) -> None:
@@ -365,6 +367,7 @@ def test_epidemic_oracle_is_regular(nodes_s: tuple[int, int], seed: int) -> None
     assert build(f"epidemic-oracle:s={s}", nodes, round=seed, seed=seed).degrees.tolist() == [s] * nodes
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 40).flatmap(lambda n: st.tuples(st.just(n), st.integers(1, n - 1))), st.integers(0, 99))
 def test_epidemic_local_sends_to_s_neighbors(nodes_s: tuple[int, int], seed: int) -> None:
@@ -376,6 +379,7 @@ def test_epidemic_local_sends_to_s_neighbors(nodes_s: tuple[int, int], seed: int
         assert set(rows[node, list(topology.sources(node))]) <= {1 / (1 + topology.degree(node))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "share"), [("epidemic-oracle:s=2", 0.4), ("epidemic-oracle:s=3", 0.6)])
 def test_epidemic_oracle_samples_pairs_uniformly(spec: str, share: float) -> None:
     graph_schedule = schedule(spec, 6)
@@ -385,6 +389,7 @@ def test_epidemic_oracle_samples_pairs_uniformly(spec: str, share: float) -> Non
     assert all(abs(count - 800 * share) < 4.5 * deviation for count in counts.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("s", [1, 2, 4])
 def test_epidemic_local_samples_recipients_uniformly(s: int) -> None:
     graph_schedule = schedule(f"epidemic-local:s={s}", 6)
@@ -420,6 +425,7 @@ def test_undirected_equi_dynamic_pairs_nodes_at_equal_offset(nodes: int) -> None
         assert set(topology.link_weights.tolist()) == {0.5 * ((nodes - 1) / nodes)}
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.sampled_from([*SCHEDULES, "equi-dynamic:directed=false"]), st.integers(1, 40), st.integers(0, 20))
 def test_all_schedules_except_epidemic_local_preserve_average(name: str, nodes: int, round: int) -> None:

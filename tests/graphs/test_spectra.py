@@ -104,6 +104,7 @@ def test_fourier_spectrum_matches_dense_eigenvalues(name: str, nodes: int) -> No
     assert (fourier_values**3).sum() == pytest.approx((dense_values**3).sum(), abs=1e-10)  # checks the multiplicities
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.integers(2, 12), st.integers(0, 99))
 def test_random_circulant_spectrum_matches_dense_eigenvalues(nodes: int, seed: int) -> None:
@@ -163,6 +164,7 @@ def test_noise_floor_matches_reference_values(name: str, nodes: int, floor: floa
     assert periodic_noise_floor([matrix]) == pytest.approx(floor, abs=5.1e-4)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.integers(3, 14), st.integers(0, 99))
 def test_eigenvalue_formulas_match_matrix_equation_on_random_graphs(nodes: int, seed: int) -> None:
@@ -226,6 +228,7 @@ def test_single_node_has_unit_gap_and_zero_noise_floor() -> None:
     assert len(non_consensus_eigenvalues(spectrum(matrix))) == 0
 
 
+@pytest.mark.slow
 def test_sparse_solvers_compute_gaps_of_large_matrices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spectra, "MAX_SYMMETRIC_NODES", 100)
     monkeypatch.setattr(spectra, "MAX_DENSE_NODES", 100)
@@ -242,6 +245,7 @@ def test_sparse_solvers_compute_gaps_of_large_matrices(monkeypatch: pytest.Monke
     assert not spectra.is_spectrum_tractable(csr_array(directed))
 
 
+@pytest.mark.slow
 def test_large_torus_spectrum_is_tractable() -> None:
     matrix = mixing_csr(build("torus", 16_384))
     assert spectral_gap(matrix) == pytest.approx(2 / 5 * (1 - math.cos(2 * math.pi / 128)), rel=1e-9)
@@ -261,6 +265,7 @@ def test_noise_simulation_matches_exact_values(name: str) -> None:
     assert abs(neighbors.value - periodic_effective_neighbors(matrices, 0.9)) < 4 * neighbors.standard_error
 
 
+@pytest.mark.slow
 def test_noise_simulation_is_deterministic_for_seed() -> None:
     topology_schedule = schedule("epidemic-local:s=2", 8)
     assert simulate_noise(topology_schedule, rounds=20, seed=1) == simulate_noise(topology_schedule, rounds=20, seed=1)

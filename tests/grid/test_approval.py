@@ -316,6 +316,7 @@ def train_two_peers(proposed: Proposal, gated_run: GatedRun, sink: Callable[[Run
     return network.run()
 
 
+@pytest.mark.slow
 def test_revoking_owner_leaves_run_while_others_continue() -> None:
     proposed = proposal(rounds=6, steps=2)
     id = submit_request(NO_NOISE_POLICY, proposed)

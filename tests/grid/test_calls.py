@@ -94,6 +94,7 @@ def test_large_messages_are_transferred_up_to_size_limit() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_timed_out_call_is_cancelled_at_both_ends() -> None:
     async def scenario() -> None:
         cancelled = asyncio.Event()

@@ -27,6 +27,7 @@ async def wait_for_datasets(lan: GridLan, nodes: list[GridNode], names: list[str
     await lan.wait_until(lambda: all([card.name for card in node.table.search("#mnist")] == names for node in nodes))
 
 
+@pytest.mark.slow
 def test_publications_and_withdrawals_reach_existing_and_new_nodes() -> None:
     async def scenario() -> None:
         lan = GridLan()

@@ -107,6 +107,7 @@ def test_client_reconnects_to_restarted_owner(north: Network) -> None:
             assert network.do(lambda: network.node.wait_until(lambda: network.node.is_connected(north.node.id), 10.0))
 
 
+@pytest.mark.slow
 def test_known_owner_is_rediscovered_without_multicast() -> None:
     def start_without_discovery(name: str, port: int | None = None, peers: tuple[str, ...] = ()) -> Network:
         return Network(GridNode(name, interface=LOOPBACK, port=port, peers=peers, discovery=no_discovery))
@@ -128,6 +129,7 @@ def test_known_owner_is_rediscovered_without_multicast() -> None:
         assert wait_for_connection(south, north)
 
 
+@pytest.mark.slow
 def test_second_process_with_same_name_is_rejected(north: Network) -> None:
     with pytest.raises(UsageError, match=naming(Path("identities/north.json"), "in use")):
         p2pfl.connect(name="north", interface=LOOPBACK, wait_s=0)

@@ -33,6 +33,7 @@ def clinic(tmp_path):
     return path
 
 
+@pytest.mark.slow
 def test_analyze_table_classifies_each_column(clinic):
     advice = analyze_table(clinic)
     assert advice.rows == ROWS
@@ -60,6 +61,7 @@ def test_analyze_table_classifies_each_column(clinic):
     assert all(column.why for column in advice.columns)
 
 
+@pytest.mark.slow
 def test_advice_round_trips_through_json(clinic):
     advice = analyze_table(clinic)
     assert msgspec.json.decode(msgspec.json.encode(advice), type=TableAdvice) == advice
@@ -75,6 +77,7 @@ def test_column_argument_parses_to_proposed_declaration():
         assert set(advice.declaration) == set(column)
 
 
+@pytest.mark.slow
 def test_overlong_column_name_is_reported_before_publication(tmp_path):
     question = "How often were you short of breath on the stairs in the last year?"
     path = tmp_path / "survey.csv"
@@ -94,6 +97,7 @@ def test_column_of_rare_values_is_withheld():
     assert (advice.kind, advice.proposed, advice.values) == ("text", False, ())
 
 
+@pytest.mark.slow
 def test_proposed_declaration_can_be_published(tmp_path, home):
     answers = ["I agree" + " very" * 20 + " much", "I do not agree"]
     lines = [f"{row % 50:02}x,{answers[row % 2]},{row % 3 % 2}" for row in range(1000)]

@@ -223,6 +223,7 @@ def test_partner_counts_as_missed_after_restart_until_it_connects() -> None:
     assert {other: count.missed for other, count in counter.averaged.items()} == {"b": 1, "c": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "rounds"), [(3, 5), (4, 5), (4, 10), (5, 3), (4, 200)])
 def test_contributors_follow_order_of_random_matchings(count: int, rounds: int) -> None:
     names = "abcde"[:count]

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 import torch
 
 from p2pfl.budget.account import Account
@@ -45,6 +46,7 @@ def test_rounds_missing_from_ledger_are_recovered_once() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_concurrent_recoveries_count_each_round_once() -> None:
     queue = RequestQueue()
     train(queue)

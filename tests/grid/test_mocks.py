@@ -79,6 +79,7 @@ RESCALINGS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rescale", RESCALINGS.values(), ids=RESCALINGS)
 def test_copied_images_are_detected_after_rescaling(
     digits: torch.Tensor, rescale: Callable[[torch.Tensor], torch.Tensor]

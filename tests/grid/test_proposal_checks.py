@@ -63,6 +63,7 @@ def test_proposal_within_policy_is_approved_and_stored(submission: tuple[Proposa
     assert checked_state(proposal, weights) == "denied"  # it adds no noise
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("change", "facts"),
@@ -83,6 +84,7 @@ def test_untrainable_proposal_is_rejected(
     assert RequestQueue().all() == []
 
 
+@pytest.mark.slow
 def test_mismatched_nonfinite_or_corrupt_weights_are_rejected(submission: tuple[Proposal, bytes]) -> None:
     valid = {"1.weight": torch.zeros(10, 784), "1.bias": torch.zeros(10)}
     for invalid in ({"1.weight": valid["1.weight"]}, {**valid, "1.bias": torch.full((10,), torch.nan)}):
@@ -92,6 +94,7 @@ def test_mismatched_nonfinite_or_corrupt_weights_are_rejected(submission: tuple[
         checked_state(submission[0], b"no such file")
 
 
+@pytest.mark.slow
 def test_adam_without_noise_is_flagged_for_owner(submission: tuple[Proposal, bytes]) -> None:
     proposal, weights = submission
     update_dataset("scans", policy="train-clip")
@@ -100,6 +103,7 @@ def test_adam_without_noise_is_flagged_for_owner(submission: tuple[Proposal, byt
     assert "Adam moves each parameter" in stored.reason
 
 
+@pytest.mark.slow
 def test_model_with_fewer_outputs_than_classes_is_rejected(submission: tuple[Proposal, bytes]) -> None:
     model = nn.Sequential(nn.Flatten(), nn.Linear(784, 9))
     graph, tensors = export(model, torch.zeros(2, 1, 28, 28))
@@ -108,6 +112,7 @@ def test_model_with_fewer_outputs_than_classes_is_rejected(submission: tuple[Pro
         checked_state(*with_weights(proposal, tensors))
 
 
+@pytest.mark.slow
 def test_unpublished_dataset_is_reported(submission: tuple[Proposal, bytes]) -> None:
     with pytest.raises(UsageError, match="no dataset named 'lungs'"):
         checked_state(*submission, dataset="lungs")

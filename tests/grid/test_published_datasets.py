@@ -55,6 +55,7 @@ def encoded_catalog(identity: Identity = ALICE) -> bytes:
     return signed.body
 
 
+@pytest.mark.slow
 def test_table_schema_contains_no_values_derived_from_rows(patients: Path) -> None:
     dataset = publish_dataset("ill-patients", make_dataset_source(str(patients), target="ill"))
     assert dataset.tags == ("ill", "patients")
@@ -67,6 +68,7 @@ def test_table_schema_contains_no_values_derived_from_rows(patients: Path) -> No
     assert (dataset.policy_name, "recipes = []" in dataset.policy) == ("locked", True)
 
 
+@pytest.mark.slow
 def test_declared_columns_are_published_and_used_for_training(patients: Path) -> None:
     columns = {"age": (0.0, 120.0), "city": ("Paris", "Berlin")}
     dataset = publish_dataset("patients", make_dataset_source(str(patients), target="ill", columns=columns))
@@ -83,6 +85,7 @@ def test_declared_columns_are_published_and_used_for_training(patients: Path) ->
     assert schema_differences(dataset_cards(ALICE.peer)) == []
 
 
+@pytest.mark.slow
 def test_shared_preprocessing_overrides_local_scaling(patients: Path) -> None:
     dataset = publish_dataset("patients", make_dataset_source(str(patients), target="ill"))
     assert dataset.schema.columns_without_range == ("age",)
@@ -96,6 +99,7 @@ def test_shared_preprocessing_overrides_local_scaling(patients: Path) -> None:
         build_preprocessing(dataset.schema, {})
 
 
+@pytest.mark.slow
 def test_regression_target_is_scaled_by_declared_range(tmp_path: Path) -> None:
     file = tmp_path / "homes.csv"
     file.write_text("size,price\n" + "".join(f"{50 + row},{1000.5 * row}\n" for row in range(30)))
@@ -119,6 +123,7 @@ def write_images(folder: Path, counts: dict[str, int]) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_image_folder_is_published(tmp_path: Path) -> None:
     folder = write_images(tmp_path / "scans", {"healthy": 14, "ill": 12})
     dataset = publish_dataset("scans", make_dataset_source(str(folder)), policy="train-dp", tags=["#XRay, lungs"])
@@ -127,6 +132,7 @@ def test_image_folder_is_published(tmp_path: Path) -> None:
     assert len(dataset.load_data().train) == dataset.samples
 
 
+@pytest.mark.slow
 def test_owner_can_declare_classes_without_samples(tmp_path: Path) -> None:
     folder = write_images(tmp_path / "pets", {"cat": 10, "dog": 11})
     dataset = publish_dataset("pets", make_dataset_source(str(folder), classes=("dog", "cat", "bird")))
@@ -170,6 +176,7 @@ def test_data_function_in_module_loads_from_another_folder(tmp_path: Path, monke
     assert (dataset.schema.task, dataset.change_warning()) == ("regression", "")
 
 
+@pytest.mark.slow
 def test_changed_file_is_reported(patients: Path) -> None:
     dataset = publish_dataset("patients", make_dataset_source(str(patients), target="ill"))
     patients.touch()
@@ -230,6 +237,7 @@ def test_mock_containing_private_rows_is_rejected(tmp_path: Path) -> None:
         publish_dataset("digits", source, mock=save_npz(tmp_path / "mock.npz", np.zeros((40, 5, 5), np.uint8)))
 
 
+@pytest.mark.slow
 def test_withdrawal_deletes_catalog_entry_but_not_data(patients: Path, home: Path) -> None:
     publish_dataset("patients", make_dataset_source(str(patients), target="ill"))
     withdraw_dataset("patients")
@@ -240,12 +248,14 @@ def test_withdrawal_deletes_catalog_entry_but_not_data(patients: Path, home: Pat
         withdraw_dataset("patients")
 
 
+@pytest.mark.slow
 def test_catalog_files_are_readable_only_by_owner(patients: Path, home: Path) -> None:
     dataset = publish_dataset("patients", make_dataset_source(str(patients), target="ill"))
     assert has_mode(dataset.folder, 0o700)
     assert {has_mode(path, 0o600) for path in dataset.folder.iterdir()} == {True}
 
 
+@pytest.mark.slow
 def test_watcher_detects_publication_policy_edit_and_withdrawal(patients: Path) -> None:
     watcher = CatalogWatcher()
     assert watcher.has_changed()
@@ -258,6 +268,7 @@ def test_watcher_detects_publication_policy_edit_and_withdrawal(patients: Path) 
     assert watcher.has_changed()
 
 
+@pytest.mark.slow
 def test_missing_policy_file_locks_dataset(patients: Path) -> None:
     dataset = publish_dataset("patients", make_dataset_source(str(patients), target="ill"), policy="train-dp")
     dataset.policy_path.unlink()
@@ -300,6 +311,7 @@ def test_default_tags_are_valid_words_of_name() -> None:
     assert len(normalize_tags(None, ".".join(f"q{number}" for number in range(20)))) == 16
 
 
+@pytest.mark.slow
 def test_duplicate_name_is_rejected(patients: Path) -> None:
     source = make_dataset_source(str(patients), target="ill")
     publish_dataset("patients", source)
@@ -307,6 +319,7 @@ def test_duplicate_name_is_rejected(patients: Path) -> None:
         publish_dataset("patients", source)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("samples", "rounded"), [(3, 0), (10, 10), (14, 10), (162, 200), (96_000, 100_000)])
 def test_sample_count_is_rounded_to_one_significant_digit(samples: int, rounded: int, patients: Path) -> None:
     dataset = publish_dataset("patients", make_dataset_source(str(patients), target="ill"))
@@ -316,6 +329,7 @@ def test_sample_count_is_rounded_to_one_significant_digit(samples: int, rounded:
     assert isinstance(dataset, PublishedDataset)
 
 
+@pytest.mark.slow
 def test_data_function_in_file_loads_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     part = "np.eye(2).repeat(40, 0), np.arange(80) // 40"
     code = f"import numpy as np\ndef rows():\n    part = {part}\n    return part, part\n"
@@ -328,6 +342,7 @@ def test_data_function_in_file_loads_from_another_folder(tmp_path: Path, monkeyp
     assert [len(dataset.source.load().train) for dataset in read_published_datasets().values()] == [80, 80]
 
 
+@pytest.mark.slow
 def test_outlier_image_does_not_determine_published_shape(tmp_path: Path) -> None:
     for kind in ("cat", "dog"):
         (tmp_path / "scans" / kind).mkdir(parents=True)
@@ -340,6 +355,7 @@ def test_outlier_image_does_not_determine_published_shape(tmp_path: Path) -> Non
     assert update_dataset("scans").schema.shape == (3, 8, 8)
 
 
+@pytest.mark.slow
 def test_outlier_row_does_not_determine_published_task(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text("age,ill\n" + "".join(f"{20 + row},{row % 2}\n" for row in range(40)) + "70,0.5\n")
@@ -351,6 +367,7 @@ def test_outlier_row_does_not_determine_published_task(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_labeled_images_are_published_at_named_size(tmp_path: Path) -> None:
     for index in range(24):
         Image.new("L", (20, 20), index).save(tmp_path / f"{index}.png")

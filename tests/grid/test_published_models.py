@@ -177,6 +177,7 @@ def test_ambiguous_model_name_requires_owner_prefix() -> None:
         choose_model("digit", [ours, theirs, copy])
 
 
+@pytest.mark.slow
 def test_model_file_with_graph_loads_without_code(exported: Exported, tmp_path: Path) -> None:
     model, graph, weights = exported
     path = tmp_path / "model.safetensors"
@@ -189,6 +190,7 @@ def test_model_file_with_graph_loads_without_code(exported: Exported, tmp_path: 
     assert {name for name, _ in loaded.named_parameters()} == {"last.weight", "last.bias"}
 
 
+@pytest.mark.slow
 def test_model_file_with_invalid_or_oversized_graph_is_rejected(exported: Exported, tmp_path: Path) -> None:
     _, graph, weights = exported
     path = tmp_path / "model.safetensors"

@@ -237,6 +237,7 @@ def patients(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_column_values_are_in_original_units(patients: Path) -> None:
     source = make_dataset_source(str(patients), target="ill", missing="mean", columns={"sex": ("f", "m")})
     queries = (ColumnQuery(column="age", bins=(30, 40, 1)), ColumnQuery(column="sex", values=("f", "m", "x")))
@@ -246,6 +247,7 @@ def test_column_values_are_in_original_units(patients: Path) -> None:
     assert np.bincount(sex.astype(int)).tolist() == [29, 29, 0, 2]  # x is undeclared, so it counts as "other"
 
 
+@pytest.mark.slow
 def test_partition_contributes_only_its_own_rows(patients: Path) -> None:
     source = make_dataset_source(str(patients), target="ill", missing="drop", columns={"sex": ("f", "m")})
     parts = [msgspec.structs.replace(source, part=(index, 2)) for index in (1, 2)]

@@ -23,6 +23,7 @@ def test_stored_request_is_found_by_id_prefix() -> None:
     assert stored.state(NOW, NO_RELEASES) == "waiting"
 
 
+@pytest.mark.slow
 def test_ambiguous_or_empty_id_prefix_is_rejected() -> None:
     stored = [
         RequestQueue().put(request(MANUAL_APPROVAL_POLICY, proposal(nonce)), WEIGHTS)
@@ -95,6 +96,7 @@ def test_request_with_altered_proposer_graph_or_weights_is_rejected() -> None:
         RequestQueue().put(original, WEIGHTS[:-1] + b"!")
 
 
+@pytest.mark.slow
 def test_open_requests_per_proposer_are_limited() -> None:
     queue = RequestQueue()
     for nonce in range(MAX_OPEN_PER_PROPOSER):

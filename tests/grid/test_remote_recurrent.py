@@ -49,6 +49,7 @@ def remote_and_local_results(layer: nn.Module, inputs: torch.Tensor) -> tuple[li
     return results[0], results[1]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", LAYERS)
 def test_remote_layer_matches_local_outputs_and_gradients(name: str) -> None:
@@ -79,6 +80,7 @@ class NextWordModel(nn.Module):
         return self.out(outputs), state
 
 
+@pytest.mark.slow
 def test_hidden_state_stays_on_worker_between_batches() -> None:
     text = torch.randint(9, (2, 25), generator=torch.Generator().manual_seed(2))
     (alice,) = p2pfl.workers("alice")
@@ -107,6 +109,7 @@ def test_hidden_state_stays_on_worker_between_batches() -> None:
     assert trained[1](text)[0].shape == (2, 25, 9)
 
 
+@pytest.mark.slow
 def test_group_gradients_match_those_of_combined_batch() -> None:
     torch.manual_seed(0)
     layer = nn.GRU(4, 2)
@@ -138,6 +141,7 @@ def test_remote_layer_keeps_its_class_and_restores_onednn_setting() -> None:
     assert torch.backends.mkldnn.enabled == before
 
 
+@pytest.mark.slow
 def test_overlapping_threads_restore_onednn_setting() -> None:
     """The thread that enters the context first also leaves it first."""
     started, ended = threading.Event(), threading.Event()

@@ -100,6 +100,7 @@ def test_gradients_reach_remote_leaves() -> None:
     assert x.grad.get().tolist() == [2.0, 4.0, 6.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_training_across_workers_matches_local_training(name: str) -> None:
     workers = p2pfl.workers("alice", "bob")
@@ -115,6 +116,7 @@ def test_training_across_workers_matches_local_training(name: str) -> None:
     assert max_weight_difference(model, local) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_group_step_matches_local_step_on_combined_batch(name: str) -> None:
@@ -155,6 +157,7 @@ def test_group_accumulates_gradients_over_batches() -> None:
     assert weight.weight.grad.get().item() == pytest.approx(16.5)
 
 
+@pytest.mark.slow
 def test_training_step_awaits_no_response_and_transfers_no_weights() -> None:
     channel = CountingChannel(TensorStore("alice"))
     alice = RemoteWorker("alice", channel)
@@ -207,6 +210,7 @@ def test_group_loss_is_fetched_together_with_gradients() -> None:
     assert [channel.round_trips for channel in channels] == [2, 2]  # one for the gradients, one for `each`
 
 
+@pytest.mark.slow
 def test_common_layers_train_remotely_and_evaluate_locally() -> None:
     (alice,) = p2pfl.workers("alice")
     torch.manual_seed(0)
@@ -227,6 +231,7 @@ def test_common_layers_train_remotely_and_evaluate_locally() -> None:
     assert max_weight_difference(model, local) < 1e-6
 
 
+@pytest.mark.slow
 def test_transformer_trains_remotely() -> None:
     (alice,) = p2pfl.workers("alice")
     torch.manual_seed(0)
@@ -240,6 +245,7 @@ def test_transformer_trains_remotely() -> None:
     assert max_weight_difference(model, local) < 1e-6
 
 
+@pytest.mark.slow
 def test_model_alternates_local_and_remote_steps_with_one_optimizer() -> None:
     (alice,) = p2pfl.workers("alice")
     local = net()

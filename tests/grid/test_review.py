@@ -42,6 +42,7 @@ def review(formula: str = "ill ~ AGE", owners: int | None = None, *, title="", a
     return review_question("patients", study, Asker("s" * 52, "sofia"), "lab", OWNER, owners)
 
 
+@pytest.mark.slow
 def test_only_policy_that_names_fits_allows_them(published: PublishedDataset) -> None:
     assert review().owners == 3
     for name in PRESETS.keys() - {"fits"}:
@@ -50,6 +51,7 @@ def test_only_policy_that_names_fits_allows_them(published: PublishedDataset) ->
             review()
 
 
+@pytest.mark.slow
 def test_dataset_with_privacy_budget_takes_no_part(published: PublishedDataset) -> None:
     set_limit(published.ledger_name, Limit(4.0))
     with pytest.raises(Denied) as refusal:
@@ -58,6 +60,7 @@ def test_dataset_with_privacy_budget_takes_no_part(published: PublishedDataset) 
     assert "patients.csv" not in str(refusal.value)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("published")
 @pytest.mark.parametrize(
     ("formula", "owners", "facts"),
@@ -77,6 +80,7 @@ def decide(action, **payload):
     return RequestsTab(ConsoleContext()).actions[action]({"id": request.id[:8], **payload})["request"]
 
 
+@pytest.mark.slow
 def test_plan_needs_one_approval_and_a_changed_plan_another(published):
     published.policy_path.write_text(ASKS_OWNER)
     with pytest.raises(Denied, match="Ask the owner"):  # a single fit never waits
@@ -111,6 +115,7 @@ def log_answer(published):
     ReleaseGate(ReleaseSource(published.ledger_name), policy=Requested()).release("totals", {"s" * 52: ""})
 
 
+@pytest.mark.slow
 def test_only_changed_values_are_an_amendment(published):
     log_answer(published)
     mark, file = review().mark, Path(published.source.data)
@@ -127,6 +132,7 @@ def test_only_changed_values_are_an_amendment(published):
     assert review(amendments=1).mark != mark
 
 
+@pytest.mark.slow
 def test_declaring_a_category_of_one_row_is_an_amendment(tmp_path):
     file = write(tmp_path / "raw.csv", patients(200)[["age"]].assign(arm=["a", "b"] * 99 + ["c", "a"]))
     before = publish_dataset("patients", make_dataset_source(file, columns={"arm": ("a", "b")}), policy="fits")
@@ -136,6 +142,7 @@ def test_declaring_a_category_of_one_row_is_an_amendment(tmp_path):
     assert (after.amendments, after.rows_id == before.rows_id) == (1, False)
 
 
+@pytest.mark.slow
 def test_fits_read_all_rows_and_dates_of_a_table_with_or_without_a_target(tmp_path):
     table = patients(200)[["age", "ill"]].assign(seen="3 Jan 1970", arm=["a", "b"] * 99 + ["c", None])
     table.loc[:29, "ill"] = None

@@ -22,12 +22,14 @@ def stranger(net: VirtualNetwork, node: VirtualPeer) -> VirtualPeer:
     return next(other for other in net.living if other is not node and not node.core.roster.is_connected(other.peer))
 
 
+@pytest.mark.slow
 def test_twelve_nodes_keep_a_full_mesh_without_pings() -> None:
     net = grid(12)
     assert link_counts(net) == [11] * 12
     assert not net.links.sent["Ping"]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("nodes", "discovers"), [(14, "first"), (24, "all"), (64, "first")])
 def test_large_network_keeps_few_links_and_all_nodes_online(nodes: int, discovers: str) -> None:
@@ -39,6 +41,7 @@ def test_large_network_keeps_few_links_and_all_nodes_online(nodes: int, discover
     assert not any(node.find_events(PeerGone) for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_held_link_stays_open_and_then_closes_without_a_suspicion() -> None:
     net = grid(14)
     caller, callee = net[1], stranger(net, net[1])
@@ -51,6 +54,7 @@ def test_held_link_stays_open_and_then_closes_without_a_suspicion() -> None:
     assert not net.links.sent["Suspicion"]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("fault", "limit_s"), [("silence", 20), ("crash", 12), ("goodbye", 1)])
 def test_all_nodes_notice_a_departure_and_the_return(fault: str, limit_s: float) -> None:
@@ -67,6 +71,7 @@ def test_all_nodes_notice_a_departure_and_the_return(fault: str, limit_s: float)
     assert all_are_online(net)
 
 
+@pytest.mark.slow
 def test_one_node_cannot_have_another_declared_dead() -> None:
     net = grid(14)
     liar, victim = net[1], stranger(net, net[1])

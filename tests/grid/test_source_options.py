@@ -44,6 +44,7 @@ def split_cells(dataset: PublishedDataset, column: str) -> list[set[Any]]:
     return [{*part.rows.table[column].iloc[part.rows.positions]} for part in (data.train, data.test) if part.rows]
 
 
+@pytest.mark.slow
 def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
     notes: list[str] = []
     dataset = publish_dataset("visits", make_dataset_source(str(visits), target="ill"), on_note=notes.append)
@@ -54,11 +55,13 @@ def test_detected_group_is_stored_and_not_published(visits: Path) -> None:
     assert (len(train | test), train & test) == (40, set())
 
 
+@pytest.mark.slow
 def test_declared_id_column_stays_an_input(visits: Path) -> None:
     dataset = publish(visits, columns={"patient_id": (0, 50)})
     assert (dataset.source.reading, dataset.schema.shape) == ({"group": "none"}, (2,))
 
 
+@pytest.mark.slow
 def test_start_of_test_period_is_fixed_at_publication(visits: Path) -> None:
     dataset = publish(visits, time="date", ignore=["patient_id"])
     assert [column.name for column in dataset.schema.columns] == ["lb"]
@@ -72,6 +75,7 @@ def test_start_of_test_period_is_fixed_at_publication(visits: Path) -> None:
     assert split_cells(update_dataset("visits"), "date") == [train, test | {"2025-01-01"}]
 
 
+@pytest.mark.slow
 def test_training_rows_do_not_depend_on_other_rows_of_their_group(visits: Path) -> None:
     dataset = publish(visits, time="date:from=2024-02-01", group="patient_id")
     assert max(split_cells(dataset, "date")[0]) == "2024-01-31"
@@ -103,6 +107,7 @@ def test_schema_file_is_copied_and_applies_to_queries_and_mocks(visits: Path, tm
         update_dataset("visits", mock=str(visits))
 
 
+@pytest.mark.slow
 def test_range_in_schema_file_equals_column_flag(visits: Path) -> None:
     columns = [{"name": "lb", "low": 0, "high": 200}, {"name": "ill", "role": "target", "categories": ["B", "M"]}]
     preparation = {"columns": columns}
@@ -111,6 +116,7 @@ def test_range_in_schema_file_equals_column_flag(visits: Path) -> None:
     assert msgspec.json.encode(load_data(visits, preparation=preparation).preparation) == msgspec.json.encode(by_flags)
 
 
+@pytest.mark.slow
 def test_dataset_of_earlier_release_keeps_its_split(visits: Path) -> None:
     source = msgspec.structs.replace(make_dataset_source(str(visits), target="ill", ignore=["date"]), reading=None)
     publish_dataset("visits", source)
@@ -121,6 +127,7 @@ def test_dataset_of_earlier_release_keeps_its_split(visits: Path) -> None:
     assert update_dataset("visits", group="patient_id").schema.shape == (1,)
 
 
+@pytest.mark.slow
 def test_other_spellings_are_matched_in_proposals_and_queries(visits: Path) -> None:
     ours = publish(visits, columns={"lb": (0, 200)})
     theirs = publish(visits, "other", columns={"LB": (0, 200)}, rename={"lb": "LB"}, recode={"ill": {"B": "b"}})

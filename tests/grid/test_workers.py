@@ -117,6 +117,7 @@ def test_uninitialized_memory_is_not_revealed() -> None:
     assert x.new_empty(5000).get().count_nonzero() == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_raise_only_protocol_errors(message: bytes) -> None:
@@ -249,6 +250,7 @@ def test_message_reader_resumes_after_timeout_and_limits_length() -> None:
             reader.read_message(100)
 
 
+@pytest.mark.slow
 def test_latency_is_paid_once_for_many_operations() -> None:
     alice, bob = p2pfl.workers("alice", "bob", latency_s=0.1)
     start_time = time.monotonic()

@@ -22,6 +22,7 @@ def test_no_word_is_prefix_of_another() -> None:
     assert [pair for pair in pairwise(WORDS) if pair[1].startswith(pair[0])] == []
 
 
+@pytest.mark.slow
 def test_single_typo_never_yields_another_word() -> None:
     words = set(WORDS)
     letters = "abcdefghijklmnopqrstuvwxyz"

@@ -71,6 +71,7 @@ def test_only_sensitivity_is_defined_without_negatives():
     assert (metrics.auc, metrics.sensitivity, metrics.specificity) == (None, 0.5, None)
 
 
+@pytest.mark.slow
 def test_auc_matches_scikit_learn():
     from sklearn.metrics import roc_auc_score
 

@@ -38,6 +38,7 @@ def test_learner_with_differential_privacy_reports_no_validation_loss(privacy, l
     assert reported_loss(learner, Evaluation(metrics={"validation_loss": 0.5})) == loss
 
 
+@pytest.mark.slow
 def test_learner_repeats_a_diverging_round_with_a_lower_learning_rate() -> None:
     def learner(rollback):
         return TorchLearner(
@@ -65,6 +66,7 @@ def test_class_weights_apply_to_the_validation_loss_but_not_to_the_test_loss() -
     assert learner.validate(data).loss == pytest.approx(2 * learner.evaluate().loss)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_simulation_recovers_converges_and_saves_the_best_round(engine, tmp_path) -> None:
     data = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 3, "engine": engine}
@@ -81,6 +83,7 @@ def test_simulation_recovers_converges_and_saves_the_best_round(engine, tmp_path
         p2pfl.simulate(**data, out=tmp_path, resume=True)
 
 
+@pytest.mark.slow
 def test_large_simulation_stops_by_the_losses_of_the_reporting_seats(monkeypatch) -> None:
     reporters = []
     monkeypatch.setattr(StoppingRule, "_improves", lambda rule, losses: reporters.append(set(map(str, losses))))
@@ -106,6 +109,7 @@ def test_common_model_gives_skewed_ring_the_accuracy_of_its_mean_model() -> None
     assert common.summary["accuracy"]["worst"] == pytest.approx(expected, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gossip", "alone"])
 def test_resumed_simulation_keeps_a_best_round_from_before_the_stop(algorithm, tmp_path) -> None:
     settings = {"train": regression(), "test": regression(seed=1), "model": "logistic", "peers": 2, "lr": 0.3}

@@ -20,6 +20,7 @@ from tests.support.emulated_gpu import on_gpu
 from tests.support.messages import mentions, naming
 
 
+@pytest.mark.slow
 @on_gpu
 def test_emulated_gpu_rejects_what_real_gpus_reject() -> None:
     on_cpu, on_device = torch.ones(2, 3), torch.ones(2, 3, device="gpu")
@@ -59,6 +60,7 @@ def test_emulated_gpu_rejects_what_real_gpus_reject() -> None:
         on_device.sum()
 
 
+@pytest.mark.slow
 @on_gpu
 def test_emulated_gpu_trains_like_cpu_and_has_own_generator() -> None:
     models = [nn.Sequential(nn.Conv1d(1, 2, 2), nn.BatchNorm1d(2), nn.Flatten(), nn.Linear(4, 1))]
@@ -77,6 +79,7 @@ def test_emulated_gpu_trains_like_cpu_and_has_own_generator() -> None:
     torch.testing.assert_close((torch.get_rng_state(), torch.gpu.get_rng_state()), states)
 
 
+@pytest.mark.slow
 def test_emulated_gpu_works_in_process_that_has_used_autograd() -> None:
     backward = "torch.ones(1, device='{}', requires_grad=True).sum().backward()"
     lines = ["import torch", backward.format("cpu"), "from tests.support.emulated_gpu import install", "install()"]
@@ -223,6 +226,7 @@ def test_gpu_as_default_device_is_named_as_the_cause() -> None:
             p2pfl.simulate(peers=2, rounds=1, device="gpu", **settings)
 
 
+@pytest.mark.slow
 @on_gpu
 def test_trial_accepts_gpu_without_gradient_mode_and_draws_nothing() -> None:
     state = torch.gpu.get_rng_state()
@@ -232,6 +236,7 @@ def test_trial_accepts_gpu_without_gradient_mode_and_draws_nothing() -> None:
     assert torch.equal(torch.gpu.get_rng_state(), state)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("old_gpu")
 def test_auto_falls_back_to_cpu_with_reason(caplog: pytest.LogCaptureFixture) -> None:
     assert train_peer("logistic").round == 2
@@ -257,6 +262,7 @@ def test_doctor_reports_gpu_that_cannot_run() -> None:
     assert "no kernel image" in finding.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "error",
     [

@@ -72,6 +72,7 @@ class ReusedLayer(nn.Module):
         return outputs
 
 
+@pytest.mark.slow
 def test_clipping_without_noise_matches_noiseless_dp_sgd_step() -> None:
     inputs, targets = make_data(16)
     model = linear()
@@ -169,6 +170,7 @@ class TestStep:
         assert torch.allclose(moves[0], moves[1], atol=1e-6)
         assert torch.allclose(moves[0], moves[2], atol=1e-6)
 
+    @pytest.mark.slow
     def test_batches_are_poisson_sampled(self) -> None:
         trainer = DPSGDTrainer(
             linear(), torch.optim.SGD(linear().parameters(), 0.1), self.plan(), 16, secure_generator(1)
@@ -224,6 +226,7 @@ class TestAnyModule:
 
         self.assert_matches_autograd(Branching(False), *make_data(12))
 
+    @pytest.mark.slow
     def test_tied_weights_and_float_token_ids_are_supported(self) -> None:
         class Tied(nn.Module):
             def __init__(self) -> None:
@@ -244,6 +247,7 @@ class TestAnyModule:
         assert learner.train(0, None, lambda: False).steps == 2
 
 
+@pytest.mark.slow
 def test_private_training_learns_and_reports_epsilon_but_no_loss() -> None:
     learner = make_learner(samples=512, privacy=privacy_settings(noise=1.0), batch_size=64, lr=1.0)
     before = learner.evaluate()
@@ -265,6 +269,7 @@ def test_model_inspection_changes_neither_weights_nor_rng() -> None:
     assert torch.equal(torch.get_rng_state(), state)
 
 
+@pytest.mark.slow
 def test_target_epsilon_holds_over_all_rounds() -> None:
     learner = make_learner(privacy=privacy_settings(noise=0.0, epsilon=3.0), rounds=4)
     assert learner.plan is not None
@@ -281,17 +286,20 @@ def test_interrupted_round_is_charged_only_for_completed_steps() -> None:
     assert learner.evaluate().metrics["epsilon"] == compute_epsilon([Spend(1.0, 0.25, 1)], 1e-4)
 
 
+@pytest.mark.slow
 def test_resumed_learner_is_charged_for_all_earlier_rounds() -> None:
     learner = make_learner()
     learner.train(3, None, lambda: False)
     assert learner.evaluate().metrics["epsilon"] == compute_epsilon([Spend(1.0, 0.25, 16)], 1e-4)
 
 
+@pytest.mark.slow
 def test_noise_is_reproducible_only_with_noise_seed() -> None:
     assert torch.equal(trained_vector(make_learner()), trained_vector(make_learner()))
     assert not torch.equal(trained_vector(make_learner(noise_seed=None)), trained_vector(make_learner(noise_seed=None)))
 
 
+@pytest.mark.slow
 def test_custom_optimizer_takes_private_steps() -> None:
     learner = make_learner(optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.5, momentum=0.9), samples=256)
     trained_vector(learner, 3)
@@ -300,6 +308,7 @@ def test_custom_optimizer_takes_private_steps() -> None:
     assert accuracy > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["sample", "peer"])
 def test_built_in_adam_matches_torch_adam_under_privacy(unit: str) -> None:
     chosen = build_network_recipe({"optimizer": "adam", "lr": 0.05})
@@ -441,6 +450,7 @@ class TestCustomLearners:
         with pytest.raises(RecipeError, match=naming("TorchLearner(…, **recipe.learner_kwargs")):
             self.build(make_learner(privacy=privacy))
 
+    @pytest.mark.slow
     def test_learner_calibrated_for_too_few_rounds_is_rejected(self) -> None:
         epsilon = privacy_settings(noise=0.0, epsilon=3.0)
         self.build(make_learner(privacy=epsilon, rounds=5), noise=0.0, epsilon=3.0, rounds=5)

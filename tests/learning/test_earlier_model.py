@@ -33,6 +33,7 @@ def test_network_adopts_the_schema_of_one_peers_file(tmp_path):
     assert "not used" not in warnings
 
 
+@pytest.mark.slow
 def test_all_differences_are_named(tmp_path):
     model = train(tmp_path / "old", [patients(100)])[1]
     frame = (

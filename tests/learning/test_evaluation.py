@@ -241,6 +241,7 @@ def test_accuracy_is_omitted_unless_outputs_are_class_scores(targets: torch.Tens
     assert (evaluation.accuracy, evaluation.metrics) == (None, {})
 
 
+@pytest.mark.slow
 def test_mae_is_omitted_if_model_predicts_distribution() -> None:
     data = torch.randn(8, 2), torch.randn(8, 1)
     loss = lambda out, y: nn.functional.gaussian_nll_loss(out[:, :1], y, out[:, 1:].exp())  # noqa: E731
@@ -257,6 +258,7 @@ def test_custom_model_is_evaluated_in_batches_no_larger_than_in_training(loader_
     assert max(model.sizes) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "expected"), [(1, 40), (1 << 18, 7)])
 def test_standard_layers_get_larger_batches_only_if_activations_are_small(
     scale: int, expected: int, monkeypatch: pytest.MonkeyPatch

@@ -115,27 +115,32 @@ def personalized(train: Examples, validation: Examples | None, **options: Any) -
     return None if vector is None else vector[1::2] - vector[::2]
 
 
+@pytest.mark.slow
 def test_personalize_shifts_outputs_for_different_prevalence() -> None:
     result = personalized(site(300, 2, 2), site(40, 2, 2, seed=1))
     assert result is not None
     assert result.tolist() == pytest.approx([2.0, 2.0], abs=0.4)
 
 
+@pytest.mark.slow
 def test_personalize_fine_tunes_for_different_relation() -> None:
     result = personalized(site(300, -2, 0), site(40, -2, 0, seed=1))
     assert result is not None
     assert result[0] < -0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("validation", [None, site(1, 2, 2), site(40, 2, -1)], ids=["none", "one row", "contrary"])
 def test_personalize_needs_support_from_validation_samples(validation: Examples | None) -> None:
     assert personalized(site(300, 2, 2), validation) is None
 
 
+@pytest.mark.slow
 def test_personalize_keeps_common_model_that_fits() -> None:
     assert personalized(site(1000, 2, 0), site(200, 2, 0, seed=1)) is None
 
 
+@pytest.mark.slow
 def test_personalize_discards_diverging_candidates() -> None:
     result = personalized(site(300, 2, 2), site(40, 2, 2, seed=1), lr=3e38)
     assert result is not None

@@ -84,6 +84,7 @@ def test_suggestions_use_word_counts_of_writer(model_file):
     assert len(suggest_words(model_file, "")) == 3
 
 
+@pytest.mark.slow
 def test_suggestions_use_only_model_if_chats_are_missing(model_file, monkeypatch):
     def missing(name):
         raise DataError("not installed")
@@ -107,6 +108,7 @@ def test_unrelated_or_missing_model_file_is_rejected(tmp_path):
         suggest_words(tmp_path / "b.safetensors", "hello")
 
 
+@pytest.mark.slow
 def test_keyboards_are_compared_on_held_out_words_of_writer(model_file):
     comparison = compare_keyboards("chats:writers=2", "writer 2", model_file, model_file)
     writer_data = load_data("chats:writers=2").of_holder("writer 2")
@@ -116,6 +118,7 @@ def test_keyboards_are_compared_on_held_out_words_of_writer(model_file):
     assert 0.1 < comparison["counts"]["accuracy"] < 0.4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["{folder}/chats.py:examples", "chats:examples"])
 def test_code_named_as_dataset_in_model_file_is_not_executed(model_file, tmp_path, monkeypatch, name):
     monkeypatch.syspath_prepend(tmp_path)

@@ -8,6 +8,7 @@ from p2pfl.learning.verdict.linear_model import fit_linear_model
 from tests.support.scikit_learn import logistic_regression
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [0, 3])
 def test_model_has_the_penalty_that_validates_best(classes):
     from sklearn.linear_model import Ridge

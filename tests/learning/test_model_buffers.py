@@ -127,6 +127,7 @@ def test_batch_counters_of_different_model_are_rejected(engine: type[Engine]) ->
         engine().run(problem(ReplacedBuffer, buffers="local"), recorder, InitialState(4, None, result.memory))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", [EventEngine, MatrixEngine])
 def test_buffer_that_cannot_be_checkpointed_causes_warning(engine: type[Engine]) -> None:
     def with_uint16_buffer() -> nn.Module:

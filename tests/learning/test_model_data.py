@@ -59,6 +59,7 @@ def scaling_model() -> nn.Module:
     return Custom(lambda module, x: module.layer(x[:, 0].float() / 255))
 
 
+@pytest.mark.slow
 def test_inference_does_not_scale_pixels_for_model_that_scales_them(tmp_path) -> None:
     run = p2pfl.simulate(model=scaling_model(), train=(PIXELS, Y), peers=1, rounds=1, out=tmp_path)
     file = tmp_path / "models" / "mean.safetensors"
@@ -139,6 +140,7 @@ def test_failing_metric_is_named() -> None:
 PRIVATE = {"privacy": PrivacySettings(0.0, 1e-5, 1.0, 1.0, "sample"), "batch_size": 40, "rounds": 1}
 
 
+@pytest.mark.slow
 def test_private_step_rejects_value_stored_from_one_sample() -> None:
     def running_maximum(module, x):
         module.largest.data = torch.maximum(module.largest, x.max())
@@ -168,6 +170,7 @@ def test_private_training_rejects_embedding_with_max_norm() -> None:
         p2pfl.TorchLearner(model, (Y[:, None], Y), **PRIVATE)
 
 
+@pytest.mark.slow
 def test_simulation_copies_module_that_function_returns_every_time() -> None:
     model = nn.Linear(3, 3)
     options = {"train": (X, Y), "test": (X, Y), "peers": 2, "rounds": 1}

@@ -38,12 +38,14 @@ def test_cnn_layer_shapes_on_digits() -> None:
     assert _shapes(build_model("cnn", (1, 28, 28), 10, 0)) == expected
 
 
+@pytest.mark.slow
 def test_cnn_stays_small_on_large_images() -> None:
     model = build_model("cnn", (3, 512, 384), 2, 0)
     assert sum(parameter.numel() for parameter in model.parameters()) < 300_000
     assert model(torch.zeros(1, 3, 512, 384)).shape == (1, 2)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(channels=st.integers(1, 4), height=st.integers(8, 70), width=st.integers(8, 70))
 def test_cnn_accepts_images_from_8x8_upward(channels: int, height: int, width: int) -> None:

@@ -51,6 +51,7 @@ def _count_images(model: Any) -> list[int]:
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unfreeze", "stages"), [("0", set()), ("2", {"layer3", "layer4"})])
 def test_only_unfrozen_weights_are_shared_and_batch_norm_stays_fixed(
     unfreeze: str, stages: set[str], weights: Path
@@ -67,6 +68,7 @@ def test_only_unfrozen_weights_are_shared_and_batch_norm_stays_fixed(
     assert not any("bn" in name for name in shared)
 
 
+@pytest.mark.slow
 def test_backbone_receives_normalized_rgb_images_of_its_size() -> None:
     model: Any = build_model(MODEL, SHAPE, 2).eval()
     received = []
@@ -75,6 +77,7 @@ def test_backbone_receives_normalized_rgb_images_of_its_size() -> None:
     torch.testing.assert_close(received[0], torch.full((3, 32, 32), -0.5))  # the mean and the deviation are 0.5
 
 
+@pytest.mark.slow
 def test_cache_runs_backbone_once_per_image_and_follows_its_weights() -> None:
     model = _with_random_head(MODEL).eval()
     counts = _count_images(model)
@@ -87,6 +90,7 @@ def test_cache_runs_backbone_once_per_image_and_follows_its_weights() -> None:
     torch.testing.assert_close(model(IMAGES), model(IMAGES.clone().requires_grad_()))  # which bypasses the cache
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("augment", "views"), [("crop", 4), ("crop-flip", 4), ("none", 1)])
 def test_training_views_follow_default_generator(augment: str, views: int) -> None:
     model = _with_random_head(f"{MODEL},augment={augment}").train()

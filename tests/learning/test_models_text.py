@@ -63,6 +63,7 @@ def test_text_without_known_words_adds_no_loss_or_gradient():
     torch.testing.assert_close(default_loss(outputs, targets), default_loss(outputs[:1], targets[:1]))
 
 
+@pytest.mark.slow
 def test_trained_bias_leaks_used_words_as_documented():
     data = load_data(Path(__file__).parents[2] / "examples/own_model/notes/ann.txt")
     model = build_model("gru", data.input_shape, data.outputs)

@@ -86,6 +86,7 @@ def test_recipe_rejects_settings_incompatible_with_robust_rule(
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_live_run_rejects_settings_that_do_not_fit_peer_count() -> None:
     for settings, expected in (
         ({"robust": "median", "topology": "ring"}, "median"),

@@ -32,6 +32,7 @@ def test_untrained_model_favors_frequent_words():
     assert probabilities[0, 2:22].sum() > 5 * probabilities[0, -20:].sum()
 
 
+@pytest.mark.slow
 def test_model_learns_next_word_with_plain_sgd():
     contexts = torch.tensor([[0, 0, 0, 10], [0, 0, 0, 11], [0, 0, 10, 12], [0, 0, 11, 12]] * 8, dtype=torch.float32)
     data = Examples(contexts, torch.tensor([500, 501, 502, 503] * 8))

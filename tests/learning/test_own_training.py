@@ -66,6 +66,7 @@ def with_simulation(model, **settings):
     return run.vectors[0]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("buffers", ["refuse", "mix"])
 @pytest.mark.parametrize("train", [with_peer, with_simulation])
@@ -83,6 +84,7 @@ def test_module_trains_as_in_a_plain_loop(build, train, buffers, tmp_path):
     torch.testing.assert_close(trained, nn.utils.parameters_to_vector(reference.parameters()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", [with_peer, with_simulation])
 def test_frozen_copy_that_changes_in_a_later_round_is_refused(train):
     with pytest.raises(ModelError, match=naming("average.weight", "share")):
@@ -101,6 +103,7 @@ def test_several_optimizers_are_refused(train):
             train(model, optimizer=optimizer)
 
 
+@pytest.mark.slow
 def test_own_training_step_is_reported(caplog):
     with_peer(OwnStep(4, 2))
     assert mentions(caplog.text, "training_step", "p2pfl.gossip")

@@ -41,6 +41,7 @@ class RoundsBatches(nn.Linear):
         return super().forward(inputs) * (1.005 if is_rounded else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "statement",

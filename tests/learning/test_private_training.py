@@ -108,6 +108,7 @@ def test_simulation_refuses_before_first_round(name: str) -> None:
     assert rounds == []
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_accepted_form_trains_and_reports_epsilon(name: str) -> None:
@@ -134,6 +135,7 @@ def test_step_without_noise_follows_mean_gradient_of_single_samples(name: str) -
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_each_sample_is_collated_alone() -> None:
     def collate(samples: list[Any]) -> Any:
         sizes.append(len(samples))

@@ -154,6 +154,7 @@ def train_with_reference(
     return start, rows, expected
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", CORRECTIONS)
 @pytest.mark.parametrize("path", [*PATHS, "batched", "sequential"])

@@ -149,6 +149,7 @@ def test_honest_peers_tolerate_gaussian_attack_over_http() -> None:
         assert plain.failures == {"exploded": 6}  # an attack this large is excluded even without a robust rule
 
 
+@pytest.mark.slow
 def test_attack_is_rejected_with_gradient_tracking_or_secure() -> None:
     network = LocalNetwork(rounds=1, topology="complete")
     network.add("ann", module(), peer_data(0), device="cpu", algorithm="gradient-tracking")
@@ -161,6 +162,7 @@ def test_attack_is_rejected_with_gradient_tracking_or_secure() -> None:
         eve.run_sync()
 
 
+@pytest.mark.slow
 def test_attack_cannot_be_enabled_by_recipe_or_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(RecipeError, match="attack"):
         Peer("eve", module(), peer_data(0), insecure=True, attack="sign-flip")

@@ -160,6 +160,7 @@ def test_resume_with_more_rounds_matches_uninterrupted_run(tmp_path: Path) -> No
         assert torch.equal(resumed[name].vector, uninterrupted[name].vector)
 
 
+@pytest.mark.slow
 def test_resume_with_different_recipe_error_names_both_values(tmp_path: Path) -> None:
     run_two_peers(tmp_path, False, rounds=1, lr=0.01)
     before = {path: path.read_bytes() for path in tmp_path.rglob("*.safetensors")}
@@ -206,6 +207,7 @@ def test_peers_with_different_models_warn_why_run_cannot_start() -> None:
         assert mentions(text, "needs 2 peers")
 
 
+@pytest.mark.slow
 def test_failing_sink_ends_only_its_peer() -> None:
     def fail(event: RunEvent) -> None:
         if isinstance(event, RoundFinished) and event.round == 1:
@@ -266,6 +268,7 @@ def test_same_module_for_two_peers_is_rejected() -> None:
         network.add("b", module, data(2))
 
 
+@pytest.mark.slow
 def test_local_network_raises_peer_error_unwrapped() -> None:
     network = LocalNetwork(rounds=2, lr=1e30)
     for index in range(2):

@@ -151,6 +151,7 @@ def test_body_with_foreign_header_is_rejected_despite_valid_hash(case: str, fake
     assert (event.reason == "malformed header") == (len(body) == len(VALID_BODY))
 
 
+@pytest.mark.slow
 @pytest.mark.fault(43)
 @given(index=st.integers(0, len(LAYOUT.header) - 1), change=st.integers(1, 255))
 def test_changing_any_header_byte_is_rejected(index: int, change: int) -> None:

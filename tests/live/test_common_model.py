@@ -65,6 +65,7 @@ def run_in_process(**settings):
     return network.run().values()
 
 
+@pytest.mark.slow
 def test_result_says_that_local_layers_differ():
     first, second = run_in_process(rounds=2, share="0.*")
     assert first.common_model["agreed"]
@@ -73,6 +74,7 @@ def test_result_says_that_local_layers_differ():
     assert not torch.equal(first.model[1].weight, second.model[1].weight)
 
 
+@pytest.mark.slow
 def test_peer_that_averaged_only_in_the_closing_rounds_has_not_trained_alone():
     first, second = run_in_process(rounds=1, topology=nx.empty_graph(2))
     assert not first.history[0].neighbors

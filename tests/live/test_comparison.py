@@ -34,10 +34,12 @@ def test_baseline_of_custom_module_is_trained_on_request_and_leaves_the_model_un
     assert compared.verdict.versus_alone.outcome == "better"
 
 
+@pytest.mark.slow
 def test_named_model_is_compared_with_trivial_baseline_by_default():
     assert list(run(lambda: "logistic").verdict.scores) == ["together", "trivial"]
 
 
+@pytest.mark.slow
 def test_peer_that_never_averaged_claims_no_comparison():
     network = LocalNetwork(alone=True)
     network.add("a", "logistic", samples(0, 1, 2, 3), samples(0, 1, 2, 3))

@@ -32,6 +32,7 @@ def test_peers_on_one_machine_split_cores_equally(others: list[MemberRecord], th
     assert threads_per_peer("a", [me, *others], 8) == threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("share_cores", "threads"), [(True, 2), (False, 4)])
 def test_share_cores_limits_training_threads(share_cores: bool, threads: int) -> None:
     thread_counts: set[int] = set()

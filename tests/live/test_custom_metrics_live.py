@@ -55,6 +55,7 @@ def test_saved_models_match_their_rounds_and_best_uses_validation_set(tmp_path: 
         assert float(accuracy) == pytest.approx(result.history[round - 1].test_accuracy)
 
 
+@pytest.mark.slow
 def test_custom_modules_support_metrics_and_validation() -> None:
     data = p2pfl.load_data("digits")
     network = p2pfl.LocalNetwork(topology="ring", steps=2, progress=False)
@@ -65,6 +66,7 @@ def test_custom_modules_support_metrics_and_validation() -> None:
     assert {*metrics} == {"size", "top", "validation_accuracy", "validation_loss"}
 
 
+@pytest.mark.slow
 def test_failing_metric_raises_usage_error_with_its_location() -> None:
     def wrong(model: nn.Module) -> float:
         return 1 / 0

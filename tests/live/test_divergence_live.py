@@ -107,6 +107,7 @@ def test_diverged_peer_recovers_with_overlap(secure: bool) -> None:
     assert [event.steps > 0 for event in events if isinstance(event, RoundFinished)] == [True, False, True, False]
 
 
+@pytest.mark.slow
 def test_nan_loss_raises_training_error_with_overlap() -> None:
     network = LocalNetwork(topology="complete", rounds=4, overlap=True)
     for name, value in (("finite", 1.0), ("invalid", float("nan"))):

@@ -184,6 +184,7 @@ def test_model_build_error_ends_peer() -> None:
     run_scenario(scenario())
 
 
+@pytest.mark.slow
 def test_non_finite_loss_raises_training_error(one_thread: None) -> None:
     inputs = torch.ones(8, 6)
 
@@ -207,6 +208,7 @@ def train_slowly(round: int, stopped: Callable[[], bool]) -> None:
             return
 
 
+@pytest.mark.slow
 def test_stop_during_training_leaves_gracefully() -> None:
     async def scenario() -> None:
         group = PeerGroup(min_peers=3, rounds=2, **LONG_DEADLINE)
@@ -239,6 +241,7 @@ def test_stop_before_other_peers_join_is_not_error() -> None:
     run_scenario(scenario())
 
 
+@pytest.mark.slow
 def test_cancelled_run_leaks_no_resources() -> None:
     async def scenario() -> None:
         group = PeerGroup(min_peers=2, rounds=0, **LONG_DEADLINE)
@@ -258,6 +261,7 @@ def test_cancelled_run_leaks_no_resources() -> None:
 # Discovery
 
 
+@pytest.mark.slow
 def test_peers_with_one_address_each_discover_all() -> None:
     async def scenario() -> None:
         group = PeerGroup(min_peers=4, rounds=1)
@@ -273,6 +277,7 @@ def test_peers_with_one_address_each_discover_all() -> None:
     run_scenario(scenario())
 
 
+@pytest.mark.slow
 def test_discovery_timeout_error_suggests_peer_flag() -> None:
     async def scenario() -> None:
         group = PeerGroup(min_peers=2)
@@ -318,6 +323,7 @@ def test_run_sync_works_inside_running_event_loop() -> None:
     run_scenario(scenario())
 
 
+@pytest.mark.slow
 def test_run_sync_propagates_errors() -> None:
     async def scenario() -> None:
         peer = Peer(

@@ -42,6 +42,7 @@ from tests.support.nodes import THREE_PARAMETERS, PeerGroup, ToyLearner, run_sce
 from tests.support.transports import run
 
 
+@pytest.mark.slow
 def test_shutdown_abandons_hung_training_with_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(computation, "SHUTDOWN_TIMEOUT_S", 0.1)
     started, release, ended = threading.Event(), threading.Event(), threading.Event()

@@ -75,6 +75,7 @@ def test_peer_stopped_during_build_saves_initial_model(tmp_path):
     assert read_saved_model(result) == (0, [3.0, 4.0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tune", [0, 2])
 def test_resumed_peer_stopped_during_build_keeps_progress(tmp_path, tune):
     before = run(tmp_path, rounds=3, tune=tune)
@@ -88,6 +89,7 @@ def test_resumed_peer_stopped_during_build_keeps_progress(tmp_path, tune):
     assert read_saved_model(result) == model
 
 
+@pytest.mark.slow
 def test_resumed_peer_without_progress_keeps_newer_model_file(tmp_path):
     model = read_saved_model(run(tmp_path, rounds=3))
     (tmp_path / "checkpoints" / "ann.safetensors").write_bytes(b"damaged")
@@ -96,6 +98,7 @@ def test_resumed_peer_without_progress_keeps_newer_model_file(tmp_path):
     assert read_saved_model(result) == model
 
 
+@pytest.mark.slow
 def test_peer_stopped_during_rebuild_saves_requested_model(tmp_path):
     left = threading.Event()
 

@@ -212,6 +212,7 @@ def advertise_versions(lowest: int, highest: int) -> Alteration:
     return alter
 
 
+@pytest.mark.slow
 @pytest.mark.fault(44)
 def test_overlapping_version_ranges_are_compatible() -> None:
     _, waiters = run_with(advertise_versions(PROTOCOL_VERSIONS[1], PROTOCOL_VERSIONS[1] + 3), 2)

@@ -24,6 +24,7 @@ def test_forwarders_of_peer_are_those_it_names_or_else_the_usual_ones():
     assert forwarders_of(set(), notices) == forwarders_of({"ann"}, {}) == set()
 
 
+@pytest.mark.slow
 def test_hidden_peer_pins_two_forwarders_and_those_of_a_missing_neighbor(monkeypatch):
     monkeypatch.setattr(forwarder_pins, "_INTERVAL_S", 0.001)
 

@@ -58,6 +58,7 @@ def train_peers(
     return network.run(rounds=3)
 
 
+@pytest.mark.slow
 def test_only_trainable_parameters_are_sent() -> None:
     sent: list[int] = []
     modules = [module() for _ in "ab"]
@@ -131,6 +132,7 @@ def test_newcomer_receives_frozen_parameters_once() -> None:
     assert len(set(sizes)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [("4.weight",), ()])
 def test_all_parameters_are_sent_if_peers_freeze_different_ones(other: tuple[str, ...]) -> None:
     modules = [module(("0.weight",)), module(other)]
@@ -157,11 +159,13 @@ def train_and_unfreeze(optimizer: OptimizerFactory | None) -> list[nn.Sequential
     return modules
 
 
+@pytest.mark.slow
 def test_unfreezing_with_custom_optimizer_error_names_parameter() -> None:
     with pytest.raises(Exception, match=naming("'0.weight'", "frozen")):
         train_and_unfreeze(sgd)
 
 
+@pytest.mark.slow
 def test_default_optimizer_ignores_parameters_unfrozen_later() -> None:
     for model in train_and_unfreeze(None):
         assert torch.equal(model[0].weight, module()[0].weight)
@@ -186,6 +190,7 @@ class UnfreezingLearner(TorchLearner):
         return super().train(round, *more, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("unfrozen_by", ["schedule", "learner"])
 @pytest.mark.parametrize("other", ["the same", "plain module"])
@@ -210,6 +215,7 @@ def test_parameters_unfrozen_by_custom_schedule_or_learner_are_shared(unfrozen_b
     assert not torch.equal(modules[0][0].weight, module()[0].weight)
 
 
+@pytest.mark.slow
 def test_parameters_updated_by_model_itself_are_shared() -> None:
     modules = [Taught(), Taught()]
     train_peers(modules)  # type: ignore[arg-type]
@@ -217,12 +223,14 @@ def test_parameters_updated_by_model_itself_are_shared() -> None:
     assert not torch.equal(modules[0].teacher.weight, Taught().teacher.weight)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_simulation_keeps_parameters_updated_by_model_itself(engine: str) -> None:
     run = p2pfl.simulate(model=Taught(), train=peer_data(0), peers=2, topology="complete", rounds=2, engine=engine)
     assert not torch.equal(run.model().teacher.weight, Taught().teacher.weight)
 
 
+@pytest.mark.slow
 def test_learner_factory_can_leave_out_frozen_parameters() -> None:
     sent: list[int] = []
     network = LocalNetwork(topology="complete", batch_size=8)
@@ -268,6 +276,7 @@ def test_resume_uses_frozen_parameters_from_checkpoint(
         assert (result.vector - uninterrupted[name].vector).abs().max() < (1e-5 if frozen_sent else 1e-12)
 
 
+@pytest.mark.slow
 def test_newcomer_with_different_frozen_parameters_gets_warning() -> None:
     network, warnings, training, done = (
         LocalNetwork(rounds=0, min_peers=2, batch_size=8),

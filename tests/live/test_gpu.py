@@ -150,6 +150,7 @@ def test_weights_with_replaced_storage_are_averaged() -> None:
     assert_matches_cpu({"model": RelocatingLSTM})
 
 
+@pytest.mark.slow
 @on_gpu
 def test_float64_targets_are_narrowed_for_device() -> None:
     data = TensorDataset(INPUTS[0], torch.ones(24, 1, dtype=torch.float64))  # the default dtype of pandas

@@ -40,6 +40,7 @@ def pretrained_parameters(network: p2pfl.LocalNetwork, rounds: int = 1) -> list[
     ]
 
 
+@pytest.mark.slow
 def test_weights_and_frozen_parameters_reach_lower_seat_through_gate(weights: Path) -> None:
     network = p2pfl.LocalNetwork(lr=1e-5)
     first = network.add("a", frozen_base(), DATA)
@@ -91,6 +92,7 @@ def test_resumed_run_keeps_weights_and_constant_buffers(weights: Path) -> None:
         assert models["b"].scale.item() == 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("build", "setting", "fix"),

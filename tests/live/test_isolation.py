@@ -148,6 +148,7 @@ def test_start_and_end_of_every_isolation_are_reported() -> None:
         assert is_one_message(recoveries, "no longer isolated", f"round {20 * number + 11}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends_isolated", [True, False])
 def test_flapping_isolation_is_rate_limited_and_last_report_is_true(ends_isolated: bool) -> None:
     run = Run(others=(ANN,))

@@ -43,6 +43,7 @@ def test_mixing_peers_get_no_isolation_warning() -> None:
     assert run_peers(2, 12) == ([], [(12, False), (12, False)])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "blocked"),
@@ -86,6 +87,7 @@ def test_peer_in_empty_network_is_warned_once() -> None:
     assert mentions(warned.text, "no other member", "'local'")
 
 
+@pytest.mark.slow
 def test_status_is_not_isolated_with_min_peers_one() -> None:
     statuses: list[dict[str, object]] = []
 

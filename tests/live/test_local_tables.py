@@ -115,6 +115,7 @@ def test_renamed_column_is_reported_by_both_peers_before_training(live: Live, tm
         assert not peer.rounds()
 
 
+@pytest.mark.slow
 def test_local_network_raises_if_no_majority_is_compatible(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
     events = []
@@ -142,6 +143,7 @@ def test_refused_peer_adds_only_the_conflicts_of_other_members(monkeypatch: pyte
     assert str(raised.value).splitlines() == ["a: refused", "a class of b is unknown"]
 
 
+@pytest.mark.slow
 def test_local_network_reports_units_together_with_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
     network = p2pfl.LocalNetwork(rounds=1)
@@ -152,6 +154,7 @@ def test_local_network_reports_units_together_with_columns(tmp_path: Path, monke
         network.run()
 
 
+@pytest.mark.slow
 def test_local_network_raises_if_models_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.live.local._POLL_INTERVAL_S", 0.01)
     network = p2pfl.LocalNetwork(rounds=1)
@@ -161,6 +164,7 @@ def test_local_network_raises_if_models_differ(monkeypatch: pytest.MonkeyPatch) 
         network.run()
 
 
+@pytest.mark.slow
 def test_notes_of_file_are_logged_once_without_sinks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = write_patients(tmp_path / "a.csv", "age,bp", "low mid", (20, 61), 1)
     file.write_text(file.read_text(encoding="utf-8") + "\n,120,low", encoding="utf-8")
@@ -170,6 +174,7 @@ def test_notes_of_file_are_logged_once_without_sinks(tmp_path: Path, caplog: pyt
     assert caplog.text.count("a: dropped 1 row") == 1
 
 
+@pytest.mark.slow
 def test_python_api_accepts_table_reading_options(tmp_path: Path) -> None:
     file = write_patients(tmp_path / "a.csv", "age,bp", "low mid high", (20, 81), 1)
     rows = file.read_text(encoding="utf-8").splitlines()
@@ -204,6 +209,7 @@ def test_scale_sum_is_not_repeated_after_rows_change(live: Live, tmp_path: Path)
     assert train_and_read_scales() == {"age": 10, "bp": 30}  # the rounded scales of the peer with the lowest seat
 
 
+@pytest.mark.slow
 def test_resume_rejects_checkpoint_with_different_classes(tmp_path: Path) -> None:
     """The model's outputs would refer to different classes than the network's."""
     file = str(write_patients(tmp_path / "a.csv", "age,bp", "low mid", (20, 61), 1))

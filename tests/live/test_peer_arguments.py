@@ -56,6 +56,7 @@ def test_local_network_accepts_no_meaningless_argument(name, value):
         run()
 
 
+@pytest.mark.slow
 def test_equivalent_types_are_accepted(tmp_path):
     events = []
     file = Path(write_sites_table(tmp_path / "rows.csv"))
@@ -77,6 +78,7 @@ def test_harmless_unused_argument_gets_a_warning(unused, caplog):
     assert mentions(caplog.text, *unused)
 
 
+@pytest.mark.slow
 def test_topology_function_of_a_script_in_another_folder(tmp_path, monkeypatch, caplog):
     def isolated(peers):
         return nx.empty_graph(peers)

@@ -179,6 +179,7 @@ class FailsOnCloseTransport(MemoryTransport):
         raise AttributeError("'NoneType' object has no attribute '_abort'")
 
 
+@pytest.mark.slow
 def test_transport_close_error_preserves_model_and_result(tmp_path: Path) -> None:
     events: list[RunEvent | Result] = []
     samples = (torch.ones(4, 2), torch.ones(4, 1))

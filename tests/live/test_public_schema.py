@@ -213,6 +213,7 @@ def test_extra_sample_does_not_change_messages_before_first_model(
     assert transcripts[0] == transcripts[1]
 
 
+@pytest.mark.slow
 def test_pairwise_offers_count_rounds_instead_of_steps(tmp_path: Path, sent: list[Message]) -> None:
     network = LocalNetwork(noise=1.0, dp_unit="peer", algorithm="pairwise", batch_size=2, rounds=2)
     for name in "ab":
@@ -223,6 +224,7 @@ def test_pairwise_offers_count_rounds_instead_of_steps(tmp_path: Path, sent: lis
     assert steps <= {1, 2}
 
 
+@pytest.mark.slow
 def test_gradient_tracking_with_peer_level_privacy_requires_fixed_steps(tmp_path: Path) -> None:
     def run(folder: Path, **settings: Any) -> int:
         network = LocalNetwork(noise=1.0, dp_unit="peer", algorithm="gradient-tracking", rounds=1, **settings)
@@ -261,6 +263,7 @@ def test_schema_agreed_without_noise_is_discarded_with_warning(tmp_path: Path, s
     assert any(isinstance(event, Warned) and "--epsilon" in event.text for event in events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["sample", "peer"])
 def test_measured_schema_is_rejected_with_option_to_declare_it(tmp_path: Path, unit: str) -> None:
     rows, scans = (
@@ -290,6 +293,7 @@ def test_extra_image_does_not_change_encoding_of_other_images(tmp_path: Path) ->
     assert len(encoded[0] ^ encoded[1]) <= 1
 
 
+@pytest.mark.slow
 def test_images_are_read_at_agreed_shape_without_resizing_twice(tmp_path: Path) -> None:
     folder, recipe = create_dataset(images, tmp_path / "a")["train"], NetworkRecipe(noise=1.0, model="logistic")
     declaring, other = (
@@ -302,6 +306,7 @@ def test_images_are_read_at_agreed_shape_without_resizing_twice(tmp_path: Path) 
     assert other.loaded.train.fingerprint() == load_data(folder).train.fingerprint()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factory", [npz, images, table])
 def test_resumed_run_keeps_measured_schema(tmp_path: Path, factory: DatasetFactory) -> None:
     data = create_dataset(factory, tmp_path / "a", extra=True)["train"]

@@ -136,6 +136,7 @@ def set_one_weight(value: float) -> Callable[[Vector], None]:
     return falsify
 
 
+@pytest.mark.slow
 def test_failed_dial_is_not_counted_as_share_failure() -> None:
     async def scenario() -> None:
         closing_server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
@@ -186,6 +187,7 @@ def test_share_with_flipped_bit_is_treated_as_missing() -> None:
     assert_treated_as_missing(alter, "wrong payload", 3, rounds=3)
 
 
+@pytest.mark.slow
 @pytest.mark.fault(36)
 def test_replayed_share_is_treated_as_missing() -> None:
     first: list[bytes] = []
@@ -235,6 +237,7 @@ def test_share_with_malformed_header_is_treated_as_missing(alter: Alter, size: i
     assert_treated_as_missing(alter, "malformed header", size, rounds=2)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("alter", [lambda _, data: data[:-4], lambda _, data: data + b"tail", lambda *_: b""])
 def test_share_with_wrong_length_is_treated_as_missing(alter: Alter) -> None:

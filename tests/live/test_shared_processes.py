@@ -64,6 +64,7 @@ def test_four_peers_in_two_processes_train_together():
     )  # on a complete graph, all peers end with the average
 
 
+@pytest.mark.slow
 def test_every_peer_of_killed_process_is_reported_dead():
     outcomes = {}
     listening = set()

@@ -31,6 +31,7 @@ def make_transport(index: int, uses_tls: bool) -> HttpTransport:
     return HttpTransport(("127.0.0.1",), 0, credentials=make_credentials(index, SECRET) if uses_tls else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("uses_tls", "accepts_unhashed", "hash_bytes"), [(True, True, 0), (True, False, 32), (False, True, 32)]
 )

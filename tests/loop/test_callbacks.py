@@ -65,6 +65,7 @@ def start_neighbor(loops):
     return site, start(loops.train, site, 9)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("fit", [fit_with_lightning, fit_with_transformers])
 def test_callback_counts_optimizer_steps_logs_the_loss_and_ends_with_the_common_model(fit, tmp_path):
     loops = Loops()

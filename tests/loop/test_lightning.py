@@ -71,7 +71,9 @@ def fit(model, tmp_path):
 
 
 def saved_weights(folder):
-    return {path.stem: torch.load(path)["state_dict"]["weight"].item() for path in folder.rglob("*.ckpt")}
+    # In PyTorch 2.9, the state of the SWA scheduler contains a function.
+    checkpoints = {path.stem: torch.load(path, weights_only=False) for path in folder.rglob("*.ckpt")}
+    return {name: checkpoint["state_dict"]["weight"].item() for name, checkpoint in checkpoints.items()}
 
 
 @pytest.mark.parametrize("is_automatic", [True, False])

@@ -259,6 +259,7 @@ def test_schedule_free_copies_are_averaged_without_being_sent(watch):
     assert_close(sites[0].state("fast"), expected, rtol=0, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_schedule_free_eval_after_the_block_keeps_the_common_model():
     sites = [Site(number) for number in range(2)]
     for site in sites:
@@ -339,6 +340,7 @@ def train_gan(site, generator_period, after_iteration):
             after_iteration()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("every", "generator_period"), [(1, 1), pytest.param(2, 5, marks=pytest.mark.exhaustive)])
 def test_average_waits_for_the_generators_step(every, generator_period):
     def train(loops, number, is_given):

@@ -43,6 +43,7 @@ def test_only_model_files_are_recorded_and_no_file_changes(content, is_model, tm
     assert files.paths == []
 
 
+@pytest.mark.slow
 def test_warning_names_the_own_weights_and_other_loops_get_a_reminder(tmp_path, caplog, capsys):
     def save(peer, step):
         torch.save(site.model.state_dict(), tmp_path / "own.pt")

@@ -79,6 +79,7 @@ def loop_modules():
     return {path: tree for path, tree in sources.modules().items() if path.startswith(USED_BY_LOOPS)}
 
 
+@pytest.mark.slow
 def test_every_flag_has_a_wording_for_loops():
     """If this fails, pass the phrase through `worded`. Exempt a flag only if no loop can show its message."""
     assert {path: flags for path, tree in loop_modules().items() if (flags := flags_in(tree))} == EXEMPT_FLAGS
@@ -97,6 +98,7 @@ def test_flag_without_wording_is_detected(source, flags):
     assert flags_in(ast.parse(source)) == flags
 
 
+@pytest.mark.slow
 def test_wordings_name_existing_keywords():
     nodes = [node for tree in loop_modules().values() for node in sources.nodes(tree)]
     wordings = [node for node in nodes if isinstance(node, ast.keyword) and node.arg == "in_loop"]
@@ -135,6 +137,7 @@ def test_used_port_names_its_keyword(keyword):
         Loops().train(Site(0), 1, **{keyword: server.getsockname()[1]})
 
 
+@pytest.mark.slow
 def test_lone_loop_explains_its_wait_and_leaves_the_event_unchanged(monkeypatch, capsys):
     monkeypatch.setattr(wait_monitor, "_POLL_INTERVAL_S", 0.001)
     loops = Loops()
@@ -150,6 +153,7 @@ def test_lone_loop_explains_its_wait_and_leaves_the_event_unchanged(monkeypatch,
     assert "--peer" in event.text
 
 
+@pytest.mark.slow
 def test_outcome_without_common_model_names_the_keyword():
     loops = Loops(common_model=False)
     peers = results(start(loops.train, Site(0), 2), start(loops.train, Site(1), 6))
@@ -158,6 +162,7 @@ def test_outcome_without_common_model_names_the_keyword():
     assert "--" not in text
 
 
+@pytest.mark.slow
 def test_missing_common_model_does_not_advise_resuming():
     loops = Loops(result_wait_s=0)
     for peer in results(start(loops.train, Site(0), 2), start(loops.train, Site(1), 2)):

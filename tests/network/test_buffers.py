@@ -151,6 +151,7 @@ def test_release_large_buffers_keeps_small_and_in_use_buffers() -> None:
     assert pool.allocated == 3  # the small buffer was reused
 
 
+@pytest.mark.slow
 def test_concurrent_threads_get_distinct_buffers() -> None:
     pool, num_threads = BufferPool(), 4
     barrier = threading.Barrier(num_threads)

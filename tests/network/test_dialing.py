@@ -192,6 +192,7 @@ def test_budget_at_max_concurrent_waits_for_release() -> None:
     assert budget.try_acquire(0.0) is True
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.floats(0.0, 2.0), st.booleans()), max_size=60))
 def test_budget_is_never_exceeded(steps: list[tuple[float, bool]]) -> None:
     budget, now, start_times = DialBudget(max_concurrent=3, rate_per_s=2.0, burst=2), 0.0, list[float]()

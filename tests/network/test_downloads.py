@@ -48,6 +48,7 @@ def _response_header(length: int = SIZE) -> bytes:
     return f"HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n".encode()
 
 
+@pytest.mark.slow
 def test_body_arrives_intact_regardless_of_chunk_sizes() -> None:
     async def send(writer: asyncio.StreamWriter) -> None:
         writer.write(_response_header() + BODY[:1000])
@@ -59,6 +60,7 @@ def test_body_arrives_intact_regardless_of_chunk_sizes() -> None:
     assert asyncio.run(_fetch_from(send)) == BODY
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs the SO_RCVLOWAT of Linux")
 def test_receiver_is_not_woken_for_every_packet_of_slow_sender(monkeypatch: pytest.MonkeyPatch) -> None:
     read_sizes = []
@@ -97,6 +99,7 @@ def test_consecutive_downloads_reuse_connection(size: int) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_bytes_after_body_are_ignored() -> None:
     async def send(writer: asyncio.StreamWriter) -> None:
         writer.write(_response_header() + BODY + b"more" * 100_000)
@@ -126,6 +129,7 @@ def test_reset_during_body_raises_broken_off() -> None:
         asyncio.run(_fetch_from(send))
 
 
+@pytest.mark.slow
 def test_stalled_body_raises_too_slow() -> None:
     async def send(writer: asyncio.StreamWriter) -> None:
         writer.write(_response_header() + BODY[: SIZE // 2])

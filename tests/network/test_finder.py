@@ -49,6 +49,7 @@ def test_dialable_peers_report_a_direct_link():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_hidden_peer_calls_back_once_for_downloads_that_are_far_apart():
     async def scenario():
         async with members() as start:
@@ -64,6 +65,7 @@ def test_hidden_peer_calls_back_once_for_downloads_that_are_far_apart():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_download_connection_closes_after_the_last_link(monkeypatch):
     # The short idle time applies only while the test waits for it. Otherwise, it could close a new connection.
     monkeypatch.setattr(admission, "extra_time_s", lambda: TransportLimits().idle_s)
@@ -82,6 +84,7 @@ def test_download_connection_closes_after_the_last_link(monkeypatch):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_hidden_peers_exchange_messages_and_bodies_through_a_member():
     async def scenario():
         async with members() as start:
@@ -98,6 +101,7 @@ def test_hidden_peers_exchange_messages_and_bodies_through_a_member():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_member_forwards_between_peers_that_it_has_dialed():
     async def scenario():
         async with members() as start:
@@ -111,6 +115,7 @@ def test_member_forwards_between_peers_that_it_has_dialed():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_forwarder_sees_only_ciphertext_and_altered_bytes_are_detected(monkeypatch):
     async def scenario():
         async with members() as start:
@@ -134,6 +139,7 @@ def test_forwarder_sees_only_ciphertext_and_altered_bytes_are_detected(monkeypat
     run(scenario())
 
 
+@pytest.mark.slow
 def test_forwarder_cannot_answer_in_place_of_the_requested_peer():
     async def scenario():
         async with members() as start:
@@ -150,6 +156,7 @@ def test_forwarder_cannot_answer_in_place_of_the_requested_peer():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_second_member_takes_over_when_the_forwarder_stops():
     async def scenario():
         async with members() as start:
@@ -168,6 +175,7 @@ def test_second_member_takes_over_when_the_forwarder_stops():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_lost_forwarder_is_not_mistaken_for_an_exited_peer():
     async def scenario():
         async with members() as start:
@@ -182,6 +190,7 @@ def test_lost_forwarder_is_not_mistaken_for_an_exited_peer():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_member_that_refuses_to_forward_is_not_used_but_still_gets_called_back():
     async def scenario():
         async with members() as start:
@@ -196,6 +205,7 @@ def test_member_that_refuses_to_forward_is_not_used_but_still_gets_called_back()
     run(scenario())
 
 
+@pytest.mark.slow
 def test_ban_ends_forwarded_streams_and_refuses_new_ones(monkeypatch):
     monkeypatch.setattr("p2pfl.network.paths.forwarder._BAN_CHECK_INTERVAL_S", 0.01)
 
@@ -214,6 +224,7 @@ def test_ban_ends_forwarded_streams_and_refuses_new_ones(monkeypatch):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_streams_are_capped_per_member_and_released():
     async def scenario():
         async with members() as start:
@@ -227,6 +238,7 @@ def test_streams_are_capped_per_member_and_released():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_peers_of_another_mode_find_and_reach_each_other_through_a_member():
     async def scenario():
         async with members() as start:
@@ -264,6 +276,7 @@ def test_strangers_get_no_forwarder_link_and_the_forwarding_key_opens_no_other_r
     run(scenario())
 
 
+@pytest.mark.slow
 def test_connections_are_limited_per_identity_and_not_per_address():
     async def scenario():
         async with members() as start:
@@ -301,6 +314,7 @@ def test_indirect_address_of_an_unknown_peer_is_unreachable():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_tickets_are_accepted_on_event_loops_that_cannot_watch_sockets(monkeypatch):
     """The default event loop of Windows has no `add_reader`."""
 
@@ -332,6 +346,7 @@ def test_download_is_called_back_if_a_probed_address_stops_working():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_idle_connections_through_a_lost_forwarder_are_not_reused(monkeypatch):
     monkeypatch.setattr("p2pfl.network.paths.finder._ORPHAN_GRACE_S", 0.0)
 

@@ -41,6 +41,7 @@ def test_released_slot_goes_to_site_with_fewest_slots() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_oldest_handshake_of_busiest_site_is_evicted_for_other_sites(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake_slots, "MIN_HANDSHAKE_S", 0.05)
 

@@ -47,6 +47,7 @@ def run_while_serving(scenario, *transports):
     asyncio.run(asyncio.wait_for(run(), 30))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("same_process", "admitted"), [(True, 0), (False, 2)])
 def test_sockets_are_used_only_between_processes(same_process, admitted):
     registry = InProcessRegistry()

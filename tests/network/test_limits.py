@@ -24,6 +24,7 @@ def test_slot_limiter_enforces_total_and_per_holder_limits() -> None:
     assert (slots.in_use, slots.count_held_by("a"), slots.count_held_by("nobody")) == (3, 1, 0)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=60))
 def test_slot_limiter_never_exceeds_limits(steps: list[tuple[str, bool]]) -> None:
     slots = SlotLimiter(max_total=4, max_per_holder=2)
@@ -50,6 +51,7 @@ def test_rate_limiter_allows_burst_then_steady_rate() -> None:
     assert [limiter.try_acquire("a", 1000.0) for _ in range(4)] == [True, True, True, False]
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 10), min_size=1, max_size=100))
 def test_rate_limit_holds_over_every_interval(times: list[float]) -> None:
     limiter = SenderRateLimiter(per_s=5, burst=4)
@@ -83,6 +85,7 @@ def test_site_key_groups_addresses_of_one_machine(host: str, site: str) -> None:
     assert site_key(host) == site
 
 
+@pytest.mark.slow
 @pytest.mark.fault(27)
 def test_stalled_handshakes_do_not_lock_out_other_hosts() -> None:
     """Each of 20 addresses opens the maximum number of concurrent handshakes that one host is allowed."""

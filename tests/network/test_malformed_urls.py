@@ -50,6 +50,7 @@ def assert_urls_rejected(address: str, *patterns: str) -> None:
     assert {response_status(address, f"GET {url}") for url in MALFORMED} <= {400, 404}
 
 
+@pytest.mark.slow
 def test_page_server_rejects_malformed_urls() -> None:
     with closing(WebConsole()) as desk, serve_page(MachineSite(), desk=desk) as address:
         owner, viewer = urlsplit(address), urlsplit(to_viewer_url(address))
@@ -60,6 +61,7 @@ def test_page_server_rejects_malformed_urls() -> None:
         assert_urls_rejected(owner.netloc, *gets, *posts)
 
 
+@pytest.mark.slow
 def test_metrics_server_rejects_malformed_urls() -> None:
     with serve_metrics(CollectorRegistry(), "127.0.0.1", 0) as address:
         assert_urls_rejected(address, "GET /{}", "GET /metrics/{}")

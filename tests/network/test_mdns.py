@@ -153,6 +153,7 @@ def test_malformed_records_are_ignored_and_counted() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_service_flood_caps_table_and_keeps_verified_peer() -> None:
     async def scenario() -> None:
         network, real, recorder = unique_name("net"), unique_name("real"), DiscoveryRecorder()
@@ -219,6 +220,7 @@ def test_changed_network_filter_applies_to_cached_announcements() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_record_with_local_peer_address_is_ignored() -> None:
     async def scenario() -> None:
         network, ghost, real, recorder = (

@@ -77,6 +77,7 @@ def record_traffic(
     return sockets
 
 
+@pytest.mark.slow
 def test_peer_is_reannounced_only_when_address_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     (_, first), (at_s, second) = record_traffic(monkeypatch, change_at_s=1005.0, duration_s=DAY_S / 4).announced
     assert (first, second) == (["10.0.0.2"], ["10.0.0.77"])
@@ -95,6 +96,7 @@ def test_query_interval_backs_off_and_resets_after_address_change(monkeypatch: p
         assert all(later >= min(3600.0, 2 * earlier) - 0.01 for earlier, later in itertools.pairwise(intervals))
 
 
+@pytest.mark.slow
 def test_peer_reannounces_and_queries_after_system_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     sockets = record_traffic(monkeypatch, duration_s=DAY_S / 4, sleep_at_s=5005.0)
     [at_s] = sockets.reannounced

@@ -147,6 +147,7 @@ def test_peer_behind_a_slow_proxy_is_called_back_and_forwarded(monkeypatch):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_slow_name_lookup_does_not_count_against_the_limits_of_a_connection(monkeypatch):
     async def scenario():
         async with members() as start:
@@ -221,6 +222,7 @@ def test_proxy_is_named_as_the_cause_without_its_password(monkeypatch, response,
     run(scenario())
 
 
+@pytest.mark.slow
 def test_rejected_password_is_sent_three_times_in_half_an_hour(monkeypatch):
     clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
     monkeypatch.setattr(proxy_logins, "time", clock)
@@ -271,6 +273,7 @@ def test_address_is_dialed_directly_after_the_proxy_has_intercepted_it(monkeypat
     run(scenario())
 
 
+@pytest.mark.slow
 def test_silent_address_of_a_host_name_does_not_block_the_next_one(monkeypatch):
     async def scenario():
         async with members() as start:

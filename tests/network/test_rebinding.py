@@ -49,6 +49,7 @@ def get_with_host_header(address: str, path: str, name: str) -> tuple[int, bytes
         connection.close()
 
 
+@pytest.mark.slow
 def test_metrics_server_rejects_foreign_host_header() -> None:
     with serve_metrics(CollectorRegistry(), "127.0.0.1", 0) as address:
         assert get_with_host_header(address, "/metrics", address)[0] == 200

@@ -82,6 +82,7 @@ def test_keep_alive_connection_with_incomplete_next_header_is_closed(wire: Conne
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(22)
 def test_receiver_that_stops_reading_is_disconnected(wire: ConnectionFactory) -> None:
     async def scenario() -> None:
@@ -169,6 +170,7 @@ def test_compression_bomb_in_request_is_not_decompressed(bomb: bytes, encoding: 
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(25)
 def test_websocket_compression_is_neither_negotiated_nor_accepted(bomb: bytes) -> None:
     async def scenario() -> None:
@@ -255,6 +257,7 @@ def test_oversized_message_from_dialed_peer_closes_link(wire: ConnectionFactory)
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(26)
 @pytest.mark.parametrize("piece", [1, 1000, 9999])
 def test_endless_fragmented_message_is_cut_off_at_size_limit(wire: ConnectionFactory, piece: int) -> None:
@@ -298,6 +301,7 @@ def test_frame_declaring_oversized_length_is_rejected_by_its_header(claimed: int
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(2)
 def test_silent_control_connection_is_detected_by_heartbeat(wire: ConnectionFactory) -> None:
     """The remote end neither responds nor resets the connection."""

@@ -192,6 +192,7 @@ def test_shutdown_aborts_client_that_never_completes_tls_close() -> None:
     gc.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.fault(27)
 def test_total_connections_are_capped(wire: ConnectionFactory) -> None:
     async def scenario() -> None:

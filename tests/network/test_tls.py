@@ -156,6 +156,7 @@ def test_both_ends_authenticate_each_other() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_fetch_sends_no_request_to_wrong_peer() -> None:
     """If a Byzantine peer advertises another peer's address, no token is sent there and no body is accepted."""
 
@@ -327,6 +328,7 @@ def test_banned_peer_rejection_records_peer_id() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_connected_peer_is_disconnected_when_banned() -> None:
     async def scenario() -> None:
         server_credentials = credentials(1)
@@ -340,6 +342,7 @@ def test_connected_peer_is_disconnected_when_banned() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(21)
 @pytest.mark.parametrize(
     ("payload", "reason"),
@@ -385,6 +388,7 @@ def test_stalled_handshakes_of_one_host_do_not_block_other_hosts() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(40)
 def test_invalid_handshake_bytes_are_rejected_with_reason() -> None:
     """Sends random bytes, either alone or after the start of a valid handshake."""
@@ -459,6 +463,7 @@ def test_peers_connect_across_key_rotation_until_old_key_is_removed() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(39)
 def test_server_issues_no_ticket_that_could_outlive_key_rotation() -> None:
     async def scenario() -> None:
@@ -512,6 +517,7 @@ def test_certificate_with_non_ed25519_key_is_rejected_as_foreign() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_non_ascii_server_name_is_rejected_silently() -> None:
     """Runs in a subprocess, because CPython bypasses logging and writes this error directly to stderr."""
     program = """

@@ -86,6 +86,7 @@ def test_fetch_from_trickling_server_times_out(wire: ConnectionFactory) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(22)
 def test_stalled_websocket_upgrade_is_unreachable_but_not_refused(wire: ConnectionFactory) -> None:
     async def scenario() -> None:
@@ -227,6 +228,7 @@ def test_interrupted_large_fetch_fails_and_releases_buffer(wire: ConnectionFacto
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.fault(24)
 def test_data_after_large_body_is_not_read(wire: ConnectionFactory) -> None:
     async def scenario() -> None:
@@ -354,6 +356,7 @@ def test_unexpected_http_status_is_rejected(status: bytes) -> None:
 # Compression
 
 
+@pytest.mark.slow
 @pytest.mark.fault(25)
 def test_compression_bomb_in_response_is_not_decompressed(wire: ConnectionFactory, bomb: bytes) -> None:
     async def scenario() -> None:

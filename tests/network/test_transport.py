@@ -40,6 +40,7 @@ def make_transport(request: pytest.FixtureRequest) -> TransportFactory:
     )
 
 
+@pytest.mark.slow
 def test_messages_arrive_in_order_in_both_directions(make_transport: TransportFactory) -> None:
     async def scenario() -> None:
         async with hosts(make_transport) as (a, b):
@@ -117,6 +118,7 @@ def test_pending_receive_ends_when_local_end_closes(make_transport: TransportFac
     run(scenario())
 
 
+@pytest.mark.slow
 def test_link_reports_remote_address(make_transport: TransportFactory) -> None:
     async def scenario() -> None:
         async with hosts(make_transport) as (a, b):
@@ -223,6 +225,7 @@ def test_body_of_wrong_length_is_rejected_and_buffer_is_untouched(
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 def test_concurrent_fetches_return_correct_bodies(make_transport: TransportFactory) -> None:
     async def scenario() -> None:
@@ -242,6 +245,7 @@ def test_concurrent_fetches_return_correct_bodies(make_transport: TransportFacto
     run(scenario())
 
 
+@pytest.mark.slow
 def test_shutdown_closes_incoming_and_outgoing_links(make_transport: TransportFactory) -> None:
     async def scenario() -> None:
         async with AsyncExitStack() as stack:
@@ -263,6 +267,7 @@ def test_shutdown_closes_incoming_and_outgoing_links(make_transport: TransportFa
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopping_side", ["receiver", "sender"])
 def test_shutdown_interrupts_running_fetch(make_transport: TransportFactory, stopping_side: str) -> None:
     async def scenario() -> None:
@@ -306,6 +311,7 @@ def test_transport_can_serve_again_after_shutdown(make_transport: TransportFacto
     run(scenario())
 
 
+@pytest.mark.slow
 def test_link_closes_when_accept_handler_returns(make_transport: TransportFactory) -> None:
     async def scenario() -> None:
         async with hosts(make_transport) as (a, b):

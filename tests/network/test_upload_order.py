@@ -168,6 +168,7 @@ def test_no_upload_pauses_before_the_rate_is_known(full_queue):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_long_urgent_body_is_sent_before_short_later_one(wire, clock, full_queue, monkeypatch):
     monkeypatch.setattr(Upload, "connection_acked_bytes", lambda self: self.written_bytes)
     contents = {"urgent": random_bytes(8 * MIB), "later": random_bytes(MIB)}

@@ -56,6 +56,7 @@ def start_live_run(folder, *names: str) -> RunFolderSink:
     return sink
 
 
+@pytest.mark.slow
 def test_finished_simulation_has_peers_links_metrics_and_results(simulation_folder) -> None:
     update = load_snapshot(simulation_folder)
     metadata = update.run
@@ -128,6 +129,7 @@ def test_single_peer_run_is_shown_as_that_peers_page(tmp_path) -> None:
     assert update.cells["peer"] == [0.0]
 
 
+@pytest.mark.slow
 def test_headline_shows_progress_of_running_baseline(simulation_folder, simulation_copy) -> None:
     assert load_snapshot(simulation_copy).run["headline"] == ""
     baseline = simulation_copy / "references" / "alone"

@@ -101,6 +101,7 @@ def test_scanner_skips_mdns_without_networks(monkeypatch) -> None:
     assert scanner.snapshot() == ([], "")
 
 
+@pytest.mark.slow
 def test_large_network_is_queried_once_and_then_twelve_peers_at_a_time(monkeypatch) -> None:
     key = create_network("class").keys[0]
     ids = {key.alias(peer): peer for peer in (f"{index:052}" for index in range(30))}

@@ -78,6 +78,7 @@ def test_updates_are_not_computed_without_open_page(view: RunView, monkeypatch: 
         assert not view.has_subscribers
 
 
+@pytest.mark.slow
 def test_stalled_client_blocks_neither_others_nor_shutdown(view: RunView) -> None:
     view.update_run(title="x" * 20_000_000)  # larger than the socket buffers
     with serve_page(SingleRunSite(view)) as address:
@@ -96,6 +97,7 @@ def test_stalled_client_blocks_neither_others_nor_shutdown(view: RunView) -> Non
     assert time.monotonic() - shutdown_time < 5
 
 
+@pytest.mark.slow
 def test_idle_connections_are_evicted_at_connection_limit(view: RunView, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "_MAX_CONNECTIONS", 4)
     with serve_page(SingleRunSite(view)) as address, closing(EventStreamClient(address, "runs/demo")) as run:

@@ -58,6 +58,7 @@ def test_all_imported_modules_are_embedded() -> None:
     assert imported == set(modules) - {"p2pfl/report.js"}
 
 
+@pytest.mark.slow
 def test_embedding_is_deterministic_and_escapes_script_tags() -> None:
     views = standalone.embed_run(full_update(SCRIPT_INJECTION))
     assert views == standalone.embed_run(full_update(SCRIPT_INJECTION))

@@ -37,6 +37,7 @@ def test_runs_are_labeled_by_varied_settings_and_show_errors(sweep_folder) -> No
     assert all("torus" in run["error"] for run in snapshot["runs"][2:])
 
 
+@pytest.mark.slow
 def test_sweep_in_progress_shows_runs_as_they_start(sweep_folder, tmp_path) -> None:
     first, second = (sweep_folder / run["id"] for run in SweepView(sweep_folder).snapshot()["runs"][:2])
     shutil.copy(sweep_folder / "plan.json", tmp_path)

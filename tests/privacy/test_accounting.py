@@ -25,6 +25,7 @@ REFERENCE_EPSILONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(("training", "delta", "rdp", "prv"), REFERENCE_EPSILONS)
 def test_epsilon_matches_reference_values(
@@ -158,6 +159,7 @@ class TestCommands:
         text = CliRunner().invoke(app, arguments).stdout
         assert mentions(text, "epsilon 1.375", "each sample", "add or remove one", "delta 0.0001", "Poisson", "RDP")
 
+    @pytest.mark.slow
     def test_noise_prints_json(self) -> None:
         arguments = ["privacy", "noise", "--epsilon", "2", *self.TRAINING_OPTIONS, "--delta", "1e-5", "--json"]
         output = json.loads(CliRunner().invoke(app, arguments).stdout)

@@ -39,6 +39,7 @@ def random_models(count: int, size: int = SIZE) -> np.ndarray:
     return np.random.default_rng(count).normal(size=(count, size)).astype(np.float32)
 
 
+@pytest.mark.slow
 def test_weighted_average_matches_integer_arithmetic() -> None:
     weights, values, group = np.array([1, 70, 400]), random_models(3), make_members(3)
     shares = [member.encrypt(model, int(weight)) for member, model, weight in zip(group, values, weights, strict=True)]
@@ -58,6 +59,7 @@ def test_largest_sum_with_max_members_is_exact() -> None:
     assert group[-1].decrypt(total, SIZE).values.tolist() == extremes.tolist()
 
 
+@pytest.mark.slow
 def test_sum_without_each_model_exactly_once_is_rejected() -> None:
     group = make_members(3)
     a, b, c = (member.encrypt(model) for member, model in zip(group, random_models(3), strict=True))
@@ -82,6 +84,7 @@ def test_sum_without_each_model_exactly_once_is_rejected() -> None:
     assert group[0].decrypt(total, SIZE).weight == 3
 
 
+@pytest.mark.slow
 def test_constant_added_by_relay_is_detected() -> None:
     constant = np.zeros(CIPHERTEXT_BYTES // 8, dtype="<u8")
     constant[: len(constant) // 2] = 1 << 16  # the constant polynomial 1, at the scale of the ciphertexts
@@ -146,6 +149,7 @@ def test_unrepresentable_value_is_rejected_with_fix(value: float, weight: int, f
         make_members(3)[0].encrypt(np.array([0.0, value]), weight)
 
 
+@pytest.mark.slow
 def test_cost_estimate_matches_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use a fake clock that advances by 1 per encrypted byte and by 2 per decrypted byte."""
     now, encrypt, decrypt = [0], EncryptedSumMember.encrypt, EncryptedSumMember.decrypt

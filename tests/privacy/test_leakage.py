@@ -58,6 +58,7 @@ def test_sums_on_complete_graph_leak_no_more_over_time() -> None:
     assert off_diagonal.max() == pytest.approx(1 / 15)
 
 
+@pytest.mark.slow
 def test_sums_on_ring_never_separate_equidistant_peers() -> None:
     """A ring is symmetric, so contributions from the left and from the right cannot be distinguished."""
     leakage = compute_leakage(schedule("ring", 16), 100, sums=True)

@@ -143,6 +143,7 @@ def test_sampled_sketch_does_not_underestimate_half_overlap(monkeypatch: pytest.
     assert 0.5 <= estimate_overlap(sketch, narrow).fraction < 0.65  # compared by cells, with a smaller sample
 
 
+@pytest.mark.slow
 def test_wide_table_matches_after_dropping_column() -> None:
     wide = {f"c{column}": [row * 1000.0 + column for row in range(4)] for column in range(1200)}
     sketch = table(**wide)

@@ -57,6 +57,7 @@ def test_mean_of_digits_gives_exact_sum(peers: int, size: int, random: object) -
     assert rms < 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(0, MAX_DIGIT), st.integers(0, MAX_DIGIT)), min_size=1, max_size=50),
     st.integers(3, 512),
@@ -174,6 +175,7 @@ def test_inconsistent_total_is_rejected() -> None:
         query.decode(number + (1 << query.num_bits), 1)
 
 
+@pytest.mark.slow
 def test_100000_bins_are_encoded_and_decoded_quickly() -> None:
     query = ColumnStatisticsQuery({f"{column}": Bins(0.0, 1.0, MAX_BINS) for column in range(10)})
     columns = {name: np.full(3, 0.99995) for name in query.columns}

@@ -67,6 +67,7 @@ def test_admissions_are_capped_per_member_and_per_peer() -> None:
     assert merge_admissions(many[:2], many[:2], lambda peer: False) == tuple(many[:2])
 
 
+@pytest.mark.slow
 def test_fake_admissions_do_not_crowd_out_present_peer() -> None:
     full = merge_admissions(
         (), [unsigned_admission(f"name{n}", f"liar{n % 50}") for n in range(9000)], lambda peer: False

@@ -39,6 +39,7 @@ def was_told(node, *facts):
     return any(mentions(event.text, *facts) for event in node.find_events(Told))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [2, 5, pytest.param(14, marks=pytest.mark.exhaustive)])
 def test_ring_ends_with_the_mean_and_every_signature(peers):
     net = network(peers, common_model=True)
@@ -51,6 +52,7 @@ def test_ring_ends_with_the_mean_and_every_signature(peers):
         assert is_valid_signature(*map(bytes.fromhex, (each["key"], result["signed"], each["signature"])))
 
 
+@pytest.mark.slow
 def test_peer_that_joins_after_the_best_round_saves_that_round():
     net = VirtualNetwork(min_peers=3, topology="complete", rounds=20, stop_after=99, common_model=True)
     for index in range(4):
@@ -61,6 +63,7 @@ def test_peer_that_joins_after_the_best_round_saves_that_round():
     assert outcome(net[3])["contributors"] == ["n0", "n1", "n2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True])
 def test_outage_pauses_the_run(silent):
     net = VirtualNetwork(min_peers=3, rounds=20, topology="complete", common_model=True)
@@ -92,6 +95,7 @@ def test_survivor_of_two_keeps_its_own_model_after_the_limit():
     assert mentions(outcome(first)["text"], "n1.safetensors")
 
 
+@pytest.mark.slow
 def test_survivor_of_two_continues_when_the_other_resumes():
     net = network(2, rounds=10, common_model=True)
     net.run_to_round(3)
@@ -123,6 +127,7 @@ def test_opener_ends_a_run_with_one_model():
     common_weights(net.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("delay_s", [step / 50 for step in range(15)])
 def test_result_survives_the_loss_of_a_minority_with_the_leader(delay_s):
@@ -136,6 +141,7 @@ def test_result_survives_the_loss_of_a_minority_with_the_leader(delay_s):
     common_weights(by_tag[2:])
 
 
+@pytest.mark.slow
 def test_secure_run_sends_no_closing_model_and_no_model_of_an_incomplete_sum():
     net = network(4, topology="complete", secure=True, common_model=True)
     net.download_filters.append(lambda owner, node, offer, body: "gone" if offer.masked and offer.round == 4 else body)
@@ -146,6 +152,7 @@ def test_secure_run_sends_no_closing_model_and_no_model_of_an_incomplete_sum():
     assert len({token.partition(".")[0] for node in net.nodes for token in node.bodies if "extension" in token}) <= 1
 
 
+@pytest.mark.slow
 def test_secure_topology_whose_every_result_reveals_a_model_is_refused():
     """Six peers with four neighbors each form three pairs that receive the same sum."""
     net = network(6, topology="random-regular:k=4", secure=True, common_model=True)
@@ -162,6 +169,7 @@ def test_joining_peer_that_asks_for_the_opposite_stops(is_set):
     assert [node.done.round for node in net.nodes[:2]] == [5, 5]
 
 
+@pytest.mark.slow
 def test_robust_peers_leave_a_distant_model_out():
     net = network(5, topology="complete", robust=True, common_model=True)
     net[0].stopping.final_model = lambda: RoundModel(torch.full((3,), -50.0), 5)
@@ -205,6 +213,7 @@ def test_nobody_waits_for_a_peer_that_has_stopped_a_round_earlier():
     assert max(node.events[-1][0] for node in net.nodes) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "is_same"), [(2, True), (5, False)])
 def test_run_without_the_setting_reports_whether_the_models_differ(peers, is_same):
     net = network(peers)
@@ -216,6 +225,7 @@ def test_run_without_the_setting_reports_whether_the_models_differ(peers, is_sam
         assert mentions(result["text"], "--common-model") != is_same
 
 
+@pytest.mark.slow
 def test_each_side_of_a_split_run_without_the_setting_reports_the_other():
     net = network(3, topology="complete", rounds=15)
     net.run_to_round(2)
@@ -236,6 +246,7 @@ def test_last_member_of_a_run_without_the_setting_reports_that_the_others_left()
     assert mentions(result["text"], "left earlier", "may differ")
 
 
+@pytest.mark.slow
 def test_minority_with_checkpoints_of_an_earlier_release_waits_for_a_majority():
     net = VirtualNetwork(min_peers=2, common_model=True)
     for index in range(3):
@@ -246,6 +257,7 @@ def test_minority_with_checkpoints_of_an_earlier_release_waits_for_a_majority():
     common_weights(net.nodes)
 
 
+@pytest.mark.slow
 def test_majority_with_checkpoints_of_an_earlier_release_agrees_on_no_second_result():
     net = network(5, min_peers=3, common_model=True)
     net.run()
@@ -262,6 +274,7 @@ def test_majority_with_checkpoints_of_an_earlier_release_agrees_on_no_second_res
     common_weights(nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("withholding", [1, 3])
 def test_no_model_goes_to_a_peer_that_it_is_withheld_from(withholding):
     net = network(4, topology="complete", common_model=True)
@@ -276,6 +289,7 @@ def test_no_model_goes_to_a_peer_that_it_is_withheld_from(withholding):
     assert outcome(net[3])["agreed"] == (withholding == 1)
 
 
+@pytest.mark.slow
 def test_secure_result_is_not_from_a_round_with_a_partial_sum():
     """The complete sum minus the partial sum would be the model whose share was lost."""
     net = network(5, topology="complete", secure=True, recover=True, common_model=True)
@@ -288,6 +302,7 @@ def test_secure_result_is_not_from_a_round_with_a_partial_sum():
     torch.testing.assert_close(common_weights(net.nodes), net[0].saves[4])
 
 
+@pytest.mark.slow
 def test_secure_result_is_from_the_best_round_although_earlier_sums_failed():
     net = VirtualNetwork(min_peers=4, topology="complete", rounds=8, stop_after=99, secure=True, common_model=True)
     for index in range(4):
@@ -313,6 +328,7 @@ def test_slow_downloads_outlast_the_wait_for_a_quorum_and_the_usual_stay():
     common_weights(net.nodes)
 
 
+@pytest.mark.slow
 def test_member_that_stays_serves_a_peer_that_returns_after_the_end():
     net = network(3, topology="complete", common_model=True)
     net[0].control.delays_leaving = lambda: True
@@ -323,6 +339,7 @@ def test_member_that_stays_serves_a_peer_that_returns_after_the_end():
     common_weights([net[1], returned])
 
 
+@pytest.mark.slow
 def test_robust_peers_with_distant_models_stop_with_the_reason():
     net = VirtualNetwork(min_peers=3, topology="complete", robust=True, common_model=True)
     for index in range(3):
@@ -337,6 +354,7 @@ def test_model_of_the_majority_beats_one_that_claims_more_contributors():
     assert propose_result(state, {"a": honest, "b": honest, "c": forged}, may_average=True).record.hash == b"\1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"secure": True, "common_model": True}])
 def test_forged_state_starts_no_closing_rounds_in_a_plain_or_secure_run(settings):
     net = network(4, topology="complete", **settings)

@@ -46,6 +46,7 @@ def test_groups_compute_the_same_bits_and_download_no_result():
     assert run_and_count_downloads(network(12, common_model=True)) == 12 * (2 + 3)
 
 
+@pytest.mark.slow
 def test_pairs_need_two_downloads_for_four_members(large_models):
     assert run_and_count_downloads(network(4, common_model=True)) == 4 * 2
 

@@ -27,6 +27,7 @@ def is_report(message) -> bool:
     return isinstance(message, Extension) and message.kind == VALIDATION_LOSS
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
@@ -41,6 +42,7 @@ def test_peers_stop_in_the_same_round_and_keep_the_same_best_round(settings) -> 
     assert all(node.stopping.rule.best_model is node.saves[5] for node in net.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("rounds", "best"), [(1, 0), (5, 4), (6, 4)])
 def test_last_round_is_compared_too(rounds, best) -> None:

@@ -55,6 +55,7 @@ def test_ring_shrinks_after_peer_is_killed_mid_round(silent: bool) -> None:
         assert {reason for _, _, reason in node.count_rejections()} <= {"missing", "broken off", "late"}
 
 
+@pytest.mark.slow
 def test_joiner_starts_from_snapshot_and_no_peer_repeats_rounds() -> None:
     net = network(3, rounds=15)
     net.run_to_round(5)
@@ -122,6 +123,7 @@ def test_non_finite_snapshot_is_fetched_from_another_peer() -> None:
     assert late.rounds()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failures", [1, 2])
 def test_released_snapshot_is_requested_once_more_for_the_same_round(failures: int) -> None:
     net = network(2, rounds=20)
@@ -141,6 +143,7 @@ def test_released_snapshot_is_requested_once_more_for_the_same_round(failures: i
     assert has_kept_its_round == (failures == 1)
 
 
+@pytest.mark.slow
 def test_joiner_in_last_round_gets_final_model() -> None:
     net = network(3, rounds=6)
     net.run_to_round(5)
@@ -164,6 +167,7 @@ def test_joiner_fails_if_all_members_are_gone() -> None:
     assert mentions(late.done.error, "ended without")
 
 
+@pytest.mark.slow
 def test_graceful_exit_is_reported_as_left() -> None:
     net = network(4, rounds=12)
     net.run_to_round(4)
@@ -176,6 +180,7 @@ def test_graceful_exit_is_reported_as_left() -> None:
         assert all(event.wait_s < 1.0 for event in node.find_events(RoundFinished))
 
 
+@pytest.mark.slow
 def test_peer_can_rejoin_with_same_identity_after_leaving() -> None:
     net = network(3, rounds=25)
     net.run_to_round(4)
@@ -187,6 +192,7 @@ def test_peer_can_rejoin_with_same_identity_after_leaving() -> None:
     assert rejoined.peer in net[0].mixes[24].parties
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_in", ["lobby", "joining"])
 def test_waiting_peer_ignores_implausible_start_round(waits_in: str) -> None:
     net = network(3, rounds=0)
@@ -266,6 +272,7 @@ def test_views_converge_after_churn_stops(seed: int, peers: int, faults: list[st
 # Observers and the end of a run
 
 
+@pytest.mark.slow
 def test_peer_with_different_model_becomes_observer_and_is_warned() -> None:
     net = network(3, rounds=8)
     observer = net.add(3, at=2.0, asked={}, layout="four")
@@ -285,6 +292,7 @@ def test_peer_with_different_model_becomes_observer_and_is_warned() -> None:
     assert net.now < 700
 
 
+@pytest.mark.slow
 def test_finished_peer_serves_last_share_until_neighbors_finish() -> None:
     net = network(3, rounds=2, patience=100.0)
     net[2].train_s = lambda round: 30.0
@@ -304,6 +312,7 @@ def test_finished_peer_serves_last_share_until_neighbors_finish() -> None:
     assert finish_times["n0"] >= max(t for t, e in net[2].events if isinstance(e, RoundFinished))
 
 
+@pytest.mark.slow
 def test_finished_peer_leaves_after_at_most_60_s() -> None:
     net = network(3, rounds=1)
     net[2].train_s = lambda round: 500.0
@@ -327,6 +336,7 @@ def test_stopped_core_emits_no_effects() -> None:
 # Unexpected messages
 
 
+@pytest.mark.slow
 def test_many_records_with_many_addresses_cause_no_oversized_message() -> None:
     net = network(3, rounds=8)
     net.run_to_round(2)

@@ -79,6 +79,7 @@ def test_forged_start_during_run_does_not_change_view() -> None:
     assert 0 < len(dials) <= len(honest) * (DIAL_BURST + DIALS_PER_S * 60.0)
 
 
+@pytest.mark.slow
 def test_mismatched_offers_trigger_rate_limited_membership_updates() -> None:
     net = network(5, rounds=0)
     net.run_to_round(3)

@@ -21,6 +21,7 @@ def links_between(a: VirtualPeer, b: VirtualPeer) -> int:
 # Connections
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", [*range(12), 70])
 def test_simultaneous_dials_leave_one_link_per_pair_without_loss(seed: int) -> None:
@@ -35,6 +36,7 @@ def test_simultaneous_dials_leave_one_link_per_pair_without_loss(seed: int) -> N
     assert all(not node.count_rejections() for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_peer_found_by_address_introduces_other_peers() -> None:
     net = VirtualNetwork(min_peers=3)
     net.add(0, discovers="nobody")
@@ -55,6 +57,7 @@ def test_peer_of_other_network_is_rejected_without_seat_conflict() -> None:
     assert all(member.name != "stranger" for node in net.nodes[:2] for member in node.core.members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [(100, 101), (101, 100)])
 def test_later_peer_with_duplicate_seat_is_rejected(ids: tuple[int, int]) -> None:
     net = VirtualNetwork(min_peers=2)
@@ -68,6 +71,7 @@ def test_later_peer_with_duplicate_seat_is_rejected(ids: tuple[int, int]) -> Non
     assert first.rounds() == third.rounds() == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_duplicate_seat_in_running_network_stops_newcomer() -> None:
     net = network(2, rounds=20)
     late = net.add(1, at=3.0, identity_number=100, name="late", asked={}, wait_s=60.0)
@@ -77,6 +81,7 @@ def test_duplicate_seat_in_running_network_stops_newcomer() -> None:
     assert all(node.rounds() == list(range(20)) for node in net.nodes[:2])
 
 
+@pytest.mark.slow
 def test_duplicate_identity_stops_newcomer() -> None:
     net = network(2, rounds=20)
     duplicate = net.add(1, at=3.0, name="twin", asked={}, wait_s=60.0)
@@ -95,6 +100,7 @@ def test_duplicate_identity_stops_newcomer() -> None:
     assert all(node.rounds() == list(range(20)) for node in net.nodes[:2])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("seed", range(6))
@@ -123,6 +129,7 @@ def test_duplicate_names_get_id_prefix_appended() -> None:
     assert initial_members(net)[0] == tuple(f"laptop-{node.peer[:4]}" for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_run_started_during_handshake_is_announced_to_newcomer() -> None:
     net = VirtualNetwork(min_peers=2, rounds=3)
     net.add(0)

@@ -126,6 +126,7 @@ def test_peer_rejoins_after_refutations_reach_incarnation_of_next_start() -> Non
     assert restarted.core.state == "running"
 
 
+@pytest.mark.slow
 @pytest.mark.fault(37)
 @pytest.mark.parametrize("forged_fields", [{"since": 1 << 39}, {"since": 40}, {"state": "dead", "until": 1 << 39}])
 def test_repeated_false_round_claims_do_not_exclude_live_peer(forged_fields: dict[str, object]) -> None:
@@ -149,6 +150,7 @@ def test_repeated_false_round_claims_do_not_exclude_live_peer(forged_fields: dic
     assert len(view_digests(net)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.fault(37)
 def test_false_claim_cannot_keep_dead_peer_in_view() -> None:
     net = network(4, rounds=0)
@@ -163,6 +165,7 @@ def test_false_claim_cannot_keep_dead_peer_in_view() -> None:
     assert net[0].core._components.table.get(net[3].peer).until < 40  # type: ignore[union-attr, operator]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["duplicate identity", "duplicate seat", "no common version"])
 @pytest.mark.parametrize("greeted", [True, False])
 def test_rejection_notice_neither_stops_waiting_peer_nor_is_echoed(reason: str, greeted: bool) -> None:
@@ -215,6 +218,7 @@ def test_hello_with_duplicate_seat_does_not_stop_established_peer(secure: bool) 
     assert net[0].done is None
 
 
+@pytest.mark.slow
 def test_false_last_round_does_not_stop_peer() -> None:
     net = network(3, rounds=20)
     net.run_to_round(4)
@@ -225,6 +229,7 @@ def test_false_last_round_does_not_stop_peer() -> None:
     assert all(node.done is not None and node.done.error == "" for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_false_start_round_for_running_peer_is_refuted() -> None:
     net = network(3, rounds=20)
     net.run_to_round(4)
@@ -235,6 +240,7 @@ def test_false_start_round_for_running_peer_is_refuted() -> None:
     assert net[2].peer in net[0].mixes[19].parties
 
 
+@pytest.mark.slow
 def test_death_claim_does_not_restart_finished_peer() -> None:
     net = network(3, rounds=4)
     net[0].train_s = lambda round: 2.0
@@ -247,6 +253,7 @@ def test_death_claim_does_not_restart_finished_peer() -> None:
     assert net[2].done.error == ""
 
 
+@pytest.mark.slow
 def test_max_round_claim_causes_no_undecodable_message() -> None:
     net = network(4, rounds=6)
     net.run_to_round(2)

@@ -53,6 +53,7 @@ def test_power_loss_is_detected_within_6_s_without_false_positives(peers: int) -
         assert len(table_digests(net)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.fault(1)
 def test_reset_and_refused_dial_mark_peer_dead_immediately() -> None:
     net = network(8, rounds=0)
@@ -274,6 +275,7 @@ def test_false_round_claim_skips_no_rounds_while_neighbor_is_suspended() -> None
     assert all(node.rounds() == list(range(len(node.rounds()))) for node in net.nodes[2:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("healing", ["catch-up", "average"])
 def test_only_returning_peer_starts_round_as_joiner(healing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     start_round, joins = SynchronousRound.start_round, list[tuple[str, int]]()
@@ -422,6 +424,7 @@ def record_dials(net: VirtualNetwork, node: VirtualPeer, third: VirtualPeer, dia
     node.core.handle = handle  # type: ignore[method-assign, assignment]
 
 
+@pytest.mark.slow
 @pytest.mark.fault(34)
 def test_impersonating_hello_is_rejected_and_reported() -> None:
     net = network(3, rounds=0)
@@ -442,6 +445,7 @@ def test_impersonating_hello_is_rejected_and_reported() -> None:
     assert net[0].member_state(attacker) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.fault(12)
 def test_spoofed_discovery_does_not_separate_connected_peers() -> None:
     net = network(2, rounds=0, max_wait_s=30.0)

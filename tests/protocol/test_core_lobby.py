@@ -12,6 +12,7 @@ from tests.support.virtual_peer import VirtualPeer
 # Starting a run
 
 
+@pytest.mark.slow
 def test_lowest_seat_starts_run_once_min_peers_are_present() -> None:
     net = VirtualNetwork(min_peers=3)
     net.add(0)
@@ -25,6 +26,7 @@ def test_lowest_seat_starts_run_once_min_peers_are_present() -> None:
     assert net.links.sent["Start"] == 2  # sent by one peer to the other two
 
 
+@pytest.mark.slow
 def test_start_waits_for_peer_with_slow_setup() -> None:
     net = network(3)
     net[0].prepare_s = 30.0
@@ -33,6 +35,7 @@ def test_start_waits_for_peer_with_slow_setup() -> None:
     assert all(node.rounds() == [0, 1, 2, 3, 4] for node in net.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("close_delay_s", [0.0, 0.1, 0.5, 2.0])
 def test_run_starts_after_lowest_seat_is_suspended_and_reconnects(close_delay_s: float) -> None:
     net = VirtualNetwork(min_peers=3)
@@ -85,6 +88,7 @@ CUSTOM_ALGORITHM = {"algorithm": "theirs.py:f"}
 GOSSIP = {"algorithm": "gossip"}  # explicit, because live peers send each other their default settings
 
 
+@pytest.mark.slow
 def test_peers_without_requested_custom_code_warn_and_keep_waiting() -> None:
     net = VirtualNetwork()
     net.add(1, asked={**GOSSIP, "min_peers": 3})
@@ -107,6 +111,7 @@ def test_peers_without_requested_custom_code_warn_and_keep_waiting() -> None:
     assert mentions(net[2].done.error, "algorithm=theirs.py:f", "--algorithm")
 
 
+@pytest.mark.slow
 def test_recipe_with_most_peers_starts() -> None:
     net = VirtualNetwork(min_peers=2)
     for seat in (0, 1):
@@ -117,6 +122,7 @@ def test_recipe_with_most_peers_starts() -> None:
     assert [len(node.rounds()) for node in net.nodes] == [0, 0, 5, 5, 5]
 
 
+@pytest.mark.slow
 def test_custom_code_requested_by_one_peer_is_used_if_all_have_it() -> None:
     net = VirtualNetwork(min_peers=3)
     net.add(0, asked={}, code=("theirs.py:f",))
@@ -128,6 +134,7 @@ def test_custom_code_requested_by_one_peer_is_used_if_all_have_it() -> None:
     ] * 3
 
 
+@pytest.mark.slow
 def test_code_mismatch_with_lower_seat_stops_peer_before_run() -> None:
     net = VirtualNetwork(min_peers=2)
     for seat, code in enumerate([{"algorithm": "1"}, {"algorithm": "2"}, {"algorithm": "1", "loss": "3"}, {}]):
@@ -138,6 +145,7 @@ def test_code_mismatch_with_lower_seat_stops_peer_before_run() -> None:
     assert mentions(net[1].done.error, "network 'test'", "different code", "theirs.py:f")
 
 
+@pytest.mark.slow
 def test_peer_with_code_mismatch_waits_for_matching_lower_seat() -> None:
     net = VirtualNetwork(min_peers=2)
     for seat, (at, digest) in enumerate([(2, "1"), (0, "2"), (0, "1")]):
@@ -156,6 +164,7 @@ def test_code_mismatch_between_two_peers_stops_higher_seat() -> None:
     assert mentions(net[1].done.error, "n0", "different code", "theirs.py:f")
 
 
+@pytest.mark.slow
 def test_late_joiner_with_different_code_is_rejected() -> None:
     net = VirtualNetwork(min_peers=2)
     for seat, (at, digest) in enumerate([(0, "1"), (0, "1"), (3, "2"), (3, "1")]):
@@ -177,6 +186,7 @@ def test_conflicting_settings_stop_higher_seat_with_both_values() -> None:
     assert net[0].rounds() == net[2].rounds() == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_late_joiner_with_conflicting_settings_reports_both_values() -> None:
     net = network(2, rounds=20)
     late = net.add(2, at=3.0, asked={"rounds": 7})
@@ -185,6 +195,7 @@ def test_late_joiner_with_conflicting_settings_reports_both_values() -> None:
     assert mentions(late.done.error, "network 'test'", "rounds=20", "rounds=7", "--rounds", "--run")
 
 
+@pytest.mark.slow
 def test_peers_adopt_initial_model_of_starter() -> None:
     net = VirtualNetwork(min_peers=3, rounds=4)
     for index in range(3):
@@ -197,6 +208,7 @@ def test_peers_adopt_initial_model_of_starter() -> None:
     assert all(not node.count_rejections() for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_wait_timeout_without_enough_peers_is_error() -> None:
     net = VirtualNetwork(min_peers=3)
     net.add(0, wait_s=30.0)
@@ -218,6 +230,7 @@ def test_wait_timeout_does_not_apply_to_setup_after_joining() -> None:
     assert late.rounds()[-1] == 39
 
 
+@pytest.mark.slow
 def test_settings_of_departed_peer_are_discarded() -> None:
     net = VirtualNetwork()
     net.add(0, asked={"min_peers": 3})
@@ -271,6 +284,7 @@ def test_topology_invalid_for_present_peers_stops_starter() -> None:
     assert [node.rounds() for node in net.nodes] == [[], [0, 1, 2], [0, 1, 2]]  # the other two peers can start
 
 
+@pytest.mark.slow
 def test_impossible_combination_of_settings_warns_and_waits() -> None:
     net = VirtualNetwork(rounds=2)
     net.add(0, asked={"min_peers": 3, "rounds": 2})

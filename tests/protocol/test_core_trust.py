@@ -54,6 +54,7 @@ def test_banned_peer_is_disconnected_gets_no_key_and_cannot_rejoin() -> None:
     assert len({node.core._components.table.digest for node in net.nodes[:4]}) == 1
 
 
+@pytest.mark.slow
 def test_key_is_not_sent_or_accepted_over_unauthenticated_link() -> None:
     net = VirtualNetwork(min_peers=3, rounds=0)
     net.links.secure = False
@@ -67,6 +68,7 @@ def test_key_is_not_sent_or_accepted_over_unauthenticated_link() -> None:
     assert {refusal.reason for refusal in net[1].find_events(Refusal)} == {"no TLS"}
 
 
+@pytest.mark.slow
 def test_forged_key_change_is_rejected() -> None:
     net = network(3, rounds=0)
     net.run_to_round(2)
@@ -77,6 +79,7 @@ def test_forged_key_change_is_rejected() -> None:
     assert {refusal.reason for refusal in net[1].find_events(Refusal)} == {"bad signature"}
 
 
+@pytest.mark.slow
 @pytest.mark.fault(35)
 @pytest.mark.parametrize(
     ("field", "value", "reason"),
@@ -106,6 +109,7 @@ def test_tampered_offer_loses_only_that_share(field: str, value: object, reason:
     assert net[0].mixes[3].parties == (net[1].peer, net[2].peer)
 
 
+@pytest.mark.slow
 @pytest.mark.fault(36)
 def test_replayed_offer_is_rejected() -> None:
     net = network(3, rounds=4)
@@ -158,6 +162,7 @@ def ban_and_malicious_change(net: VirtualNetwork) -> tuple[KeyChange, KeyChange]
     return make_key_change(net, net[0], (net[3],)), malicious
 
 
+@pytest.mark.slow
 @pytest.mark.fault(39)
 @pytest.mark.parametrize("sender_index", [1, 3])
 def test_key_from_banned_peer_is_ignored_on_every_link(sender_index: int) -> None:
@@ -172,6 +177,7 @@ def test_key_from_banned_peer_is_ignored_on_every_link(sender_index: int) -> Non
     assert [effect.change for effect in net[0].rekeys] == [ban]
 
 
+@pytest.mark.slow
 @pytest.mark.fault(39)
 def test_ban_overrides_earlier_key_change_by_banned_peer() -> None:
     net = network(4, rounds=0)

@@ -154,6 +154,7 @@ def test_timeouts_restart_after_local_process_stalls() -> None:
     assert harness.times(DeclareDead) == []
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["hear", "ack", "wait", "lag", "accuse", "doubt"]), max_size=60), st.randoms())
 def test_responsive_peer_is_never_declared_dead(steps: list[str], rng: object) -> None:
     harness = DetectorHarness()

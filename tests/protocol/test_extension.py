@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from p2pfl.averaging.timetable import Timetable
 from p2pfl.events import RoundFinished
 from p2pfl.protocol.extension.hooks import ProtocolExtension
@@ -17,6 +19,7 @@ def run_with(build, **settings):
     return [node.find_events(RoundFinished) for node in net.nodes]
 
 
+@pytest.mark.slow
 def test_extension_pauses_a_run_and_ends_it_later() -> None:
     ended_at = {}
 
@@ -37,6 +40,7 @@ def test_extension_pauses_a_run_and_ends_it_later() -> None:
     assert ended_at[0] < 100 < 500 == ended_at[1]
 
 
+@pytest.mark.slow
 def test_extension_adds_closing_rounds_without_training() -> None:
     planned = []
 

@@ -47,6 +47,7 @@ def test_group_that_is_ahead_after_partition_warns_that_it_waits() -> None:
     assert [len(wait_warning_times(node)) for node in net.nodes] == [0, 0, 0, 1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round", [20, 30])
 def test_peer_at_or_past_last_round_finishes_with_unchanged_model(round: int) -> None:
     net = network(3, rounds=20)
@@ -64,6 +65,7 @@ def test_peer_at_or_past_last_round_finishes_with_unchanged_model(round: int) ->
     assert not any(event.missing for node in net.nodes[:3] for event in node.find_events(RoundFinished))
 
 
+@pytest.mark.slow
 def test_ordinary_newcomer_gets_no_wait_warning() -> None:
     net = network(3, rounds=0)
     net.run_to_round(3)

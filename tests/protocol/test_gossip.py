@@ -9,6 +9,7 @@ from p2pfl.protocol.participant import PostNotice
 from tests.support.large_networks import advance, large_network, linked, running_network, send_to_links, stranger_to
 
 
+@pytest.mark.slow
 def test_start_costs_each_peer_little_per_member_and_hellos_carry_no_table():
     net, messages = large_network(20), []
     net.links.tamper.append(lambda _, __, message: messages.append(message) or message)
@@ -24,6 +25,7 @@ def test_member_whose_address_everyone_has_does_not_send_the_table_to_everyone()
     assert net[0].sent_bytes / 64 < 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 16])
 def test_latest_notice_reaches_members_and_newcomers_until_author_leaves(peers):
     net = running_network(peers)

@@ -128,6 +128,7 @@ def test_seat_of_connected_member_cannot_be_claimed(holder: MemberRecord, newcom
 peer_states = st.tuples(st.sampled_from(["lobby", "member", "observer"]), st.sampled_from([0.0, 1.0, 2.0]))
 
 
+@pytest.mark.slow
 @given(peer_states, peer_states, st.booleans())
 def test_both_ends_of_conflict_agree_on_loser(
     left: tuple[MemberState, float], right: tuple[MemberState, float], same_peer: bool
@@ -149,6 +150,7 @@ def test_both_ends_of_conflict_agree_on_loser(
         assert here is there is None
 
 
+@pytest.mark.slow
 @given(peer_states, peer_states, st.booleans(), st.floats(0, 1e9))
 def test_run_member_never_yields(
     left: tuple[MemberState, float], right: tuple[MemberState, float], same_peer: bool, waited_s: float

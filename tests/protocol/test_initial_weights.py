@@ -30,6 +30,7 @@ def run(*weights: list[float] | None, may_send: bool = True, **settings: str | b
     return net
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("owner", range(4))
 @pytest.mark.parametrize("settings", [{}, {"secure": True, "topology": "complete"}])
@@ -48,6 +49,7 @@ def test_lowest_seat_wins_and_every_peer_reports_it() -> None:
     assert net[2].weight_recipients == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("may_send", [True, False])
 def test_identical_weights_are_used_without_transfer(may_send: bool) -> None:
     net = run(FIRST, FIRST, FIRST, may_send=may_send)
@@ -56,6 +58,7 @@ def test_identical_weights_are_used_without_transfer(may_send: bool) -> None:
     assert not any(node.weight_recipients or warnings_of(node) for node in net.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [(FIRST, None, None), (None, FIRST, None), (FIRST, FIRST, SECOND)])
 def test_weights_without_permission_are_not_used(weights: tuple[list[float] | None, ...]) -> None:
     net = run(*weights, may_send=False)
@@ -90,6 +93,7 @@ def test_starter_whose_model_contains_private_weights_stops() -> None:
     assert not net[1].trains
 
 
+@pytest.mark.slow
 def test_late_peer_is_told_that_its_weights_are_not_used() -> None:
     net = network(2, rounds=12)
     late = net.add(2, at=3.0, asked={}, weights=FIRST)
@@ -108,6 +112,7 @@ def test_checkpoints_take_precedence() -> None:
     assert mentions(warnings_of(net[0]), "not used")
 
 
+@pytest.mark.slow
 def test_private_start_admits_only_late_peers_with_same_weights() -> None:
     net = VirtualNetwork(min_peers=2, rounds=12)
     for index, at in enumerate((0.0, 0.0, 3.0, 3.0)):
@@ -137,6 +142,7 @@ def test_weights_unknown_to_starter_are_reported_as_unused() -> None:
     assert mentions(warnings_of(net[1]), "not used", "earlier release")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_at", "min_peers"), [(0.0, 1), (0.0, 2), (20.0, 2)])
 def test_peer_adopts_setting_that_its_model_needs(first_at: float, min_peers: int) -> None:
     net = VirtualNetwork()

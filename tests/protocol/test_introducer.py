@@ -56,6 +56,7 @@ def test_run_starts_with_all_members_for_any_introducer_seat(order: str) -> None
     assert [(event.neighbors, event.missing) for event in last] == [(4, 0) if c == "d" else (2, 0) for c in order]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [628, 969])  # seeds for which queries are reordered or lost with a connection
 def test_run_starts_promptly_after_simultaneous_dials(seed: int) -> None:
     net = VirtualNetwork(lambda rng: rng.expovariate(20), seed, min_peers=2, rounds=0)
@@ -65,6 +66,7 @@ def test_run_starts_promptly_after_simultaneous_dials(seed: int) -> None:
     assert starting_sizes(net) == [5] * 5
 
 
+@pytest.mark.slow
 def test_requested_settings_reach_peers_without_direct_connection() -> None:
     settings = {"min_peers": 3, "rounds": 3, "topology": "complete"}
     net = VirtualNetwork()
@@ -76,6 +78,7 @@ def test_requested_settings_reach_peers_without_direct_connection() -> None:
     assert starting_sizes(net) == [3] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.fault(52)
 def test_unconnectable_neighbors_warn_once_and_miss_no_shares() -> None:
     net = subnet_network("aadbb")
@@ -88,6 +91,7 @@ def test_unconnectable_neighbors_warn_once_and_miss_no_shares() -> None:
     assert {event.neighbors for event in net[0].find_events(RoundFinished)} == {1}
 
 
+@pytest.mark.slow
 def test_edge_is_used_again_after_connection_is_restored() -> None:
     net = subnet_network("adb", topology="complete")
     net.run_to_round(5)
@@ -115,6 +119,7 @@ def test_members_are_rearranged_to_keep_topology_connected() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dial_s", [0.001, 3.0])  # no route, or no response
 def test_simultaneous_start_across_subnets_misses_no_shares(dial_s: float) -> None:
     net = VirtualNetwork(lambda rng: rng.uniform(0.003, 0.02), min_peers=7, rounds=5)
@@ -152,6 +157,7 @@ def test_introduced_member_stays_while_one_introducer_remains() -> None:
     assert [len(node.find_events(Started)[0].members) for node in net.nodes if node is not net[3]] == [5] * 5
 
 
+@pytest.mark.slow
 def test_peer_that_missed_start_message_joins_through_members() -> None:
     net = VirtualNetwork(min_peers=4, rounds=12)
     for index in range(4):
@@ -165,6 +171,7 @@ def test_peer_that_missed_start_message_joins_through_members() -> None:
     assert [node.rounds()[-1:] for node in net.nodes] == [[11]] * 4
 
 
+@pytest.mark.slow
 def test_disconnected_groups_produce_warning_with_fix() -> None:
     net = subnet_network("badab", joined=True, max_wait_s=5.0)
     net.run_to_round(2)
@@ -197,6 +204,7 @@ def test_warning_names_missing_link_that_blocks_secure_sum() -> None:
     assert any(mentions(text, "a3 and b4", "cannot connect", "secure") for text in warnings)
 
 
+@pytest.mark.slow
 def test_forged_or_unrequested_introduction_is_not_accepted() -> None:
     net = subnet_network("adb")
     net.run_to_round(2)
@@ -222,6 +230,7 @@ def test_malformed_introduction_message_is_rejected(kind: str, body: bytes) -> N
     assert [event.reason for event in net[0].find_events(Refusal)] == ["malformed message"]
 
 
+@pytest.mark.slow
 def test_late_joiner_becomes_member_for_peers_that_cannot_reach_it() -> None:
     net = subnet_network("aad", topology="complete")
     net.run_to_round(3)
@@ -236,6 +245,7 @@ def test_late_joiner_becomes_member_for_peers_that_cannot_reach_it() -> None:
     assert lost == []
 
 
+@pytest.mark.slow
 def test_run_completes_if_peers_do_not_support_introductions() -> None:
     net = VirtualNetwork(min_peers=3, rounds=3)
     for index in range(4):

@@ -104,6 +104,7 @@ def network_with_ledgers(peers: int, **settings: object) -> VirtualNetwork:
 
 @pytest.mark.sampled(3)
 class TestNetwork:
+    @pytest.mark.slow
     def test_ledger_update_precedes_offer_that_it_counts(self) -> None:
         net = network_with_ledgers(3)
         latest: dict[tuple[str, str], int] = {}
@@ -121,6 +122,7 @@ class TestNetwork:
         assert not any(node.count_rejections() for node in net.nodes)
         assert net[0].core.ledgers[net[1].peer].count == 6
 
+    @pytest.mark.slow
     def test_rolled_back_ledger_stops_peer_and_its_shares_are_rejected(self) -> None:
         first = network_with_ledgers(3)
         first.run()
@@ -136,6 +138,7 @@ class TestNetwork:
         assert all(net[0].peer not in mix.parties for mix in net[1].mixes.values())
         assert net[1].rounds() == net[2].rounds() == list(range(6))
 
+    @pytest.mark.slow
     def test_false_rollback_claim_does_not_stop_peer(self) -> None:
         net = network_with_ledgers(3)
         net.run_to_round(2)
@@ -156,6 +159,7 @@ class TestNetwork:
         # A missing share would take at least two seconds.
         assert all(event.wait_s < 1.0 for event in net[1].find_events(RoundFinished))
 
+    @pytest.mark.slow
     def test_unapproved_newcomer_gets_models_from_other_members(self) -> None:
         net = network_with_ledgers(3, min_peers=3)
         late = identity(7).peer

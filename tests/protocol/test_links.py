@@ -38,6 +38,7 @@ def test_unknown_targets_are_evicted_before_members_and_user_targets() -> None:
     assert {BOB, CAROL, "10.9.9.9:7470"} <= {dial.key for dial in links.start_due_dials(0.1)}
 
 
+@pytest.mark.slow
 def test_newcomer_is_dialed_within_one_second_after_flood() -> None:
     links = LinkTable(ME, "home")
     add_unknown_targets(links, 2 * MAX_TARGETS)

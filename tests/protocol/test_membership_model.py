@@ -144,6 +144,7 @@ class Crowded(Membership):
 
 Crowded.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 TestCrowded = Crowded.TestCase
+TestCrowded.pytestmark = [pytest.mark.slow]
 Membership.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 TestMembership = Membership.TestCase
-TestMembership.pytestmark = [pytest.mark.fault(18)]
+TestMembership.pytestmark = [pytest.mark.fault(18), pytest.mark.slow]

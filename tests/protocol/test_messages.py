@@ -172,6 +172,7 @@ def test_oversized_message_cannot_be_encoded() -> None:
         encode(MembershipUpdate((large_record,) * 200))
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=400))
 def test_random_bytes_raise_only_protocol_errors(data: bytes) -> None:

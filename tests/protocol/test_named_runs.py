@@ -1,5 +1,7 @@
 """Tests that the named runs of one network stay apart, and still share key changes."""
 
+import pytest
+
 from p2pfl.events import Refusal
 from p2pfl.protocol.membership.key_rotation import create_key_change
 from p2pfl.protocol.participant import LocalKeyChange, PeerDiscovered
@@ -10,6 +12,7 @@ from tests.support.virtual import VirtualNetwork
 RING = KeyRing(NetworkKey("test", b"k" * 32))
 
 
+@pytest.mark.slow
 def test_runs_stay_apart_and_a_ban_reaches_all_of_them() -> None:
     net = VirtualNetwork(rounds=0)
     runs = ["test/a", "test/a", "test/b", "test/b", "test/b", "test", "test"]

@@ -183,6 +183,7 @@ def test_replay_window_accepts_each_recent_number_once(numbers: list[int], expec
     assert [window.check_and_mark(number) for number in numbers] == expected
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.integers(0, 200), st.integers(0, 1 << 40)), max_size=100))
 def test_replay_window_matches_reference_set(numbers: list[int]) -> None:
     window, seen = ReplayWindow(), set[int]()

@@ -20,6 +20,7 @@ def state_entry_times(node: VirtualPeer, state: str) -> dict[int, float]:
     return {e.round: at for at, e in reversed(node.events) if isinstance(e, StateChanged) and e.state == state}
 
 
+@pytest.mark.slow
 def test_shares_arrive_during_training_and_final_exchange_is_not_counted() -> None:
     net = network(4, rounds=5, overlap=True)
     net.run()
@@ -93,6 +94,7 @@ def test_slowest_peer_in_last_round_still_receives_final_models() -> None:
     assert max(net[0].saves) == 6
 
 
+@pytest.mark.slow
 def test_peer_stopped_in_final_exchange_has_not_completed_last_round() -> None:
     net = network(4, rounds=5, overlap=True)
     net.run(when=lambda: 5 in net[0].trains)
@@ -103,6 +105,7 @@ def test_peer_stopped_in_final_exchange_has_not_completed_last_round() -> None:
     assert [node.rounds()[-1] for node in net.nodes[1:]] == [4, 4, 4]
 
 
+@pytest.mark.slow
 def test_neighbor_missing_in_both_last_exchanges_is_counted_once() -> None:
     net = network(5, rounds=6, overlap=True, topology="complete", min_deadline_s=0.5)
     net.run(when=lambda: 5 in net[0].trains)

@@ -263,6 +263,7 @@ def test_peer_fifty_rounds_behind_catches_up_in_several_steps() -> None:
     assert rounds == [4, 12, 20, 28, 36, 44, 52, 54]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 99), st.lists(st.integers(0, 999)), st.integers(0, 9), st.integers(8, 99))
 def test_next_round_always_advances_but_never_overtakes_all_peers(
     number: int, known: list[int], unreported: int, max_jump: int

@@ -113,6 +113,7 @@ def test_two_peers_end_with_their_average() -> None:
         assert (finished.neighbors, finished.missing, finished.steps) == (1, 0, 10)
 
 
+@pytest.mark.slow
 def test_exchanges_with_equal_steps_preserve_sum_of_models() -> None:
     net = pairwise_network(6, rounds=1)
     net.run()
@@ -158,6 +159,7 @@ def test_slow_peer_does_not_delay_others_and_always_finds_partners() -> None:
     assert not count_one_sided(uneven)
 
 
+@pytest.mark.slow
 def test_busy_peer_declines_and_proposer_continues() -> None:
     net = pairwise_network(5, topology="star")
     decline_reasons: Counter[str] = Counter()
@@ -239,6 +241,7 @@ def test_lost_message_times_out_and_one_sided_exchange_is_reported() -> None:
     assert one_sided_total > 1  # only the loss of the proposer's final message can cause harm
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "reason"), [(float("nan"), "not finite"), (1e38, "absurd norm")])
 def test_invalid_model_affects_only_its_sender(number: float, reason: str) -> None:
     net = pairwise_network(4)
@@ -255,6 +258,7 @@ def test_invalid_model_affects_only_its_sender(number: float, reason: str) -> No
     assert not count_one_sided(net)
 
 
+@pytest.mark.slow
 def test_offer_with_different_layout_is_rejected() -> None:
     net = pairwise_network(3)
 
@@ -272,6 +276,7 @@ def test_offer_with_different_layout_is_rejected() -> None:
     assert any(reason == "schema mismatch" for _, _, reason in net[1].count_rejections())
 
 
+@pytest.mark.slow
 def test_unapproved_peer_is_never_chosen_as_partner() -> None:
     net = pairwise_network(3)
     net[0].withheld = frozenset({net[1].peer})

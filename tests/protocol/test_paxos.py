@@ -9,6 +9,7 @@ from p2pfl.extensions.agreement.consensus import paxos
 from p2pfl.extensions.agreement.consensus.notices import State, Vote
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
 def test_no_order_of_votes_decides_two_values(count):
     decisions = 0

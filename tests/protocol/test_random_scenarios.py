@@ -42,6 +42,7 @@ FOUND_IN_LARGE_NETWORKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [s if s < 6 and draw(s).peers <= 8 else pytest.param(s, marks=pytest.mark.exhaustive) for s in range(100)]
 )
@@ -55,6 +56,7 @@ def test_invariants_hold_with_slices(seed):
     assert not (text := violation(seed)), text
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "seed", [*FOUND_FAULTS, *(pytest.param(s, marks=pytest.mark.exhaustive) for s in FOUND_IN_LARGE_NETWORKS)]
@@ -70,6 +72,7 @@ def test_planted_fault_is_found(seed, fault):
         assert violation(seed)
 
 
+@pytest.mark.slow
 def test_seed_replays_exactly():
     first, second = Play(draw(1412)), Play(draw(1412))
     first.run()

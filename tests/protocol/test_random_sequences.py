@@ -23,6 +23,7 @@ FOUND_BY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", sorted({*range(40), *FOUND_FAULTS, *(seed for seed, _ in FOUND_BY.values())}))
 def test_invariants_hold(seed):

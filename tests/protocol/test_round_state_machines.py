@@ -7,6 +7,7 @@ from collections import Counter
 from typing import Any
 
 import msgspec
+import pytest
 import torch
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -418,6 +419,7 @@ class ServedSharesMachine(RuleBasedStateMachine):
 
 for machine in (RoundsMachine, EarlyOffersMachine, ServedSharesMachine):
     machine.TestCase.settings = MACHINE_SETTINGS
+    machine.TestCase.pytestmark = [pytest.mark.slow]
 TestRounds, TestEarlyOffers, TestServedShares = (
     RoundsMachine.TestCase,
     EarlyOffersMachine.TestCase,

@@ -145,6 +145,7 @@ def test_peer_runs_ahead_of_receiver_only_as_far_as_it_stores_shares() -> None:
     assert all(node.rounds() == list(range(20)) and node.count_rejections() == {} for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_unmatched_peer_trains_locally_and_continues() -> None:
     net = network(3, rounds=8, topology="matchings")
     net.run()
@@ -159,6 +160,7 @@ def test_unmatched_peer_trains_locally_and_continues() -> None:
                 assert node.mixes[round].own_weight == 1.0
 
 
+@pytest.mark.slow
 def test_peers_without_neighbors_stay_synchronized() -> None:
     net = network(4, rounds=14, topology="blinking", patience=1e6, max_wait_s=1e6)
     net[1].train_s = lambda round: 10.0
@@ -169,6 +171,7 @@ def test_peers_without_neighbors_stay_synchronized() -> None:
     assert all(node.rounds() == list(range(14)) and node.count_rejections() == {} for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_view_event_names_schedule() -> None:
     net = network(4, rounds=5, topology="matchings")
     net.run()
@@ -218,6 +221,7 @@ def test_slow_peer_trains_less_and_others_keep_their_round_rate(spec: str) -> No
             assert node.rounds()[-20:] == list(range(40, 60))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("spec", SAMPLE_SCHEDULES)
 def test_newcomer_joins_in_later_round_without_missed_shares(spec: str) -> None:
@@ -292,6 +296,7 @@ def test_false_round_claim_costs_only_few_rounds(spec: str, peers: int, attacker
         )
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("spec", "peers", "attacker"), [("ring", 2, 1), ("chain", 3, 1), ("star", 5, 0)])
 def test_false_progress_updates_from_sole_neighbor_cost_no_rounds(spec: str, peers: int, attacker: int) -> None:
@@ -324,6 +329,7 @@ def test_lagging_peer_catches_up_with_honest_sole_neighbor(peers: int) -> None:
     assert net[1].rounds() == list(range(150))
 
 
+@pytest.mark.slow
 def test_unsupported_member_count_falls_back_to_ring_with_warning() -> None:
     net = network(4, rounds=12, topology="pairs")
     net.run_to_round(3)

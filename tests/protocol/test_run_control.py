@@ -42,6 +42,7 @@ def start_class(pupils: int, parts: int) -> VirtualNetwork:
     return net
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("pupils", "seed"), [(3, 0), (8, 1), (8, 2), (23, 3)])
 def test_early_pupils_wait_get_different_parts_and_follow_the_opener(pupils: int, seed: int) -> None:
@@ -70,6 +71,7 @@ def test_early_pupils_wait_get_different_parts_and_follow_the_opener(pupils: int
     assert max(node.core.round for node in net.nodes) <= 4
 
 
+@pytest.mark.slow
 def test_latecomer_gets_a_free_part_and_one_too_many_is_refused() -> None:
     net = start_class(1, 3)
     late = add_pupil(net, 5)
@@ -81,6 +83,7 @@ def test_latecomer_gets_a_free_part_and_one_too_many_is_refused() -> None:
     assert mentions(surplus.done.error, 3, "taken")
 
 
+@pytest.mark.slow
 def test_restarted_pupil_keeps_its_part_and_a_resumed_one_its_saved_part() -> None:
     net = start_class(2, 30)
     part = net[1].control.part
@@ -90,6 +93,7 @@ def test_restarted_pupil_keeps_its_part_and_a_resumed_one_its_saved_part() -> No
     assert (restarted.control.part, resumed.control.part) == (part, (29, 30))
 
 
+@pytest.mark.slow
 def test_parts_are_dealt_without_an_opener_around_fixed_parts() -> None:
     net = VirtualNetwork(rounds=1, min_peers=4)
     net.add(0, seat="1", control={"parts": 4})
@@ -99,6 +103,7 @@ def test_parts_are_dealt_without_an_opener_around_fixed_parts() -> None:
     assert all(node.rounds() == [0] for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_other_number_of_parts_is_refused() -> None:
     net = start_class(1, 3)
     other = add_pupil(net, 5, parts=8)
@@ -107,6 +112,7 @@ def test_other_number_of_parts_is_refused() -> None:
     assert mentions(other.done.error, 3, 8)
 
 
+@pytest.mark.slow
 def test_run_outlives_its_opener_and_no_later_member_takes_over() -> None:
     net = start_class(2, 4)
     net.kill(net[0])
@@ -124,6 +130,7 @@ def test_run_outlives_its_opener_and_no_later_member_takes_over() -> None:
     assert not net.living
 
 
+@pytest.mark.slow
 def test_peers_keep_waiting_if_the_opener_disappears_before_the_start() -> None:
     net = VirtualNetwork(rounds=1)
     teacher = net.add(9, control={"holds": True})
@@ -166,6 +173,7 @@ def test_deeply_nested_notice_is_ignored() -> None:
     assert teacher.control.status.state == "held"
 
 
+@pytest.mark.slow
 def test_pupil_gives_up_on_a_run_without_partitions() -> None:
     net = VirtualNetwork(rounds=0)
     net.add(0), net.add(1)
@@ -190,6 +198,7 @@ def test_latecomer_takes_partition_of_sleeping_pupil_only_if_none_is_unused(part
         assert was_told(latecomer, "n0", "same partition") == is_shared
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("awake_s", [0, 0.5, 3])
 @pytest.mark.parametrize("asleep_s", [6, 20])
@@ -203,6 +212,7 @@ def test_teacher_who_ends_the_run_on_waking_reports_the_round_of_her_model(aslee
     assert teacher.done.round == teacher.rounds()[-1] + 1
 
 
+@pytest.mark.slow
 def test_peer_that_stops_before_its_first_model_arrives_reports_no_rounds() -> None:
     net = start_class(2, 4)
     late = add_pupil(net, 5)

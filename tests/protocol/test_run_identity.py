@@ -56,6 +56,7 @@ def was_told(node, *facts):
     return any(mentions(event.text, *facts) for _, event in node.events if isinstance(event, Told | Warned))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("common_model", [False, True])
 def test_id_survives_a_restart_and_more_rounds_are_a_new_run(start, common_model):
     net = start(common_model=common_model)
@@ -71,6 +72,7 @@ def test_id_survives_a_restart_and_more_rounds_are_a_new_run(start, common_model
     assert second.id != second.predecessor == first != ""
 
 
+@pytest.mark.slow
 def test_finished_member_hands_the_model_over_and_then_exits(start):
     net = start()
     agreed = finish_without_last(net)
@@ -83,6 +85,7 @@ def test_finished_member_hands_the_model_over_and_then_exits(start):
     assert not helper.trains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", ["test", "test/second"])
 def test_sleeper_gets_its_model_from_the_next_run(start, network):
     net = start()
@@ -95,6 +98,7 @@ def test_sleeper_gets_its_model_from_the_next_run(start, network):
     assert [(outcome(node)["same_at"], outcome(node)["members"]) for node in second] == [(2, 2)] * 2
 
 
+@pytest.mark.slow
 def test_withheld_result_is_not_handed_over(start):
     net = start()
     finish_without_last(net)
@@ -105,6 +109,7 @@ def test_withheld_result_is_not_handed_over(start):
     assert not outcome(late)["agreed"]
 
 
+@pytest.mark.slow
 def test_member_that_missed_the_end_continues_from_the_result(start):
     net = start()
     agreed = finish_without_last(net)
@@ -115,6 +120,7 @@ def test_member_that_missed_the_end_continues_from_the_result(start):
     assert [node.folder.metadata.round for node in nodes] == [8] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("peers", [3, 6, 14])
 def test_finished_members_follow_the_last_seat_into_more_rounds(start, peers):
@@ -126,6 +132,7 @@ def test_finished_members_follow_the_last_seat_into_more_rounds(start, peers):
     assert {node.folder.metadata.round for node in nodes} == {4}
 
 
+@pytest.mark.slow
 def test_member_that_missed_the_convergence_trains_all_further_rounds():
     net = VirtualNetwork(**COMMON, stop_after=99)
     for index in range(3):
@@ -138,6 +145,7 @@ def test_member_that_missed_the_convergence_trains_all_further_rounds():
     assert nodes[2].rounds() == [6, 7]
 
 
+@pytest.mark.slow
 def test_class_with_dealt_partitions_repeats_its_command_to_hand_the_model_over():
     net = VirtualNetwork(**COMMON | {"rounds": 0, "min_peers": 2})
     teacher, ann, ben = (
@@ -157,6 +165,7 @@ def test_class_with_dealt_partitions_repeats_its_command_to_hand_the_model_over(
     assert all(torch.equal(node.folder.model, teacher.folder.model) for node in (ann, ben))
 
 
+@pytest.mark.slow
 def test_resumed_peer_does_not_capture_a_held_run(start):
     net = start(common_model=False, min_peers=2)
     for node in net.nodes:
@@ -180,6 +189,7 @@ def test_resumed_voter_starts_from_its_stored_promise(start):
     assert resumed[0].agreement.ending.voter._vote.promised == voter._vote.promised != (0, "")
 
 
+@pytest.mark.slow
 def test_accepted_weights_survive_the_restart_of_all_voters(start):
     net = start(topology="star")
 
@@ -196,6 +206,7 @@ def test_accepted_weights_survive_the_restart_of_all_voters(start):
     assert {outcome(node)["hash"] for node in resumed} == {record.hash.hex()}
 
 
+@pytest.mark.slow
 def test_member_that_starts_again_without_a_checkpoint_ends_the_pause(start):
     net = start(min_peers=2)
     net.kill(net[1])
@@ -222,6 +233,7 @@ def test_timeout_beside_a_paused_run_names_its_member(start):
     assert mentions(new.done.error, "n0", "earlier run")
 
 
+@pytest.mark.slow
 def test_conflict_with_a_living_run_names_a_member(start):
     net = start(min_peers=2)
     new = net.add(5, at=net.now, asked={"topology": "ring"}, discovers="first")
@@ -229,6 +241,7 @@ def test_conflict_with_a_living_run_names_a_member(start):
     assert mentions(new.done.error, "n0", "topology", "--run")
 
 
+@pytest.mark.slow
 def test_stranger_cannot_end_a_run(start):
     net = start()
     stranger = net.add(9, at=net.now, network="test/other")
@@ -240,6 +253,7 @@ def test_stranger_cannot_end_a_run(start):
     assert outcome(net[0])["round"] == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("common_model", "peers"), [(True, 3), (False, 2)])
 def test_member_with_a_full_disk_is_not_counted_or_awaited(start, common_model, peers):
     net = start(common_model=common_model, min_peers=peers)
@@ -249,6 +263,7 @@ def test_member_with_a_full_disk_is_not_counted_or_awaited(start, common_model, 
     assert net.now < 15
 
 
+@pytest.mark.slow
 def test_secure_run_pauses_until_it_has_enough_members(start):
     net = start(min_peers=4, secure=True, rounds=14)
     net.stop(net[3])
@@ -260,6 +275,7 @@ def test_secure_run_pauses_until_it_has_enough_members(start):
     assert [node.folder.metadata.round for node in nodes] == [14] * 4
 
 
+@pytest.mark.slow
 def test_secure_run_resumes_from_checkpoints_of_different_rounds(start):
     net = start(min_peers=4, secure=True, rounds=10)
     net[3].disk.is_full = True
@@ -272,6 +288,7 @@ def test_secure_run_resumes_from_checkpoints_of_different_rounds(start):
     assert [node.folder.metadata.round for node in nodes] == [10] * 4
 
 
+@pytest.mark.slow
 def test_result_does_not_depend_on_the_ids_of_the_peers():
     hashes = set()
     for offset in (0, 10):

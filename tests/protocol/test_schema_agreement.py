@@ -26,6 +26,7 @@ def warnings(node) -> list[str]:
     return [event.text for event in node.find_events(Warned)]
 
 
+@pytest.mark.slow
 def test_all_peers_use_union_of_classes_in_any_arrival_order() -> None:
     for first in (0, 1, 2):
         net = VirtualNetwork(min_peers=3)
@@ -61,6 +62,7 @@ def test_tensor_that_only_one_model_has_is_not_compared_with_the_next(rest: list
         assert "bias" not in text
 
 
+@pytest.mark.slow
 def test_model_is_built_once_if_schemas_match() -> None:
     net = VirtualNetwork()
     for index in range(3):
@@ -69,6 +71,7 @@ def test_model_is_built_once_if_schemas_match() -> None:
     assert [len(node.prepares) for node in net.nodes] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_late_joiner_uses_agreed_schema_of_run() -> None:
     net = VirtualNetwork(rounds=20)
     net.add(0, classes=("cat", "dog"))
@@ -79,6 +82,7 @@ def test_late_joiner_uses_agreed_schema_of_run() -> None:
     assert late.rounds()[-1] == 19
 
 
+@pytest.mark.slow
 def test_peer_with_minority_classes_is_rejected_and_others_continue() -> None:
     net = VirtualNetwork(min_peers=2)
     net.add(0, classes=("no", "yes"), prepare_s=1.0)
@@ -90,6 +94,7 @@ def test_peer_with_minority_classes_is_rejected_and_others_continue() -> None:
     assert [node.find_events(Started)[0].members for node in (net[0], net[2])] == [("n0", "n2")] * 2
 
 
+@pytest.mark.slow
 def test_two_incompatible_peers_warn_and_wait_for_others() -> None:
     net = VirtualNetwork(min_peers=2)
     net.add(0, classes=("no", "yes"), wait_s=30.0)
@@ -148,6 +153,7 @@ def record_ready_messages(net: VirtualNetwork) -> list[ModelReady]:
     return ready_messages
 
 
+@pytest.mark.slow
 def test_three_tables_get_pooled_scale_without_revealing_local_scales() -> None:
     net = VirtualNetwork(min_peers=3)
     ready_messages = record_ready_messages(net)
@@ -161,6 +167,7 @@ def test_three_tables_get_pooled_scale_without_revealing_local_scales() -> None:
     assert [len(node.scale_sums) for node in net.nodes] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_two_tables_use_scale_of_lower_seat() -> None:
     net = VirtualNetwork(min_peers=2)
     for index in range(2):
@@ -169,6 +176,7 @@ def test_two_tables_use_scale_of_lower_seat() -> None:
     assert {scale_of(node) for node in net.nodes} == {(30.0, 8.16)}
 
 
+@pytest.mark.slow
 def test_scale_of_lowest_seat_is_used_if_one_peer_cannot_join_sum() -> None:
     net = VirtualNetwork(min_peers=3)
     for index, ages in enumerate([AGES[0], AGES[1], (1.0, 2.0)]):
@@ -178,6 +186,7 @@ def test_scale_of_lowest_seat_is_used_if_one_peer_cannot_join_sum() -> None:
     assert {scale_of(node) for node in net.nodes} == {(30.0, 8.16)}
 
 
+@pytest.mark.slow
 def test_scale_sum_restarts_if_peer_leaves() -> None:
     net = VirtualNetwork(min_peers=3)
     for index, ages in enumerate([*AGES, AGES[0]]):
@@ -189,6 +198,7 @@ def test_scale_sum_restarts_if_peer_leaves() -> None:
     assert {scale_of(node)[0] for node in net.nodes[:3]} == {60.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("third", [AGES[2], (1.0, 2.0)])  # a peer with two rows takes no part in the sum
 def test_peer_joining_after_scale_sum_agrees_with_others(third) -> None:
     """The newcomer has the lowest seat, and has seen none of the earlier peers' contributions."""
@@ -205,6 +215,7 @@ def test_peer_joining_after_scale_sum_agrees_with_others(third) -> None:
     assert {scale_of(net[index]) for index in (0, 1, 3)} == {(60.0, 25.82)}
 
 
+@pytest.mark.slow
 def test_schema_digest_does_not_reveal_local_scale() -> None:
     net = VirtualNetwork(min_peers=3)
     ready_messages = record_ready_messages(net)
@@ -262,6 +273,7 @@ def test_merging_runs_with_different_scales_do_not_average() -> None:
     assert_one_run_has_stopped(net)
 
 
+@pytest.mark.slow
 def test_legacy_peer_without_schema_joins_with_warning() -> None:
     for legacy_index in (0, 1):
         net = VirtualNetwork()
@@ -272,6 +284,7 @@ def test_legacy_peer_without_schema_joins_with_warning() -> None:
         assert any(mentions(text, "does not send", "data schema") for text in warnings(peers[1 - legacy_index]))
 
 
+@pytest.mark.slow
 def test_tables_with_different_ranges_train_with_legacy_peer() -> None:
     net = VirtualNetwork(min_peers=3)
     for ages in AGES:
@@ -281,6 +294,7 @@ def test_tables_with_different_ranges_train_with_legacy_peer() -> None:
     assert initial_members(net) == [("n0", "n1", "n2")] * 3
 
 
+@pytest.mark.slow
 def test_class_mismatch_is_rejected_with_legacy_peer_present() -> None:
     net = VirtualNetwork(min_peers=3)
     for classes in (("no", "yes"), ("krank", "wohl"), ("no", "yes"), ()):
@@ -292,6 +306,7 @@ def test_class_mismatch_is_rejected_with_legacy_peer_present() -> None:
     assert net[0].find_events(Started)[0].members == ("n0", "n2", "n3")
 
 
+@pytest.mark.slow
 def test_legacy_peer_joining_run_with_merged_classes_must_update() -> None:
     net = VirtualNetwork(rounds=50)
     net.add(0, classes=("cat", "dog"))

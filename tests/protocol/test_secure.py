@@ -70,6 +70,7 @@ def test_secure_averaging_matches_plain_averaging_up_to_rounding(topology: str) 
         assert not rejection_reasons(secure_node)
 
 
+@pytest.mark.slow
 def test_reported_distance_is_to_mean_of_neighbors() -> None:
     net = secure_network(4, rounds=1)
     net.run()
@@ -80,6 +81,7 @@ def test_reported_distance_is_to_mean_of_neighbors() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "min_size"), [({}, 6), ({"recover": True}, 5), ({"secure": False}, 0)])
 def test_training_effect_carries_minimum_sum_size(settings: dict[str, bool], min_size: int) -> None:
     net = secure_network(7, rounds=2, **settings)
@@ -87,6 +89,7 @@ def test_training_effect_carries_minimum_sum_size(settings: dict[str, bool], min
     assert {effect.min_sum_size for node in net.nodes for effect in node.trains.values()} == {min_size}
 
 
+@pytest.mark.slow
 def test_receiver_downloads_masked_integers_instead_of_model() -> None:
     net, seen = secure_network(rounds=2), []
 
@@ -107,6 +110,7 @@ def test_receiver_downloads_masked_integers_instead_of_model() -> None:
     assert len({tuple(numbers) for numbers in shares_of_first_peer}) == 4
 
 
+@pytest.mark.slow
 def test_missing_share_loses_only_that_sum() -> None:
     net = secure_network()
     net.links.alter.append(drop_offers(net[2], 3))
@@ -121,6 +125,7 @@ def test_missing_share_loses_only_that_sum() -> None:
             assert rejection_reasons(node) == {"missing", "incomplete sum"}
 
 
+@pytest.mark.slow
 def test_corrupted_masked_share_is_detected_and_not_averaged() -> None:
     net = secure_network()
 
@@ -154,6 +159,7 @@ def test_killed_peer_pauses_sums_with_warning_and_models_stay_valid() -> None:
     assert not {"masks stay", "other masks"} & set().union(*map(rejection_reasons, net.nodes))
 
 
+@pytest.mark.slow
 def test_peers_keep_local_model_and_warn_if_too_few_senders_remain() -> None:
     net = secure_network(4, rounds=20)
     net.run_to_round(5)
@@ -353,6 +359,7 @@ class TestRecovery:
         assert answers[0] == answers[1]
 
 
+@pytest.mark.slow
 def test_resumed_run_sends_no_shares_in_first_rounds() -> None:
     net = VirtualNetwork(min_peers=5, topology="complete", rounds=10, secure=True)
     for index in range(5):

@@ -1,3 +1,4 @@
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -103,6 +104,7 @@ def test_snapshot_is_released_once_each_recipient_has_it() -> None:
     assert served.release_unneeded() == [Drop("snapshot-5")]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 30)), max_size=30))
 def test_served_shares_are_bounded_and_dropped_exactly_once(reports: list[tuple[str, int]]) -> None:
     served, bodies = ServedShares(), set()

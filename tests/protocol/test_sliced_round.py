@@ -57,6 +57,7 @@ def filter_slices(net, is_average, change, receiver=None):
     net.download_filters.append(apply)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 7])
 def test_all_members_hold_the_sum_by_seat(peers):
     net = make_network(peers)
@@ -70,6 +71,7 @@ def test_all_members_hold_the_sum_by_seat(peers):
     assert all(sliced_rounds(node) == [0, 1, 2, 3] and not node.count_rejections() for node in net.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -88,6 +90,7 @@ def test_whole_models_are_used_where_slices_do_not_apply(options):
         assert torch.equal(node.saves[4], other.saves[4])
 
 
+@pytest.mark.slow
 def test_one_member_without_support_makes_all_use_whole_models():
     net = make_network()
     messenger = net[3].core._components.messenger
@@ -99,6 +102,7 @@ def test_one_member_without_support_makes_all_use_whole_models():
         assert torch.allclose(node.saves[4], trained(net.nodes, 3).mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("event", "contributors"), [(Trained, 3), (SliceAveraged, 4)])
 def test_killed_member_costs_only_its_slice_for_one_round(event, contributors):
     net = make_network()
@@ -151,6 +155,7 @@ def wait_for_silent_peer(slices, reached, is_second_slow=False, has_diverged=Fal
     return max(node.find_events(RoundFinished)[1].wait_s for node in net.nodes[:4])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_diverged", [False, True], ids=["slices", "fallback"])
 @pytest.mark.parametrize("is_second_slow", [False, True], ids=["even", "slow"])
@@ -180,6 +185,7 @@ def test_announced_delay_of_silent_member_extends_only_one_deadline():
     assert total_wait(slices=True) <= total_wait(slices=False)
 
 
+@pytest.mark.slow
 def test_lagging_member_averages_parts_that_were_followed_by_averaged_slices():
     net = make_network()
     feed_later = net.feed_later
@@ -194,6 +200,7 @@ def test_lagging_member_averages_parts_that_were_followed_by_averaged_slices():
     assert torch.allclose(net[3].saves[2], torch.cat([models[:3, :9].mean(0), models[:, 9:].mean(0)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["part", "averaged slice", "whole model"])
 def test_grid_counts_only_rounds_with_the_whole_model_of_a_partner(lost):
     net = make_network()
@@ -217,6 +224,7 @@ def test_grid_counts_only_rounds_with_the_whole_model_of_a_partner(lost):
         assert counter.averaged[net[2].peer].spans == ((0, 3),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("train_s", "usual_s", "slow_s"), [(2.8, 0.3, 0.8), (1.0, 1.0, 2.6), (1.0, 2.5, 2.8)])
 def test_member_that_averages_less_than_three_times_slower_keeps_its_slice(train_s, usual_s, slow_s):
     net = make_network()
@@ -235,6 +243,7 @@ def test_member_that_averages_less_than_three_times_slower_keeps_its_slice(train
         assert torch.equal(node.saves[2], sum(trained(net.nodes, 1) / 4))
 
 
+@pytest.mark.slow
 def test_member_that_is_missing_from_one_slice_is_reported():
     net = make_network()
     filter_slices(net, False, lambda vector: "gone", receiver=net[0])
@@ -257,6 +266,7 @@ def test_bad_model_is_left_out_of_every_slice(value):
         assert torch.allclose(node.saves[1], (models.sum(0) + own) / 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [math.nan, 100.0])
 def test_bad_part_makes_all_members_fall_back(factor):
     net = make_network()
@@ -267,6 +277,7 @@ def test_bad_part_makes_all_members_fall_back(factor):
         assert torch.allclose(node.saves[2], trained(net.nodes, 1).mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [math.nan, 100.0])
 def test_bad_averaged_slice_is_left_out(factor):
     net = make_network()

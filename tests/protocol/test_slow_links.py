@@ -10,6 +10,7 @@ from tests.support.event_runs import problem, run
 from tests.support.virtual import network
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", pytest.param("exponential", marks=pytest.mark.exhaustive)])
 def test_simulated_slow_link_costs_only_its_own_models(tmp_path, topology):
     links = tmp_path / "links.csv"
@@ -20,6 +21,7 @@ def test_simulated_slow_link_costs_only_its_own_models(tmp_path, topology):
     assert [{*map(tuple, report.arcs.tolist())} for report in recorder.reports] == [arcs] * 12
 
 
+@pytest.mark.slow
 def test_download_that_never_ends_costs_only_its_own_models():
     net = network(8, topology="ring", rounds=12, latency=lambda rng: rng.uniform(0.001, 0.02))
     fetch = net._fetch
@@ -49,6 +51,7 @@ def test_false_announcements_of_a_delay_cost_a_limited_time():
     assert 3 < max(waits) < 4 * 3 * 1.1  # (1 + patience) timeouts of patience times the training time of 1 s
 
 
+@pytest.mark.slow
 def test_checkpoint_of_a_release_without_announcements_resumes_exactly():
     case = problem(rounds=6, steps=1, step_s="0.6", latency="0.2")
     uninterrupted, recorder = run(case)

@@ -19,6 +19,7 @@ def test_first_round_waits_until_all_peers_are_connected(seed: int) -> None:
         assert [(event.round, event.missing) for event in node.find_events(RoundFinished)] == [(0, 0), (1, 0), (2, 0)]
 
 
+@pytest.mark.slow
 def test_barrier_times_out_on_unreachable_peer_without_introducer() -> None:
     net = network(4, rounds=3)
     net.links.block(net[2], net[3])
@@ -72,6 +73,7 @@ def test_peer_joining_during_secure_sum_exits_without_delaying_others() -> None:
         assert exit_time < sum_time + 0.2
 
 
+@pytest.mark.slow
 def test_peer_cut_off_from_initiator_learns_of_run_from_others() -> None:
     net = network(4, rounds=20, min_peers=3)
     for node in net.nodes[:3]:

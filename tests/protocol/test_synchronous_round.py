@@ -97,6 +97,7 @@ def test_result_is_bitwise_independent_of_latency() -> None:
     assert len(results[0]) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(("spec", "peers"), [("ring", 7), ("torus", 9), ("star", 5), ("exponential", 8), ("chain", 4)])
 def test_run_matches_dense_mixing_matrix_product(spec: str, peers: int) -> None:
@@ -111,6 +112,7 @@ def test_run_matches_dense_mixing_matrix_product(spec: str, peers: int) -> None:
     assert np.abs(dense).max() > 1
 
 
+@pytest.mark.slow
 def test_ring_order_follows_seats_not_ids_or_arrival() -> None:
     net = VirtualNetwork(min_peers=4, rounds=1, network="seats")
     for index, seat in enumerate(["10", "9", "lab", "2"]):
@@ -132,6 +134,7 @@ def test_missing_neighbor_weight_goes_to_self() -> None:
     assert net[0].find_events(RoundFinished)[0].missing == 1
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("typical_s", "slow_s", "expected_wait_s"), [(1.0, 50.0, 2.1), (10.0, 500.0, 20.1), (0.1, 50.0, 1.9)]
@@ -156,6 +159,7 @@ def test_uniformly_slow_neighbors_are_awaited_until_max_wait() -> None:
     assert wait_times(net[0]) == [59.0]
 
 
+@pytest.mark.slow
 def test_peer_that_misses_twice_is_not_awaited_until_it_is_on_time() -> None:
     net = three_peer_ring(rounds=8)
     net[2].train_s = lambda round: 0.5
@@ -188,6 +192,7 @@ def test_slow_peer_skips_rounds_reduces_steps_and_is_averaged() -> None:
     assert not any(event.reduced for event in net[0].find_events(RoundFinished))
 
 
+@pytest.mark.slow
 def test_slightly_slower_peer_catches_up_after_one_slow_round() -> None:
     net = three_peer_ring(rounds=30)
     net[2].train_s = lambda round: 10.0 if round == 0 else 1.2
@@ -221,6 +226,7 @@ def test_typical_training_time_is_forgotten_when_peer_leaves() -> None:
     assert sum(event.reduced for event in net[1].find_events(RoundFinished)) > 45
 
 
+@pytest.mark.slow
 def test_leaving_peer_causes_no_correction_warning() -> None:
     net = network(6, rounds=12, balanced=True)
     net.run_to_round(4)
@@ -273,6 +279,7 @@ def assert_rejected_without_effect(net: VirtualNetwork, reason: str, models_with
     assert [node.saves[round].tolist() for node in net.nodes[:2] for round in (1, 2, 3)] == models_without_share
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", MISMATCHES)
 def test_mismatched_share_is_rejected_without_effect(reason: str, models_without_share: list[list[float]]) -> None:
     net = three_peer_ring(rounds=3)
@@ -280,6 +287,7 @@ def test_mismatched_share_is_rejected_without_effect(reason: str, models_without
     assert_rejected_without_effect(net, reason, models_without_share)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_non_finite_share_is_rejected_without_effect(value: float, models_without_share: list[list[float]]) -> None:
     def poison(owner: VirtualPeer, fetcher: VirtualPeer, offer: ModelOffer, vector: Vector) -> Vector | str:
@@ -290,6 +298,7 @@ def test_non_finite_share_is_rejected_without_effect(value: float, models_withou
     assert_rejected_without_effect(net, "not finite", models_without_share)
 
 
+@pytest.mark.slow
 def test_interrupted_fetch_is_tried_three_times(models_without_share: list[list[float]]) -> None:
     tries: Counter[str] = Counter()
 
@@ -327,6 +336,7 @@ def record_offers(net: VirtualNetwork) -> dict[tuple[str, int], ModelOffer]:
     return offers
 
 
+@pytest.mark.slow
 def test_late_share_is_rejected_once_without_effect() -> None:
     net, reference = three_peer_ring(rounds=4), three_peer_ring(rounds=4)
     offers = record_offers(net)
@@ -339,6 +349,7 @@ def test_late_share_is_rejected_once_without_effect() -> None:
     assert model_bytes(net) == model_bytes(reference)
 
 
+@pytest.mark.slow
 def test_repeated_offer_is_not_counted_as_second_share() -> None:
     net, reference = three_peer_ring(rounds=3), three_peer_ring(rounds=3)
 
@@ -357,6 +368,7 @@ def test_repeated_offer_is_not_counted_as_second_share() -> None:
     assert model_bytes(net) == model_bytes(reference)
 
 
+@pytest.mark.slow
 def test_second_share_in_round_is_rejected_and_first_is_used() -> None:
     net, reference = three_peer_ring(rounds=3), three_peer_ring(rounds=3)
 
@@ -375,6 +387,7 @@ def test_second_share_in_round_is_rejected_and_first_is_used() -> None:
     assert model_bytes(net) == model_bytes(reference)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead", [0, 1])
 def test_share_from_non_neighbor_is_rejected(ahead: int) -> None:
     net, reference = network(5, rounds=4), network(5, rounds=4)
@@ -388,6 +401,7 @@ def test_share_from_non_neighbor_is_rejected(ahead: int) -> None:
     assert model_bytes(net) == model_bytes(reference)
 
 
+@pytest.mark.slow
 def test_early_share_is_held_until_its_round() -> None:
     net = three_peer_ring(rounds=3)
     for node, seconds in zip(net.nodes, (0.1, 0.1, 1.0), strict=True):
@@ -408,6 +422,7 @@ def test_early_share_is_held_until_its_round() -> None:
     assert net[2].count_rejections() == Counter()
 
 
+@pytest.mark.slow
 def test_stored_offers_for_far_future_rounds_are_bounded() -> None:
     net = three_peer_ring(rounds=30)
     offers = record_offers(net)
@@ -425,6 +440,7 @@ def test_stored_offers_for_far_future_rounds_are_bounded() -> None:
     assert net[0].rounds()[-5:] == list(range(25, 30))
 
 
+@pytest.mark.slow
 def test_state_reported_by_peer_is_discarded_when_it_leaves() -> None:
     net = three_peer_ring(rounds=30)
     offers = record_offers(net)
@@ -454,6 +470,7 @@ def test_state_reported_by_peer_is_discarded_when_it_leaves() -> None:
     assert [leaver in state for state in per_peer_state] == [False] * 5
 
 
+@pytest.mark.slow
 def test_offer_from_non_member_is_not_stored() -> None:
     net = three_peer_ring(rounds=12)
     offers = record_offers(net)
@@ -474,6 +491,7 @@ def test_single_peer_trains_with_self_weight_one() -> None:
     assert net[0].rounds() == [0, 1]
 
 
+@pytest.mark.slow
 def test_served_shares_are_dropped_after_two_rounds() -> None:
     net = network(4, rounds=10)
     net.run()

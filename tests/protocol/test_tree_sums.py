@@ -84,6 +84,7 @@ def diameter(tree: Topology) -> int:
     return int(nx.diameter(nx.Graph(tree.pairs.tolist())))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("topology", ["chain", "star", "tree"])
 @pytest.mark.parametrize("seed", range(8))

@@ -43,6 +43,7 @@ def test_lobby_names_the_peer_without_a_model():
     assert mentions(wait_of(net[1]).text, "own model")
 
 
+@pytest.mark.slow
 def test_lobby_names_the_peer_with_another_model():
     net = network(3)
     net[1].layout = "other"
@@ -50,6 +51,7 @@ def test_lobby_names_the_peer_with_another_model():
     assert mentions(wait_of(net[0]).text, "for n1 to agree")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"peers": 4, "secure": True, "topology": "complete"}])
 def test_round_names_only_the_slow_neighbor_which_itself_does_not_wait(settings):
     net = with_slow_peer(**settings)
@@ -59,6 +61,7 @@ def test_round_names_only_the_slow_neighbor_which_itself_does_not_wait(settings)
     assert wait_of(net[2]) is None
 
 
+@pytest.mark.slow
 def test_newcomer_waits_for_the_model():
     net = with_slow_peer(rounds=20)
     newcomer = net.add(3, at=5.0)
@@ -66,6 +69,7 @@ def test_newcomer_waits_for_the_model():
     assert mentions(wait_of(newcomer).text, "current model", "n0, n1 and n2")
 
 
+@pytest.mark.slow
 def test_finished_peer_names_the_unfinished_one_until_it_leaves():
     net = with_slow_peer(rounds=3, min_deadline_s=2.0, common_model=False)
     net.run(until=30)

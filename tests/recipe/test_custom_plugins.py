@@ -35,6 +35,7 @@ def dpsgd_spec(tmp_path):
     return f"{tmp_path / 'mine.py'}:dpsgd"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_custom_dpsgd_matches_builtin_bitwise(dpsgd_spec, engine):
     custom = p2pfl.simulate(SMALL, algorithm=dpsgd_spec, engine=engine)
@@ -87,6 +88,7 @@ def test_recipe_rejects_plugin_named_by_another_peer(key):
         build_network_recipe({key: "theirs:f"})
 
 
+@pytest.mark.slow
 def test_run_can_be_analyzed_without_its_plugin_code(tmp_path):
     for name, kind in (("one", "gossip"), ("other", "quasi-global-momentum")):
         p2pfl.simulate(SMALL, algorithm=kind, out=tmp_path / name)
@@ -98,6 +100,7 @@ def test_run_can_be_analyzed_without_its_plugin_code(tmp_path):
     assert study([p2pfl.load_run(tmp_path / name) for name in ("one", "other")]).compared == "algorithm"
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", [*PLUGIN_SETTINGS, "model", "data", "metrics"])
 def test_loading_run_does_not_import_code_named_in_its_recipe(key, tmp_path):
@@ -114,6 +117,7 @@ def test_loading_run_does_not_import_code_named_in_its_recipe(key, tmp_path):
     assert not (tmp_path / "imported").exists()
 
 
+@pytest.mark.slow
 def test_run_resumes_with_plugin_path_relative_to_another_folder(dpsgd_spec, tmp_path, monkeypatch):
     p2pfl.simulate(SMALL, algorithm=dpsgd_spec, out=tmp_path / "run")
     monkeypatch.chdir(tmp_path)
@@ -183,12 +187,14 @@ def plugins_file(tmp_path):
     return f"{tmp_path / 'others.py'}"
 
 
+@pytest.mark.slow
 def test_plugin_options_are_converted_to_annotated_types(plugins_file):
     assert load_algorithm(plugins_file, "lazy:beta=.5,deep=true").name == "lazy:0.5"
     with pytest.raises(RecipeError, match=naming("option 'gamma'", "beta, deep")):
         load_algorithm(plugins_file, "lazy:gamma=1")
 
 
+@pytest.mark.slow
 def test_unannotated_options_are_parsed_as_numbers_if_possible(tmp_path):
     (tmp_path / "plain.py").write_text(
         "import p2pfl\n\n\ndef plain(beta, after=1, kind=None):\n"
@@ -223,6 +229,7 @@ def test_custom_topology_is_function_of_peer_count(plugins_file, engine):
         p2pfl.simulate(SMALL, topology=f"{plugins_file}:broken")
 
 
+@pytest.mark.slow
 def test_custom_topology_may_return_edge_list(plugins_file):
     assert len(p2pfl.simulate(SMALL, topology=f"{plugins_file}:edges").problem.schedule.at(0).edges) == 4
     with pytest.raises(p2pfl.P2pflError, match=naming("others.py:nothing", "NoneType")):

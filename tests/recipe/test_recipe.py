@@ -49,6 +49,7 @@ def test_recipe_round_trips_through_toml(settings: dict[str, Any]) -> None:
     assert build_network_recipe(msgspec.toml.decode(to_toml(recipe))) == recipe
 
 
+@pytest.mark.slow
 @given(SETTINGS)
 def test_fingerprint_is_independent_of_setting_order(settings: dict[str, Any]) -> None:
     backwards = dict(reversed(settings.items()))

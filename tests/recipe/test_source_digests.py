@@ -42,6 +42,7 @@ def digest(tmp_path):
     return compute_digest
 
 
+@pytest.mark.slow
 def test_digest_ignores_comments_formatting_and_unused_code(digest):
     original = digest()
     assert len(original) == 32
@@ -85,6 +86,7 @@ def test_digest_covers_mutations_of_sibling_module(digest):
     assert digest(source) != digest(source.replace("0.5", "0.9"))
 
 
+@pytest.mark.slow
 def test_digest_distinguishes_local_variables_from_globals(digest):
     """Machines run the same script with different paths and names."""
     source = """
@@ -103,6 +105,7 @@ def mine(beta=1.0):
     assert digest(method) != digest(method.replace("return 1", "return 2"))
 
 
+@pytest.mark.slow
 def test_digest_covers_sibling_modules_for_every_import_style(digest):
     changed = HELPER.replace("x / 2", "x / 3")
     assert digest(helper=changed) != digest()
@@ -130,6 +133,7 @@ def test_too_deeply_nested_source_has_no_digest(digest):
     assert digest(f"def mine():\n    return {'+'.join(['1'] * 900)}\n") == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_digest_reflects_imported_source_not_later_edits(tmp_path, encoding):
     """Peers may wait minutes for each other, and the user may edit the file during that time."""

@@ -31,6 +31,7 @@ def write_file(file: Path, text: str) -> str:
     return str(file)
 
 
+@pytest.mark.slow
 def test_function_is_imported_by_file_path_from_any_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_file(tmp_path / "my study" / "data.py", "def examples(): return 7\n")
     monkeypatch.chdir(tmp_path)
@@ -56,6 +57,7 @@ def test_same_name_sibling_packages_are_isolated(tmp_path: Path, file: str) -> N
     assert [import_user_function(f"{tmp_path}/{name}/model.py:number")() for name in ("one", "two")] == [0, 1]
 
 
+@pytest.mark.slow
 def test_each_file_imports_its_own_sibling_module(tmp_path: Path) -> None:
     results = []
     for folder in "abc":
@@ -171,6 +173,7 @@ def test_utf_16_file_saved_on_windows_is_imported(tmp_path):
     assert import_user_function(f"{tmp_path / 'mine.py'}:f")() == "ä"
 
 
+@pytest.mark.slow
 def test_spawned_child_can_use_a_class_from_the_users_file(tmp_path: Path) -> None:
     """This is how a DataLoader worker receives its dataset on Windows, on macOS and with Python 3.14."""
     write_file(tmp_path / "one" / "codes.py", "CODE = 7\n")

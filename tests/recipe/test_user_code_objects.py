@@ -57,6 +57,7 @@ def test_sweep_sends_objects_to_workers_and_reruns_changed_ones(tmp_path):
     assert run_sweep(0.0) == ([gossip_loss, lazy_loss], folders)
 
 
+@pytest.mark.slow
 def test_resume_requires_object_to_be_passed_again(tmp_path):
     passing = replace(lazy(), name="passing")
     p2pfl.simulate(SMALL, algorithm=passing, out=tmp_path / "run")

@@ -39,6 +39,7 @@ def test_children_are_spawned_if_fork_server_is_unavailable(monkeypatch: pytest.
     assert multiprocessing_context("win32").get_start_method() == "spawn"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_unix_sockets", [True, False])
 def test_child_ignores_terminal_signals_and_exits_when_pipe_closes(
     has_unix_sockets: bool, monkeypatch: pytest.MonkeyPatch
@@ -56,6 +57,7 @@ def test_child_ignores_terminal_signals_and_exits_when_pipe_closes(
     assert (first.wait(), second.wait()) == (0, 0)
 
 
+@pytest.mark.slow
 def test_hanging_child_is_killed() -> None:
     child = start_child(hang, method="fork")
     assert child.wait(0.0) is None
@@ -65,6 +67,7 @@ def test_hanging_child_is_killed() -> None:
     assert child.receive() is None
 
 
+@pytest.mark.slow
 def test_listening_child_exits_after_grace_period() -> None:
     def listen(pipe: Connection) -> None:
         listen_to_parent(pipe, pipe.send_bytes, lambda: None, grace_s=0.0)
@@ -77,6 +80,7 @@ def test_listening_child_exits_after_grace_period() -> None:
     assert child.wait() == 1
 
 
+@pytest.mark.slow
 def test_async_pipe_exchanges_messages_and_rejects_oversized_one() -> None:
     child = start_child(echo, method="fork")
     sent = [b"", b"a\nb", bytes(100_000)]

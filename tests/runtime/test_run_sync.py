@@ -84,6 +84,7 @@ def test_second_interrupt_does_not_wait_for_cleanup(run: Callable[[Callable[[], 
     assert time.monotonic() - start_time < 30
 
 
+@pytest.mark.slow
 def test_canceled_peer_saves_model_of_last_round(tmp_path: Path) -> None:
     async def work() -> None:
         def sink(event: RunEvent) -> None:
@@ -100,6 +101,7 @@ def test_canceled_peer_saves_model_of_last_round(tmp_path: Path) -> None:
     assert read_model_metadata(tmp_path / "models" / "ann.safetensors").round >= 3
 
 
+@pytest.mark.slow
 def test_training_error_keeps_model_of_last_successful_round(tmp_path: Path) -> None:
     results: list[Result] = []
     rounds: list[RoundFinished] = []

@@ -69,6 +69,7 @@ def test_exported_graph_is_small_and_does_not_mix_samples(kind: str) -> None:
     assert describe_cross_sample_call(graph) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["cnn", "resnet", "language", "transformer"])
 @pytest.mark.sampled(1)
 def test_dp_sgd_clips_per_sample_gradients_of_all_parameters(kind: str) -> None:
@@ -126,6 +127,7 @@ def test_nonfinite_sample_gradient_does_not_leak_into_weights() -> None:
     assert not torch.equal(before, after)
 
 
+@pytest.mark.slow
 def test_out_of_range_embedding_index_is_clamped() -> None:
     _, graph, weights = exported("language")
     tokens = MODEL_CASES["language"].samples(2)
@@ -134,6 +136,7 @@ def test_out_of_range_embedding_index_is_clamped() -> None:
     )
 
 
+@pytest.mark.slow
 def test_export_does_not_modify_model() -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.5).eval())
     before = copy.deepcopy(model.state_dict())
@@ -143,6 +146,7 @@ def test_export_does_not_modify_model() -> None:
     assert all(torch.equal(model.state_dict()[name], tensor) for name, tensor in before.items())
 
 
+@pytest.mark.slow
 def test_trained_weights_load_into_original_model() -> None:
     model, graph, weights = exported("resnet")
     trained = SafeModule(graph, {name: tensor + 1 for name, tensor in weights.items()})
@@ -152,6 +156,7 @@ def test_trained_weights_load_into_original_model() -> None:
     assert torch.equal(restored(inputs), trained(inputs))
 
 
+@pytest.mark.slow
 def test_frozen_layers_and_buffers_are_exported_as_constants() -> None:
     class PartlyFrozen(nn.Module):
         def __init__(self) -> None:
@@ -223,6 +228,7 @@ def without_gradient(layer: nn.Module, x: torch.Tensor) -> torch.Tensor:
     return layer(y)  # type: ignore[no-any-return]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("forward", "pattern"),
@@ -261,6 +267,7 @@ def test_exported_loss_matches_original() -> None:
     torch.testing.assert_close(safe(outputs, outputs + 2), torch.tensor(4.0))
 
 
+@pytest.mark.slow
 def test_memorization_warnings_flag_dense_and_embedding_layers() -> None:
     warnings = {
         kind: memorization_warnings(exported(kind)[1], MODEL_CASES[kind].samples(1).shape[1:]) for kind in MODEL_CASES
@@ -271,6 +278,7 @@ def test_memorization_warnings_flag_dense_and_embedding_layers() -> None:
     assert mentions(warnings["language"][0], "embedding.weight", "word")
 
 
+@pytest.mark.slow
 def test_memorization_warnings_flag_extreme_constants() -> None:
     graph, _ = export(CustomForward(lambda layer, x: layer(x) * 1e9), torch.rand(1, 4))
     assert "constant 1e+09" in " ".join(memorization_warnings(graph, (4,)))

@@ -25,6 +25,7 @@ SMALL = {"model": "logistic", "rounds": 1, "peers": 2}
 PAIR = {**SMALL, "train": (X, TOPIC)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [str, Path])
 def test_file_as_train_is_the_dataset(tmp_path, kind):
     file = kind(write_sites_table(tmp_path / "rows.csv"))
@@ -32,6 +33,7 @@ def test_file_as_train_is_the_dataset(tmp_path, kind):
     assert len(data.train) + len(data.test) == sum(SITES.values())
 
 
+@pytest.mark.slow
 def test_sweep_reads_a_file_as_train(tmp_path):
     file = write_sites_table(tmp_path / "rows.csv")
     frame = p2pfl.sweep(train=file, target="outcome", out=tmp_path / "out", **SMALL)
@@ -41,6 +43,7 @@ def test_sweep_reads_a_file_as_train(tmp_path):
         p2pfl.sweep(grid={"train": [file]}, out=tmp_path / "out", **SMALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -72,6 +75,7 @@ def test_conflicting_arguments_are_refused(arguments, facts):
         p2pfl.simulate(**SMALL, **arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["target", "ignore"])
 def test_loaded_table_accepts_only_the_columns_that_it_was_loaded_with(tmp_path, name):
     options = {"target": "outcome", "ignore": "site"}
@@ -83,6 +87,7 @@ def test_loaded_table_accepts_only_the_columns_that_it_was_loaded_with(tmp_path,
         p2pfl.LocalNetwork().add("a", "logistic", data, **{name: "a"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "unused", [{"data": "digits"}, {"save_models": True}, {"target": "y"}, {"ignore": "id"}, {"missing": "mean"}]
 )
@@ -92,6 +97,7 @@ def test_harmless_unused_argument_gets_a_warning(unused):
     assert torch.equal(run.vectors, p2pfl.simulate(**PAIR).vectors)
 
 
+@pytest.mark.slow
 def test_references_may_be_an_iterator():
     assert [*p2pfl.simulate(**PAIR, references=iter(["alone"])).references] == ["alone"]
 

@@ -126,6 +126,7 @@ def sweep_as_released(settings, monkeypatch):
         file.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize(("reader", "use"), list(itertools.product(READERS, USES)))
 def test_run_is_reused_exactly_if_the_file_that_it_read_is_unchanged(reader, use, tmp_path, monkeypatch):
@@ -151,6 +152,7 @@ def test_run_is_reused_exactly_if_the_file_that_it_read_is_unchanged(reader, use
     assert len(pd.read_csv("out/results.csv")) == 1
 
 
+@pytest.mark.slow
 def test_samples_count_without_any_file_and_outdate_other_runs(monkeypatch):
     write_code("0", end="def value(): return float(os.environ['scale'.upper()])")
     said = []
@@ -161,6 +163,7 @@ def test_samples_count_without_any_file_and_outdate_other_runs(monkeypatch):
     assert plots.compare("out").table["seeds"].tolist() == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_cached_file_counts_for_every_run_and_a_log_does_not(workers):
     schedule = "import functools\nvalue = functools.cache(value)\ndef rate(round):\n"
@@ -175,6 +178,7 @@ def test_cached_file_counts_for_every_run_and_a_log_does_not(workers):
         )
 
 
+@pytest.mark.slow
 def test_failed_load_keeps_the_runs_and_their_digests():
     write_code("f'v{1}'")
     write("v1", 1)
@@ -188,6 +192,7 @@ def test_failed_load_keeps_the_runs_and_their_digests():
     assert record.read_bytes() == stored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cached", "expected"), [(1, 1), (2, 0)])
 def test_missing_file_counts_only_if_the_samples_differ(cached, expected):
     write_code("f'v{1}'", end="read = value\ndef value(): return read() if Path(f'v{1}').exists() else 1.0")
@@ -197,6 +202,7 @@ def test_missing_file_counts_only_if_the_samples_differ(cached, expected):
     assert reused(USES["function"]) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["model", "both"])
 def test_missing_file_of_the_model_counts_although_the_samples_are_equal(use):
     optional = "read = value\ndef value(): return read() if Path(f'v{1}').exists() else 1.0\n"
@@ -208,6 +214,7 @@ def test_missing_file_of_the_model_counts_although_the_samples_are_equal(use):
     assert reused(settings) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("listing", "unrelated"),
     [
@@ -226,6 +233,7 @@ def test_file_that_is_added_to_a_listed_folder_counts(listing, unrelated):
         assert reused(USES["model"]) == expected
 
 
+@pytest.mark.slow
 def test_listing_of_a_data_function_counts_only_through_its_samples():
     write_code("max(name for name in os.listdir() if name.startswith('v'))")
     for added, value, expected in (("v1", 1, 0), ("notes", 1, 1), ("v2", 2, 0)):
@@ -251,6 +259,7 @@ def test_stream_that_cannot_be_copied_keeps_its_samples():
     assert list(stream) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_copied_project_checks_its_own_files(monkeypatch):
     write_code("Path(__file__).with_name(f'v{1}')")
     write("v1", 1)
@@ -272,6 +281,7 @@ class Augmented(torch.utils.data.Dataset):
         return X[index] + self.generator.random(), Y[index]
 
 
+@pytest.mark.slow
 def test_reading_the_data_does_not_advance_the_users_generators():
     def drawn_clients():
         generator = np.random.default_rng(0)
@@ -293,6 +303,7 @@ def test_reading_the_data_does_not_advance_the_users_generators():
         )
 
 
+@pytest.mark.slow
 def test_unseeded_data_is_compared_by_its_files_with_a_note():
     write_code("f'v{1}'", "numpy", "def load(): return (X * value() + numpy.random.default_rng().random(), Y), (X, Y)")
     said = []
@@ -302,6 +313,7 @@ def test_unseeded_data_is_compared_by_its_files_with_a_note():
     assert mentions(said[0], "random")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "expected"), [(1, 1), (2, 0)])
 def test_released_run_with_a_computed_file_name_is_kept_if_unchanged(value, expected, monkeypatch):
     write_code("f'site{1}.dat'")
@@ -343,6 +355,7 @@ def test_file_that_native_code_reads_only_in_later_rounds_counts(use):
         assert [reused(settings), reused(settings)] == [0, 1]
 
 
+@pytest.mark.slow
 def test_file_that_moves_between_listed_folders_counts():
     write_code("0", end="def value(): return 1 + sum(p.parent.name == 'cat' for p in Path('pets').glob('*/*'))")
     write("pets/cat/1", 1)
@@ -352,6 +365,7 @@ def test_file_that_moves_between_listed_folders_counts():
     assert reused(USES["schedule"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("use", ["model", "schedule", "function"])
 @pytest.mark.parametrize("folder", ["tempfile.mkdtemp()", "'scratch'"])
@@ -370,6 +384,7 @@ def value():
     assert [reused(USES[use]) for _ in range(2)] == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("use", "search"),
@@ -387,6 +402,7 @@ def test_new_file_counts_without_being_opened(use, search):
         assert reused(USES[use]) == expected
 
 
+@pytest.mark.slow
 def test_file_that_the_code_only_names_does_not_count():
     write_code("0", end="def value(): return len('notes.txt')")
     for value, expected in ((1, 0), (2, 1)):
@@ -433,6 +449,7 @@ def scheduled(nodes):
     return p2pfl.Schedule("scheduled", nodes, 2, lambda round: graph)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [circulant, scheduled, f"{__name__}:circulant"])
 def test_topology_function_reads_the_current_global(topology, monkeypatch):
     for hops in (1, 2):

@@ -71,12 +71,14 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("engine", ["matrix", pytest.param("event", marks=pytest.mark.exhaustive)])
 def test_every_peer_trains_on_exactly_its_rows(form, engine):
     assert trained_rows(alone(engine=engine, **FORMS[form]())) == PARTS
 
 
+@pytest.mark.slow
 def test_indices_of_a_built_in_split_repeat_its_run():
     settings = {"data": "digits", "model": "logistic", "rounds": 2, "steps": 2}
     built_in = p2pfl.simulate(**settings, peers=5, alpha=0.3)
@@ -107,6 +109,7 @@ def test_flower_natural_ids_name_the_clients_and_are_no_input():
     assert trained_rows(alone(clients=partitioner, train=dataset, target="digit")) == PARTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_indices", [False, True])
 def test_own_test_scores_are_those_of_the_returned_models(tmp_path, as_indices):
     x = X + torch.eye(3)[Y].repeat(1, ROWS // 3) * torch.linspace(-0.2, 0.3, ROWS)[:, None]
@@ -141,6 +144,7 @@ NEGATED = (-X, Y)
 HELD_OUT = {name: (PARTS[name], TESTS[name]) for name in PARTS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("clients", "source"),
     [
@@ -159,6 +163,7 @@ def test_own_test_indices_select_from_the_intended_set(clients, source):
     assert torch.equal(run.problem.test.inputs, -X)
 
 
+@pytest.mark.slow
 def test_indices_beyond_the_test_set_select_from_the_training_set():
     run = alone(train=WHOLE, test=(-X[:9], Y[:9]), clients=HELD_OUT)
     assert torch.equal(run.problem.own_tests["east"].inputs, X[TESTS["east"]])
@@ -167,6 +172,7 @@ def test_indices_beyond_the_test_set_select_from_the_training_set():
 NUMBERED = {2: range(30), 0: range(30, 40), 3: range(40, 50), 1: range(50, 60)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [
@@ -183,12 +189,14 @@ def test_numbered_clients_are_on_the_intended_nodes(topology):
     assert str(run.edges["to"].mode()[0]) == "2"
 
 
+@pytest.mark.slow
 def test_nodes_that_could_be_names_or_positions_are_rejected_if_that_matters():
     alone(train=WHOLE, clients=NUMBERED, topology=lambda names: nx.complete_graph(4))
     with pytest.raises(TopologyError, match=naming("names", "positions", "relabel_nodes")):
         alone(train=WHOLE, clients=NUMBERED, topology=lambda names: nx.star_graph(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["test.csv", "ashby_Test.csv", "val.csv"])
 def test_test_file_is_a_client_only_if_it_is_listed(tmp_path, name):
     folder = write_site_files(tmp_path / "sites")
@@ -198,6 +206,7 @@ def test_test_file_is_a_client_only_if_it_is_listed(tmp_path, name):
     assert len(p2pfl.simulate(clients=[folder / "ashby.csv", folder / name], **TABLE).peers) == 2
 
 
+@pytest.mark.slow
 def test_client_that_is_too_small_for_batch_norm_is_named():
     settings = {"train": WHOLE, "clients": PARTS | {"tiny": [59]}, "buffers": "mix", "rounds": 1}
     with pytest.raises(DataError, match=naming("tiny", "BatchNorm")):
@@ -206,22 +215,26 @@ def test_client_that_is_too_small_for_batch_norm_is_named():
     assert "tiny" in p2pfl.simulate(model=per_channel, engine="event", **settings).peers
 
 
+@pytest.mark.slow
 def test_pairs_of_one_dimensional_inputs_are_not_indices():
     run = p2pfl.simulate(clients=[(torch.arange(9), Y[:9])] * 2, model="logistic", rounds=1)
     assert run.problem.examples(1).inputs.flatten().tolist() == [*range(9)]
 
 
+@pytest.mark.slow
 def test_test_frames_are_matched_by_column_name():
     frame = pd.DataFrame({"a": [1.0, 2], "b": [3.0, 4]})
     run = p2pfl.simulate(clients=[((frame, Y[:2]), (frame[["b", "a"]], Y[:2]))], model="logistic", rounds=1)
     assert run.problem.test.inputs.tolist() == frame.to_numpy().tolist()
 
 
+@pytest.mark.slow
 def test_positions_in_a_file_are_rejected(tmp_path):
     with pytest.raises(RecipeError, match=naming("shuffles", "column")):
         p2pfl.simulate(data=write_sites_table(tmp_path / "rows.csv"), clients=[[0, 1], [2, 3]], **TABLE)
 
 
+@pytest.mark.slow
 def test_common_test_set_is_kept_apart_from_own_tests():
     clients = [p2pfl.Client("a", (X[:9], Y[:9]), (X[9:12], Y[9:12])), p2pfl.Client("b", (X[12:20], Y[12:20]))]
     run = alone(clients=clients, test=(X[40:], Y[40:]))
@@ -229,12 +242,14 @@ def test_common_test_set_is_kept_apart_from_own_tests():
     assert [*run.summary["own_test"]["by_peer"]] == ["a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [{"clients": "Site"}, {"split": "column:name=site", "peers": 4}])
 def test_client_column_is_not_an_input(tmp_path, setting):
     run = p2pfl.simulate(data=write_sites_table(tmp_path / "rows.csv", noise=True), **TABLE, **setting)
     assert [column["name"] for column in run.problem.data.preparation["columns"]] == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [{"clients": "site"}, {"split": "column:name=site", "seed": 2}, {}])
 def test_sites_are_on_the_nodes_of_their_names(tmp_path, setting):
     (tmp_path / "links.csv").write_text("Corfe,dent\nCorfe,ashby\nCorfe,brill\n")
@@ -250,6 +265,7 @@ def test_sites_are_on_the_nodes_of_their_names(tmp_path, setting):
     assert p2pfl.load_run(tmp_path / "run").peers == (*SITES, "mean")
 
 
+@pytest.mark.slow
 def test_unnamed_column_split_says_which_peer_has_which_site(tmp_path):
     said = []
     table = write_sites_table(tmp_path / "rows.csv")
@@ -263,6 +279,7 @@ def test_graph_with_other_names_is_rejected(nodes):
         p2pfl.simulate(train=WHOLE, clients=PARTS, model=linear, topology=nx.path_graph(nodes))
 
 
+@pytest.mark.slow
 def test_files_keep_their_rows_and_share_one_encoding(tmp_path):
     folder = write_site_files(tmp_path / "sites", noise=True)  # each site has one class
     brill = pd.read_csv(folder / "brill.csv")
@@ -277,6 +294,7 @@ def test_files_keep_their_rows_and_share_one_encoding(tmp_path):
     assert p2pfl.simulate(out=tmp_path / "run", resume=True, rounds=2).summary["rounds"] == 2
 
 
+@pytest.mark.slow
 def test_image_folders_are_clients(tmp_path):
     for site, (label, shade) in {"a": ("cat", 0), "b": ("dog", 255)}.items():
         for name in (label, "fox"):
@@ -290,6 +308,7 @@ def test_image_folders_are_clients(tmp_path):
     assert labels == {"a": ["cat", "fox"], "b": ["dog", "fox"]}
 
 
+@pytest.mark.slow
 def test_keys_of_arrays_texts_and_built_in_data(tmp_path):
     np.savez(tmp_path / "rows.npz", x=X.numpy(), y=Y.numpy(), writer_id=np.arange(ROWS) // 20)
     rows = trained_rows(alone(data=str(tmp_path / "rows.npz"), clients="writer_id"))
@@ -302,12 +321,14 @@ def test_keys_of_arrays_texts_and_built_in_data(tmp_path):
     assert {*heart.summary["own_test"]["by_peer"]} == {*p2pfl.load_data("heart").holders}
 
 
+@pytest.mark.slow
 def test_names_cannot_leave_the_models_folder(tmp_path):
     alone(train=WHOLE, clients={"../up": [0, 1], "a:\x1bb": [2, 3]}, out=tmp_path)
     assert p2pfl.load_run(tmp_path).peers == ("../up", "a:b", "mean")
     assert not [*tmp_path.glob("*.safetensors")]
 
 
+@pytest.mark.slow
 def test_resume_rejects_other_indices(tmp_path):
     alone(train=WHOLE, clients=PARTS, out=tmp_path)
     with pytest.raises(RecipeError, match=naming("clients", "changed")):
@@ -349,6 +370,7 @@ def test_invalid_clients_are_rejected_with_the_cause(arguments, kind, facts):
         alone(**arguments)
 
 
+@pytest.mark.slow
 def test_boolean_masks_select_from_two_samples():
     train = (X[:2], torch.tensor([0, 2]))
     by_mask = alone(train=train, test=(X, Y), clients={"a": [False, True], "b": [True, False]})

@@ -25,6 +25,7 @@ def logistic_objective(decay: float, **options) -> RegressionObjective:
     return RegressionObjective(inputs, functional.one_hot(labels).double(), UNIFORM_WEIGHTS, True, decay)
 
 
+@pytest.mark.slow
 def test_logistic_minimum_matches_scikit_learn():
     inputs, labels = make_samples()
     minimum = logistic_objective(0.05).minimize()

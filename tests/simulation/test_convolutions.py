@@ -78,6 +78,7 @@ def test_grouped_layers_match_per_peer_gradients(build, layout):
     torch.testing.assert_close(*gradients, rtol=1e-10, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"buffers": "mix"}, {"buffers": "local", "optimizer": "sgd:momentum=0.9"}])
 def test_batch_norm_in_blocks_matches_learners(settings):
     case = problem(normalized, images(), rounds=2, lr=0.01, **settings)  # three peers have a last batch of one sample
@@ -104,6 +105,7 @@ def test_cumulative_batch_norm_is_trained_one_peer_at_a_time():
     assert fastest_training_path(case, torch.float64, CPU)[0] == "learners"
 
 
+@pytest.mark.slow
 def test_channels_last_run_matches_reference():
     case = problem(FunctionalModel, images(), rounds=2, dtype="float32")
     final, recorder = run(case)
@@ -118,6 +120,7 @@ class CentersBatch(FunctionalModel):
         return super().forward(x - x.mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("build", "is_faster"), [(FunctionalModel, True), (CentersBatch, False)])
 def test_evaluation_uses_larger_batches_only_if_they_change_nothing(build, is_faster):
     case = problem(build, images(), dtype="float32")

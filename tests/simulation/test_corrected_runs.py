@@ -20,6 +20,7 @@ def plain(parameters, lr):
     return torch.optim.SGD(parameters, lr=lr)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "fault", "rows"),

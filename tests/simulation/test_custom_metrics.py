@@ -43,6 +43,7 @@ def destructive(model: nn.Module, train: tuple[torch.Tensor, torch.Tensor], roun
     return {"examples": len(targets), "after": round}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_custom_metrics_are_correct_and_do_not_affect_training(engine: str) -> None:
     plain = p2pfl.simulate(**SMALL, engine=engine)
@@ -69,6 +70,7 @@ def test_csv_columns_are_empty_in_rounds_without_evaluation(tmp_path: Path) -> N
     assert column("rounds.csv", "count") == ["", "4"]
 
 
+@pytest.mark.slow
 def test_summary_contains_metrics_of_last_evaluated_round() -> None:
     def after(model: nn.Module, round: int) -> int:
         return round
@@ -91,6 +93,7 @@ def test_failing_metric_raises_before_first_round(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_metric_failure_in_later_round_does_not_stop_run() -> None:
     def late(average: nn.Module, round: int) -> float:
         return 1 / (2 - round)
@@ -109,6 +112,7 @@ def test_metric_named_like_existing_column_is_rejected(name: str, argument: str)
         p2pfl.simulate(**SMALL, metrics=function)
 
 
+@pytest.mark.slow
 def test_validation_fraction_that_leaves_no_training_data_is_rejected() -> None:
     with pytest.raises(DataError, match=naming("validation = 0.9", "all training samples") + r".*peer \d"):
         p2pfl.simulate(**{**SMALL, "samples": 2}, validation=0.9)

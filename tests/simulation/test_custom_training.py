@@ -47,6 +47,7 @@ def simulate(name: str, **more: Any) -> Any:
     return p2pfl.simulate(model=case.build(), train=data, peers=2, dtype="float64", **arguments(case) | more)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("noise", [*NOISES, "private"])
 @pytest.mark.parametrize("source", ["object", "file"])
@@ -78,6 +79,7 @@ def test_random_dataset_gives_same_bits_as_live_peers(noise: str, tmp_path: Path
     assert torch.equal(runs[1].vectors, vectors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["module", "logistic"])
 def test_large_dataset_is_never_in_memory(model: str, monkeypatch: pytest.MonkeyPatch) -> None:
     class Large(Dataset):
@@ -98,6 +100,7 @@ def test_large_dataset_is_never_in_memory(model: str, monkeypatch: pytest.Monkey
     assert max(counts) <= 2 * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader_size", [4, 7])
 def test_note_names_batch_size_that_applies(loader_size: int) -> None:
     loader, messages = DataLoader(cases.classes(12), loader_size), []
@@ -121,6 +124,7 @@ def test_final_model_can_be_saved_by_safetensors(name: str, tmp_path: Path) -> N
         torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("wrong", "engine", "path"),

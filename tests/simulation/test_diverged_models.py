@@ -58,6 +58,7 @@ def run(engine: EventEngine | MatrixEngine, **settings: Any) -> tuple[FinalState
         return engine.run(problem(dtype="float64", workers=1, **settings), recorder, InitialState(0)), recorder
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.usefixtures("_inject_divergence")
 @pytest.mark.parametrize(
@@ -89,6 +90,7 @@ def test_custom_optimizer_state_is_reset_after_divergence() -> None:
     check_agreement({"optimizer": "torch.optim:SGD:momentum=.9"}, 2, found_in=2)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.usefixtures("_inject_divergence")
 @pytest.mark.parametrize(
@@ -120,6 +122,7 @@ def check_agreement(settings: dict[str, Any], left_out: int, found_in: int) -> N
         assert mentions(text, "model of 1", "diverged", f"round {found_in}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_inject_divergence")
 @pytest.mark.parametrize("algorithm", ["gradient-tracking", "momentum-tracking"])
 @pytest.mark.parametrize("engine", [EventEngine, MatrixEngine])
@@ -139,6 +142,7 @@ def test_fedavg_excludes_diverged_model() -> None:
     assert final.vectors.norm(dim=1).max() < 5
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_inject_divergence")
 @pytest.mark.parametrize("engine", [EventEngine, MatrixEngine])
 def test_divergence_check_is_disabled_in_attack_simulations(engine: type[EventEngine | MatrixEngine]) -> None:

@@ -44,6 +44,7 @@ def test_block_optimizers_match_learners_within_1e_10_in_float64(path, kind):
     assert max_difference(actual.vectors, plain_sgd.vectors) > 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", PATHS)
 def test_resume_restores_optimizer_state(path):
@@ -108,6 +109,7 @@ def test_peers_stay_at_optimum_when_learning_rate_drops(algorithm):
     assert np.abs(actual[300:] - optimum).max() < 1e-9
 
 
+@pytest.mark.slow
 def test_proximal_term_follows_learning_rate_schedule():
     """For ½‖x − b‖², a step is x ← (x − η (x − b) + η p x₀) / (1 + η p), with x₀ the model at the round's start."""
     case = quadratics("gossip", rounds=3, steps=2, prox=2.0, lr_schedule="inverse")
@@ -121,6 +123,7 @@ def test_proximal_term_follows_learning_rate_schedule():
     assert np.abs(actual[-1] - x).max() < 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "optimizer"),
     [("gossip", "sgd:momentum=.6"), ("gossip", "sgd:momentum=.6,nesterov=true"), ("momentum-tracking:beta=.6", "sgd")],
@@ -133,6 +136,7 @@ def test_local_training_with_momentum_minimizes_the_fedprox_objective(algorithm,
     assert np.abs(final - expected).max() < 1e-9
 
 
+@pytest.mark.slow
 def test_proximal_term_with_an_adaptive_optimizer_gets_a_warning():
     run = p2pfl.simulate(data="quadratic", peers=2, rounds=1, prox=0.1, optimizer="adam")
     assert any("FedProx" in warning for warning in run.summary["warnings"])
@@ -215,6 +219,7 @@ def test_custom_optimizer_and_schedule_match_built_ins_and_resume(engine, tmp_pa
     assert torch.equal(p2pfl.simulate(out=tmp_path / "run", resume=True).vectors, actual.vectors)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("custom_functions")
 def test_custom_function_with_invalid_return_value_is_rejected():
     with pytest.raises(RecipeError, match=naming("mine.py:zero", "float", "torch.optim.Optimizer")):
@@ -223,6 +228,7 @@ def test_custom_function_with_invalid_return_value_is_rejected():
         p2pfl.simulate(data="digits", peers=2, rounds=1, lr_schedule="mine.py:zero")
 
 
+@pytest.mark.slow
 def test_torch_optimizer_can_be_selected_by_name():
     result = p2pfl.simulate(data="digits", peers=2, rounds=2, optimizer="torch.optim:RMSprop:momentum=.5", lr=0.001)
     assert result.summary["accuracy"]["mean"] > 0.3

@@ -91,6 +91,7 @@ def test_resume_matches_uninterrupted_run(algorithm: str) -> None:
     assert torch.equal(resumed.vectors, uninterrupted.vectors)
 
 
+@pytest.mark.slow
 def test_rejoining_peer_is_reset_after_its_pending_work(monkeypatch: pytest.MonkeyPatch) -> None:
     """Work from before the peer left may be deferred until it rejoins."""
     calls: list[str] = []

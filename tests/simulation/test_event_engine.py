@@ -146,6 +146,7 @@ def test_unbatchable_model_trains_sequentially_with_warning() -> None:
     assert torch.equal(final.vectors, run(problem())[0].vectors)
 
 
+@pytest.mark.slow
 def test_model_with_mutable_attribute_trains_sequentially() -> None:
     class Counting(nn.Module):
         def __init__(self) -> None:
@@ -165,6 +166,7 @@ def test_model_with_mutable_attribute_trains_sequentially() -> None:
     assert run(with_dropout)[0].facts["trained"] == "one by one"  # batched dropout would draw other masks
 
 
+@pytest.mark.slow
 def test_simulated_time_sums_steps_latency_and_transfers() -> None:
     _, recorder = run(problem(rounds=2, steps=3, step_s="0.1", latency="0.01", bandwidth="0.001"))
     size = recorder.reports[0].share_bytes
@@ -175,6 +177,7 @@ def test_simulated_time_sums_steps_latency_and_transfers() -> None:
     assert recorder.reports[1].wait_s.tolist() == pytest.approx([round_s - 0.3] * 6)
 
 
+@pytest.mark.slow
 def test_report_counts_shares_and_bytes() -> None:
     _, recorder = run(problem(rounds=1))
     report = recorder.reports[0]
@@ -187,6 +190,7 @@ def test_report_counts_shares_and_bytes() -> None:
     assert report.consensus_distance == pytest.approx(float((models - models.mean(0)).square().sum(1).mean()), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_local_only_training_sends_no_messages() -> None:
     final, recorder = run(problem(algorithm="alone", rounds=2, steps=2, step_s="1"))
     assert all(len(report.arcs) == 0 for report in recorder.reports)
@@ -222,17 +226,20 @@ def test_stopped_run_finishes_current_round() -> None:
     assert recorder.reports[-1].evaluated
 
 
+@pytest.mark.slow
 def test_evaluation_runs_at_interval_and_in_last_round() -> None:
     _, recorder = run(problem(rounds=5, evaluate_every=2))
     assert [report.evaluated for report in recorder.reports] == [False, True, False, True, True]
 
 
+@pytest.mark.slow
 def test_nonfinite_loss_raises_training_error() -> None:
     for batched in (False, True):
         with pytest.raises(TrainingError, match="Lower --lr"):
             run(problem(lr=1e30, batched=batched))
 
 
+@pytest.mark.slow
 def test_run_events_are_emitted_in_virtual_time_order() -> None:
     events: list[RunEvent] = []
     _, recorder = run(problem(rounds=2), sink=events.append)
@@ -369,6 +376,7 @@ def test_straggler_trains_fewer_steps_and_causes_bounded_delay() -> None:
     assert final.failures  # some shares arrived too late
 
 
+@pytest.mark.slow
 def test_run_ends_with_warning_when_all_peers_crash() -> None:
     final, recorder = run(problem(rounds=50, steps=1, step_s="0.1", churn="crash@0.55=0+1+2+3+4+5"))
     assert 0 < final.round < 50

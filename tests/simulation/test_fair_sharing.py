@@ -12,6 +12,7 @@ from p2pfl.simulation.network.virtual_time import VirtualClock
 from tests.support.event_runs import problem, run
 
 
+@pytest.mark.slow
 def test_rates_are_max_min_fair_at_every_moment():
     """No capacity is exceeded, and each transfer has its own maximum or the highest rate on a full capacity."""
     for seed in range(40):
@@ -60,6 +61,7 @@ def seconds_per_model(**settings):
 MODEL_BYTES = problem().recipe.model_layout(problem().build()).framed_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "settings", "models"),
     [
@@ -74,6 +76,7 @@ def test_round_takes_as_long_as_the_busiest_limit_needs(topology, settings, mode
     assert seconds_per_model(topology=topology, **settings)[0] == pytest.approx(models)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "topology", "models"),
     [
@@ -88,6 +91,7 @@ def test_links_share_a_named_capacity(tmp_path, table, topology, models):
     assert seconds_per_model(topology=topology, network_file=str(file))[0] == pytest.approx(models)
 
 
+@pytest.mark.slow
 def test_crashed_peer_frees_its_share_and_its_models_never_arrive():
     settings = {"step_s": "0", "latency": "0", "download_limit": str(MODEL_BYTES / 1e7), "churn": "crash@2=2"}
     _, recorder = run(problem(peers=3, rounds=1, steps=1, topology="complete", wait_for_all=True, **settings))
@@ -97,6 +101,7 @@ def test_crashed_peer_frees_its_share_and_its_models_never_arrive():
     )  # a tenth of the model has arrived by the crash
 
 
+@pytest.mark.slow
 def test_slow_peer_takes_fewer_steps_with_a_warning_unless_all_wait(tmp_path):
     (file := tmp_path / "network.toml").write_text("[peers.2]\nstep_s = 500")
     settings = {"steps": 4, "rounds": 5, "latency": "0", "network_file": str(file)}
@@ -108,6 +113,7 @@ def test_slow_peer_takes_fewer_steps_with_a_warning_unless_all_wait(tmp_path):
     assert final.vectors.equal(run(problem(steps=4, rounds=5))[0].vectors)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("churn", ["crash@1.2=2;join@1.5=2", "join@1.2=2+3;leave@2=1", "join@0.1=1;leave@0.2=1"])
 def test_rounds_without_a_deadline_continue_after_churn(churn):
     final, _ = run(problem(rounds=10, steps=1, secure=True, wait_for_all=True, upload_limit=".001", churn=churn))

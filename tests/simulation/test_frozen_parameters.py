@@ -44,6 +44,7 @@ def run_simulation(engine: str, **recipe: object) -> SimulatedRun:
     return p2pfl.simulate(model=module(), train=train, engine=engine, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 @pytest.mark.parametrize("recipe", [{}, {"algorithm": "gradient-tracking"}, {"robust": "median"}])
@@ -90,12 +91,14 @@ def test_live_peers_and_all_engines_produce_same_models(case: str, overrides: di
         ).abs().max() < 1e-10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_share_size_counts_only_trainable_parameters(engine: str) -> None:
     run = run_simulation(engine, dtype="float32")
     assert TRAINABLE_BYTES < run.summary["bytes_sent"] / len(run.edges) < TRAINABLE_BYTES + 400
 
 
+@pytest.mark.slow
 def test_final_model_and_saved_file_include_frozen_parameters(tmp_path: Path) -> None:
     run = run_simulation("event", dtype="float32", out=str(tmp_path / "run"))
     model, initial = run.model(), module()
@@ -106,6 +109,7 @@ def test_final_model_and_saved_file_include_frozen_parameters(tmp_path: Path) ->
     assert torch.equal(loaded[0].weight, initial[0].weight)
 
 
+@pytest.mark.slow
 def test_result_vectors_include_all_parameters_in_module_order() -> None:
     run, initial = run_simulation("matrix", tune=1), module()
     assert [name for name, _ in run.layout.tensors] == [name for name, _ in initial.named_parameters()]
@@ -119,6 +123,7 @@ def test_result_vectors_include_all_parameters_in_module_order() -> None:
     assert not torch.equal(run.own.vectors, run.vectors)
 
 
+@pytest.mark.slow
 def test_custom_engine_vectors_include_frozen_parameters(tmp_path: Path) -> None:
     torch.manual_seed(2)
     train = torch.randn(24, SIZES[0]), torch.randint(SIZES[-1], (24,))
@@ -153,6 +158,7 @@ def test_resume_restores_frozen_weights_despite_new_initialization(
     assert torch.equal(resumed.model()[0].weight, -reinitialized[0].weight.double())
 
 
+@pytest.mark.slow
 def test_release_0_1_0_run_resumes_when_model_modifies_frozen_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

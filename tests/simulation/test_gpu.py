@@ -64,6 +64,7 @@ def test_robust_rules_and_attacks_match_cpu() -> None:
     assert_matches_cpu({"robust": "ubar", "attack": "dissensus"}, {"robust": "median", "attack": "alie"})
 
 
+@pytest.mark.slow
 @on_gpu
 def test_quadratic_needs_no_float64_on_device() -> None:
     quadratic = {"data": "quadratic", "model": "point", "samples": 0, "test_samples": 0, "rounds": 1}

@@ -101,6 +101,7 @@ def job_folder(versions, stamps):
     return next(plan.cells(Path("out"))).job.folder
 
 
+@pytest.mark.slow
 def test_run_is_reused_exactly_if_no_input_has_changed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
@@ -170,6 +171,7 @@ def test_source_beyond_the_statement_limit_is_not_identified(tmp_path, monkeypat
     assert identify(Recipe(model=f"{tmp_path}/long.py:make"), {})["model"].startswith(UNKNOWN)
 
 
+@pytest.mark.slow
 def test_unidentifiable_input_is_rerun_with_the_reason(tmp_path):
     lock, said = threading.Lock(), []
     base = TINY | {"metrics": {"locked": lambda outputs, targets: lock.locked()}}
@@ -178,6 +180,7 @@ def test_unidentifiable_input_is_rerun_with_the_reason(tmp_path):
     assert len(pd.read_csv(tmp_path / "results.csv")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_sweep_over_objects_equals_simulate_and_is_analyzed_by_label(tmp_path, workers):
     models = [nn.Linear(ROWS, 3), nn.Sequential(nn.Linear(ROWS, 3), nn.Tanh())]
@@ -196,6 +199,7 @@ def test_sweep_over_objects_equals_simulate_and_is_analyzed_by_label(tmp_path, w
     assert reused(OWN, grid, out=tmp_path) == 4
 
 
+@pytest.mark.slow
 def test_dict_names_topologies_and_algorithms(tmp_path):
     grid = {"topology": {"Ring": "ring", "Ours": lambda n: nx.path_graph(n), "Star": nx.star_graph(3)}}
     grid["algorithm"] = {"Plain": "gossip"}
@@ -204,6 +208,7 @@ def test_dict_names_topologies_and_algorithms(tmp_path):
     assert sorted(plots.compare(tmp_path).table["topology"]) == ["Cycle", "Ours", "Star"]
 
 
+@pytest.mark.slow
 def test_graphs_of_the_same_name_are_compared_separately(tmp_path):
     graphs = [nx.relabel_nodes(nx.path_graph(4), dict(enumerate(order))) for order in ([0, 1, 2, 3], [0, 2, 1, 3])]
     p2pfl.sweep(TINY, {"topology": graphs, "seed": [0, 1]}, out=tmp_path / "sweep", workers=1)
@@ -215,6 +220,7 @@ def test_graphs_of_the_same_name_are_compared_separately(tmp_path):
     assert plots.compare(tmp_path / "per seed").table["seeds"].tolist() == [2]
 
 
+@pytest.mark.slow
 def test_results_keep_earlier_rows_until_their_input_changes(tmp_path):
     (links := tmp_path / "latency.csv").write_text("from,to,latency_s\n*,*,1\n")
     base, out, said = TINY | {"latency": links}, tmp_path / "out", []
@@ -228,12 +234,14 @@ def test_results_keep_earlier_rows_until_their_input_changes(tmp_path):
     assert len(pd.read_csv(out / "results.csv")) == len(plots.compare(out).table) == 1
 
 
+@pytest.mark.slow
 def test_changed_object_outdates_runs_that_are_not_requested_again(tmp_path):
     for seed, scale in enumerate((1, 2)):
         reused(OWN | {"train": (scale * X, Y)}, {"seed": [seed]}, model="logistic", peers=2, out=tmp_path)
     assert pd.read_csv(tmp_path / "results.csv")["seed"].tolist() == [1]
 
 
+@pytest.mark.slow
 def test_further_closure_keeps_the_earlier_row(tmp_path, monkeypatch):
     for hops in (1, 2):
         monkeypatch.setattr(plugins, "_passed_as_objects", set())  # as in a new process
@@ -253,6 +261,7 @@ def test_function_depends_only_on_the_arguments_that_it_reads():
     assert digest("lambda: print(args)", shard=1) != digest("lambda: print(args)", shard=2)
 
 
+@pytest.mark.slow
 def test_incompatible_combination_is_a_failed_row(tmp_path):
     grid = {"algorithm": ["gossip", "choco"], "compressor": ["none", "top-k"]}
     frame = p2pfl.sweep(TINY, grid, out=tmp_path, workers=1)
@@ -262,6 +271,7 @@ def test_incompatible_combination_is_a_failed_row(tmp_path):
         p2pfl.sweep(TINY, {"algorithm": ["gossip", "gosip"]}, out=tmp_path)
 
 
+@pytest.mark.slow
 def test_shards_divide_the_runs_and_share_the_results(tmp_path):
     grid, totals = {"seed": [0, 1, 2]}, []
     for shard in ("2/2", (1, 2)):
@@ -276,6 +286,7 @@ def test_shards_divide_the_runs_and_share_the_results(tmp_path):
         p2pfl.sweep(TINY, grid, out=tmp_path, shard="0/2")
 
 
+@pytest.mark.slow
 def test_finished_runs_of_an_earlier_release_are_kept_with_a_note(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("steps.py").write_text("def halve(round):\n    return 0.5\n")

@@ -108,6 +108,7 @@ def test_accuracy_with_straggler_matches_synchronous_run(seed: int) -> None:
     assert accuracy[1] > accuracy[0] - 0.015
 
 
+@pytest.mark.slow
 def test_peer_with_100_times_more_samples_is_not_flagged_as_diverged() -> None:
     def zeros() -> nn.Module:
         module = nn.Linear(2, 1)
@@ -129,6 +130,7 @@ def every_second_round() -> Algorithm:
     return replace(pairwise(), name="every-second-round", mixes=2)
 
 
+@pytest.mark.slow
 def test_custom_pairwise_algorithm_trains_only_in_training_rounds() -> None:
     result = simulate(algorithm=every_second_round, peers=2, rounds=4, steps=3, data="quadratic:dim=5", progress=False)
     assert result.rounds["steps"].tolist() == [6, 0, 6, 0]

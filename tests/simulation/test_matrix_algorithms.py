@@ -191,6 +191,7 @@ def test_results_are_independent_of_worker_count(name: str, has_fork: bool, monk
             np.testing.assert_array_equal(getattr(a, metric), getattr(b, metric))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", RUNS)
 def test_resume_matches_uninterrupted_run(name: str) -> None:
@@ -202,6 +203,7 @@ def test_resume_matches_uninterrupted_run(name: str) -> None:
     assert resumed.memory.keys() == uninterrupted.memory.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", [*RUNS, "gossip, prox"])
 def test_chunk_size_does_not_change_results(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,6 +229,7 @@ def test_resume_from_files_matches_uninterrupted_run(method: dict[str, Any], tmp
     assert torch.equal(p2pfl.simulate(out=tmp_path, resume=True).vectors, uninterrupted.vectors)
 
 
+@pytest.mark.slow
 def test_checkpoint_of_different_algorithm_is_rejected() -> None:
     _, recorder = run(problem("gradient-tracking", rounds=2))
     with pytest.raises(ModelError, match="state of a different algorithm"):
@@ -271,6 +274,7 @@ def test_event_engine_agrees_and_its_checkpoint_resumes(method: dict[str, Any]) 
     assert float((resumed.vectors - matrix_final.vectors).abs().max()) < 1e-10
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("algorithm", ["momentum-tracking", "quasi-global-momentum"])
 @pytest.mark.parametrize("path", ["stacked", "dense", "vectorized"])
@@ -289,6 +293,7 @@ def test_every_training_path_matches_learners(path: str, algorithm: str) -> None
 # Reports
 
 
+@pytest.mark.slow
 def test_multi_part_share_is_sent_as_one_payload() -> None:
     case = problem("gradient-tracking", rounds=1)
     layout = module_layout(case.build())
@@ -299,6 +304,7 @@ def test_multi_part_share_is_sent_as_one_payload() -> None:
     assert recorder.reports[0].bytes_sent.tolist() == [2 * size] * PEERS
 
 
+@pytest.mark.slow
 def test_compressed_share_size_is_counted_per_sender(tmp_path: Path) -> None:
     def uneven(layout: ModelLayout) -> Compressor:
         base = coarse(layout)
@@ -347,6 +353,7 @@ def test_push_sum_conserves_mass() -> None:
 # Proximal term, incompatible topologies and baselines
 
 
+@pytest.mark.slow
 def test_proximal_term_pulls_toward_start_of_round() -> None:
     case = problem("gossip", prox=2.0, rounds=1, topology="graph:edges=-", steps=3)
     final, recorder = run(case)

@@ -72,6 +72,7 @@ def initial_vector(case: Problem) -> torch.Tensor:
     return torch.cat([p.detach().reshape(-1) for p in case.build().parameters()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 def test_one_round_matches_reference_in_float32(path: str) -> None:
     case = problem(rounds=1, dtype="float32")
@@ -80,6 +81,7 @@ def test_one_round_matches_reference_in_float32(path: str) -> None:
     assert max_difference(final.vectors, run_reference(case)[0]) < 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("model", "data", "settings"),
@@ -111,6 +113,7 @@ def test_dense_path_supports_mlp_variants_and_matches_reference(
     np.testing.assert_allclose(recorder.reports[-1].train_loss, reference_recorder.reports[-1].train_loss, rtol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [classification_data(), regression_data()], ids=["bytes", "numbers"])
 @pytest.mark.parametrize("path", ["stacked", "dense"])
 def test_inputs_too_large_to_preconvert_give_identical_results(
@@ -148,6 +151,7 @@ def test_other_models_use_vectorized_path_and_match_reference(
     assert max_difference(final.vectors, run_reference(case)[0]) < 1e-10
 
 
+@pytest.mark.slow
 def test_frozen_parameters_do_not_change() -> None:
     case = problem(partly_frozen_mlp, rounds=3, share="*", schedule=Schedule.of(Topology("none", 6, ())))
     first = module_layout(case.build()).tensors[0]
@@ -205,6 +209,7 @@ def test_unvectorizable_model_falls_back_to_learners_with_warning(
     assert max_difference(final.vectors, run_reference(case)[0]) < 1e-11
 
 
+@pytest.mark.slow
 def test_model_with_hooks_does_not_use_dense_path() -> None:
     def hooked() -> nn.Module:
         model = mlp()
@@ -248,6 +253,7 @@ def test_dense_mixing_is_independent_of_worker_count(graph: "nx.Graph[int]") -> 
             np.testing.assert_array_equal(a.neighbor_distance, b.neighbor_distance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "workers"), [("dense", 1), ("learners", 1), ("dense", 2)])
 def test_default_rng_lock_is_free_between_rounds(path: str, workers: int) -> None:
     acquired: list[bool] = []
@@ -280,6 +286,7 @@ def test_noncontiguous_inputs_give_identical_results() -> None:
         assert torch.equal(actual, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", PATHS)
 def test_resume_matches_uninterrupted_run(path: str) -> None:
@@ -291,6 +298,7 @@ def test_resume_matches_uninterrupted_run(path: str) -> None:
     assert [report.round for report in resumed_recorder.reports] == [3, 4, 5]
 
 
+@pytest.mark.slow
 def test_stopped_run_finishes_current_round() -> None:
     case = problem(rounds=6, evaluate_every=6)
     final, recorder = run(case, stop_after=2)  # stops in the third round
@@ -299,6 +307,7 @@ def test_stopped_run_finishes_current_round() -> None:
     assert [report.evaluated for report in recorder.reports] == [False, False, True]  # the final round is evaluated
 
 
+@pytest.mark.slow
 def test_report_metrics_match_formulas() -> None:
     case = problem(rounds=1, schedule=Schedule.of(Topology.from_networkx(nx.star_graph(5), "star")))
     final, recorder = run(case)
@@ -318,6 +327,7 @@ def test_report_metrics_match_formulas() -> None:
     np.testing.assert_allclose(report.neighbor_distance, [distances.mean(), *distances], rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_evaluation_runs_at_interval_and_in_last_round() -> None:
     _, recorder = run(problem(rounds=5, evaluate_every=2))
     assert [report.evaluated for report in recorder.reports] == [False, True, False, True, True]
@@ -325,6 +335,7 @@ def test_evaluation_runs_at_interval_and_in_last_round() -> None:
     assert recorder.reports[0].mean_loss is None
 
 
+@pytest.mark.slow
 def test_averaged_model_is_evaluated() -> None:
     case = problem(rounds=2)
     final, recorder = run(case)
@@ -359,6 +370,7 @@ def test_local_only_shares_nothing_and_fedavg_gives_exact_average(workers: int) 
     assert max_difference(run(case)[0].vectors, run_reference(case)[0]) < 1e-12
 
 
+@pytest.mark.slow
 def test_single_peer_matches_reference() -> None:
     case = problem(rounds=3, sizes=(30,), algorithm="pooled")
     assert max_difference(run(case)[0].vectors, run_reference(case)[0]) < 1e-12
@@ -377,6 +389,7 @@ def test_time_varying_schedule_mixes_with_each_rounds_topology(workers: int) -> 
             assert report.arcs.tolist() == [list(arc) for arc in schedule.at(round).arcs]
 
 
+@pytest.mark.slow
 def test_mixing_weights_match_live_peers() -> None:
     topology = Topology.from_networkx(nx.path_graph(6), "path")
     case = problem(rounds=1, schedule=Schedule.of(topology))
@@ -386,6 +399,7 @@ def test_mixing_weights_match_live_peers() -> None:
     assert max_difference(run(case)[0].vectors, torch.stack(expected)) < 1e-15  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("path", PATHS)
@@ -410,6 +424,7 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return started
 
 
+@pytest.mark.slow
 def test_killed_worker_raises_training_error(workers: list[Any]) -> None:
     def kill(report: RoundReport) -> None:
         workers[0].kill()
@@ -419,6 +434,7 @@ def test_killed_worker_raises_training_error(workers: list[Any]) -> None:
     assert None not in [worker.exitcode for worker in workers]
 
 
+@pytest.mark.slow
 def test_custom_model_error_reports_source_location() -> None:
     class FailsLater(nn.Module):
         def __init__(self) -> None:
@@ -436,6 +452,7 @@ def test_custom_model_error_reports_source_location() -> None:
         run(problem(FailsLater, workers=2), "learners")
 
 
+@pytest.mark.slow
 def test_keyboard_interrupt_terminates_workers(workers: list[Any]) -> None:
     def interrupt(report: RoundReport) -> None:
         assert [worker.exitcode for worker in workers] == [None, None]
@@ -488,6 +505,7 @@ def test_unsupported_settings_are_rejected_with_reason() -> None:
     assert "device 'tpu' is not available" in engine.objection(problem(device="tpu"))
 
 
+@pytest.mark.slow
 def test_small_problem_runs_without_worker_processes() -> None:
     assert run(problem(rounds=2, workers=0))[0].facts["workers"] == 1
 

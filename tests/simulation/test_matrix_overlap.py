@@ -76,6 +76,7 @@ def test_proximal_term_pulls_toward_start_of_round() -> None:
     assert np.abs(final.vectors.numpy() - w @ (w @ first + x - first)).max() < 1e-14
 
 
+@pytest.mark.slow
 def test_peer_with_nan_update_takes_average_and_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     make_trainer = worker_tasks.make_trainer
 
@@ -193,6 +194,7 @@ def test_results_are_independent_of_worker_count(method: dict[str, Any]) -> None
 # Reports
 
 
+@pytest.mark.slow
 def test_final_exchange_is_included_in_last_report() -> None:
     case = quadratic("gossip", "one-peer-exponential", rounds=3, overlap=True)
     final, recorder = run(case)
@@ -207,6 +209,7 @@ def test_final_exchange_is_included_in_last_report() -> None:
     assert np.isfinite(last.train_loss).all()
 
 
+@pytest.mark.slow
 def test_final_exchange_adds_bytes_but_no_metrics_rows(tmp_path: Path) -> None:
     settings = {"peers": 4, "rounds": 3, "workers": 1, "data": f"quadratic:dim={DIM}"}
     plain, overlapping = (p2pfl.simulate(**settings, overlap=on, out=tmp_path / str(on)) for on in (False, True))

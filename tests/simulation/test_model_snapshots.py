@@ -24,6 +24,7 @@ def model_files(folder: Path) -> list[str]:
     return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*.safetensors"))
 
 
+@pytest.mark.slow
 def test_saved_round_matches_final_models_of_shorter_run(tmp_path: Path) -> None:
     p2pfl.simulate(**SMALL, rounds=3, keep="2", out=tmp_path)
     short = p2pfl.simulate(**SMALL, rounds=2)
@@ -39,6 +40,7 @@ def test_saved_round_matches_final_models_of_shorter_run(tmp_path: Path) -> None
             assert torch.equal(actual, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 def test_best_round_is_selected_by_validation_accuracy(engine: str, tmp_path: Path) -> None:
     run = p2pfl.simulate(
@@ -53,6 +55,7 @@ def test_best_round_is_selected_by_validation_accuracy(engine: str, tmp_path: Pa
     assert run.metrics.groupby("round")["validation_accuracy"].mean().tolist() == pytest.approx(scores, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_validation_samples_are_excluded_from_training() -> None:
     without_validation, run = (p2pfl.simulate(**SMALL, rounds=1, validation=fraction) for fraction in (0.0, 0.25))
     held_out = run.problem.validation
@@ -84,6 +87,7 @@ def test_best_round_falls_back_to_lowest_loss_without_accuracy() -> None:
     assert BestRound.of({"round": 0, "test_accuracy": 1.0}) is None
 
 
+@pytest.mark.slow
 def test_invalid_keep_and_validation_settings_are_rejected() -> None:
     with pytest.raises(UsageError, match=naming("folder", "out")):
         p2pfl.simulate(**SMALL, keep="1")

@@ -60,6 +60,7 @@ def logged_events(file, **settings):
     return [msgspec.structs.replace(event, time_s=event.time_s + origins[event.peer]) for event in events]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("network", ["one slow uplink", "two sites"])
@@ -71,6 +72,7 @@ def test_prediction_equals_the_event_engine(tmp_path, network, topology):
     assert predict(file, topology).seconds == pytest.approx(simulated_s, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("network", NETWORKS)
 def test_measured_file_predicts_other_topologies_or_marks_a_true_bound(tmp_path, network):
@@ -84,6 +86,7 @@ def test_measured_file_predicts_other_topologies_or_marks_a_true_bound(tmp_path,
         assert 0.95 < ratio < (8 if predicted.is_upper_bound else 1.1)
 
 
+@pytest.mark.slow
 def test_run_by_slices_measures_the_whole_model(tmp_path, monkeypatch):
     monkeypatch.setattr(slicing, "MIN_SLICED_BYTES", 0)
     observed = observe_run(logged_events(write(tmp_path, UPLINKS)))
@@ -93,6 +96,7 @@ def test_run_by_slices_measures_the_whole_model(tmp_path, monkeypatch):
     assert estimate.latency_s == pytest.approx(0.002, rel=0.01)
 
 
+@pytest.mark.slow
 def test_only_limits_that_the_run_reached_are_exact(tmp_path):
     estimate = estimate_network(observe_run(logged_events(write(tmp_path, NETWORKS["one slow uplink"]))))
     assert (estimate.peers["3"].upload_limit, estimate.peers["3"].step_s) == pytest.approx((0.0003, 0.2), rel=0.01)
@@ -100,6 +104,7 @@ def test_only_limits_that_the_run_reached_are_exact(tmp_path):
     assert all(isinstance(peer.download_limit, AtLeast) for peer in estimate.peers.values())
 
 
+@pytest.mark.slow
 def test_file_from_a_sparse_run_claims_no_limit_and_warns(tmp_path):
     estimate = estimate_network(observe_run(logged_events(write(tmp_path, NETWORKS["two sites"]), topology="star")))
     assert all(isinstance(peer.upload_limit, AtLeast) for peer in estimate.peers.values())
@@ -114,6 +119,7 @@ def test_fewer_peers_keep_the_proportions_and_name_the_omitted_ones(tmp_path):
     assert "8 of the peers" in numbered(write(tmp_path, NETWORKS["two sites"]), 16).notes[0]
 
 
+@pytest.mark.slow
 def test_run_that_cannot_show_the_network_is_refused(tmp_path):
     events = logged_events(write(tmp_path, NETWORKS["one slow link"].replace("0.00005", "1e-6")), wait_for_all=False)
     with pytest.raises(DataError, match="missing in every round"):
@@ -155,6 +161,7 @@ def test_invalid_file_is_refused_with_the_cause(tmp_path, text, message):
         numbered(write(tmp_path, text))
 
 
+@pytest.mark.slow
 def test_compare_ranks_by_time_to_consensus_and_marks_bounds(tmp_path):
     def compare(*words):
         result = CliRunner().invoke(app, ["topology", "compare", *TOPOLOGIES, "--peers", "8", "--step-s", "0", *words])

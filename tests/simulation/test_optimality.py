@@ -43,6 +43,7 @@ def test_suboptimality_is_accurate_below_loss_rounding_error(engine, tmp_path):
     assert float(last["mean_model_loss"]) == reported["loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "matrix"])
 @pytest.mark.parametrize("weighting", ["peers", "examples"])
 def test_gradient_norm_is_computed_on_global_objective(engine, weighting):
@@ -96,6 +97,7 @@ class LinearModel(NonlinearModel):
         return self.layer(inputs.flatten(1))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("settings", "known"),
@@ -116,6 +118,7 @@ def test_minimum_loss_is_known_only_for_linear_models(settings, known):
     assert (run.summary["lowest_unknown"] is None) == known
 
 
+@pytest.mark.slow
 def test_summary_explains_why_minimum_loss_is_unknown():
     deep = p2pfl.simulate(**DIGITS | {"model": "mlp:hidden=8"}, rounds=1)
     assert mentions(deep.summary["lowest_unknown"], "not convex")
@@ -140,6 +143,7 @@ def test_expensive_gradient_is_measured_periodically_and_in_last_round():
     assert list(run.rounds.index[run.rounds["gradient_norm"].notna()] + 1) == [8, 16, 20]
 
 
+@pytest.mark.slow
 def test_optimality_monitor_does_not_affect_models(monkeypatch):
     measured = p2pfl.simulate(**DIGITS, rounds=2)
     monkeypatch.setattr(
@@ -148,11 +152,13 @@ def test_optimality_monitor_does_not_affect_models(monkeypatch):
     assert torch.equal(measured.vectors, p2pfl.simulate(**DIGITS, rounds=2).vectors)
 
 
+@pytest.mark.slow
 def test_suboptimality_is_not_reported_under_attack():
     run = p2pfl.simulate(**QUADRATIC, rounds=2, attack="sign-flip", attackers=1)
     assert run.summary["mean_model"]["suboptimality"] is None
 
 
+@pytest.mark.slow
 def test_resume_keeps_csv_columns_of_earlier_version(tmp_path):
     folder = tmp_path / "run"
     p2pfl.simulate(**QUADRATIC, rounds=2, out=folder)
@@ -196,6 +202,7 @@ def test_gradient_norm_in_parts_matches_pytorch_with_any_number_of_workers(monke
     )
 
 
+@pytest.mark.slow
 def test_diagnostics_can_be_turned_off_without_changing_the_models():
     measured, skipped = (p2pfl.simulate(**QUADRATIC, rounds=2, diagnostics=is_on) for is_on in (True, False))
     assert torch.equal(measured.vectors, skipped.vectors)
@@ -251,6 +258,7 @@ def regression_run(model, loss, encode=torch.Tensor.float, features=4, **setting
 FLAT = partial(Regression, torch.flatten)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("model", "loss", "options"),

@@ -61,6 +61,7 @@ def assert_same_tables(first: Path, second: Path) -> None:
         assert read_cells(first / name) == read_cells(second / name)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("settings", CASES, ids=str)
 def test_results_equal_those_of_single_rounds(tmp_path: Path, settings: dict[str, Any]) -> None:
@@ -85,6 +86,7 @@ def test_backend_for_small_models_equals_workers(tmp_path: Path, peers: int, top
     assert_same_tables(tmp_path / "1", tmp_path / "2")
 
 
+@pytest.mark.slow
 def test_stop_takes_effect_in_its_round_and_display_receives_every_round(tmp_path: Path) -> None:
     polls = count(1)
     shown: list[record.SimulationProgress] = []
@@ -93,6 +95,7 @@ def test_stop_takes_effect_in_its_round_and_display_receives_every_round(tmp_pat
     assert [progress.loss for progress in shown] == result.rounds["train_loss"].tolist()
 
 
+@pytest.mark.slow
 def test_interrupt_keeps_finished_rounds(tmp_path: Path) -> None:
     polls = count(1)
 

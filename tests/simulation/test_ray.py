@@ -136,6 +136,7 @@ def assert_matches_matrix_engine(engine: Engine, case: Problem) -> FinalState:
     return sharded
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("normed", "settings"),
@@ -156,6 +157,7 @@ def test_sharded_run_matches_matrix_engine_exactly(normed: bool, settings: dict[
     assert final.facts["workers"] == min(shards, case.peers)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
@@ -210,6 +212,7 @@ def test_consensus_distance_excludes_local_buffers() -> None:
     assert_matches_matrix_engine(InProcessRayEngine(2), replace(case, build=with_buffers))
 
 
+@pytest.mark.slow
 def test_only_rows_needed_by_other_shards_are_transferred() -> None:
     final, _ = run(InProcessRayEngine(2), problem())
     assert final.facts["rows_crossing"] == 4  # two at each of the two cuts through the ring
@@ -235,6 +238,7 @@ def test_shard_contains_only_samples_of_its_peers() -> None:
             assert torch.equal(actual, expected)
 
 
+@pytest.mark.slow
 def test_stopped_run_resumes_and_matches_uninterrupted_run() -> None:
     case = problem()
     uninterrupted, _ = run(InProcessRayEngine(2), case)
@@ -278,6 +282,7 @@ def test_batch_norm_counter_continues_after_resume() -> None:
         assert torch.equal(resumed.vectors, uninterrupted.vectors)
 
 
+@pytest.mark.slow
 def test_nonfinite_loss_error_names_peer() -> None:
     with pytest.raises(
         TrainingError, match=naming("training loss", "--lr") + r"(?=.*peer \d)(?=.*\b(nan|inf)\b)(?=.*round \d)"
@@ -285,6 +290,7 @@ def test_nonfinite_loss_error_names_peer() -> None:
         run(InProcessRayEngine(2), problem(lr=1e30))
 
 
+@pytest.mark.slow
 def test_unsupported_settings_are_rejected_with_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     assert mentions(RayEngine().objection(problem(device="cuda")), "CPU", "cuda", "--device cpu")
     assert mentions(RayEngine().objection(problem(loss_rate=0.1)), "event engine")

@@ -71,6 +71,7 @@ def test_grouped_folds_hold_out_entire_hospital():
     assert hold_out_fold(problem, 3) is None
 
 
+@pytest.mark.slow
 def test_resumed_trial_matches_uninterrupted_trial():
     problem = hold_out_fold(resolve(Recipe(**SMALL)), 0)
     choice = TrialConfig("ring", "quasi-global-momentum", "quantize:bits=8", 0.1)
@@ -83,6 +84,7 @@ def test_resumed_trial_matches_uninterrupted_trial():
     assert resumed.bytes_per_round == uninterrupted.bytes_per_round
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("choice", "busiest"),
@@ -141,6 +143,7 @@ def test_recommended_recipe_achieves_predicted_score_and_traffic():
     assert result.commands[0].startswith("p2pfl simulate --data digits --peers 4 --topology ")
 
 
+@pytest.mark.slow
 def test_commands_include_all_recipe_settings(tmp_path):
     file = tmp_path / "recipe.toml"
     file.write_text('data = "digits"\npeers = 4\nalpha = 0.1\nmodel = "logistic"\noverlap = true\nbatched = false\n')
@@ -253,6 +256,7 @@ def test_recommend_does_not_need_test_set():
     assert result.commands == ()
 
 
+@pytest.mark.slow
 def test_immediate_stop_returns_theory_based_recommendation():
     start_time = time.monotonic()
     result = p2pfl.recommend(SMALL, peers=16, stopped=lambda: True)

@@ -93,6 +93,7 @@ def test_metrics_csv_has_live_columns_and_one_row_per_peer_and_round(tmp_path: P
     assert len(lines) == 7
 
 
+@pytest.mark.slow
 def test_tables_are_flushed_after_every_round(tmp_path: Path) -> None:
     resolved = problem()
     recorder = SimulationRecorder(resolved, module_layout(resolved.build()), folder=tmp_path)
@@ -128,6 +129,7 @@ def test_round_without_shares_adds_no_edge_rows(tmp_path: Path) -> None:
     assert (tmp_path / "edges.csv").read_text(encoding="utf-8") == "round,from,to,bytes\n"
 
 
+@pytest.mark.slow
 def test_absent_peer_has_no_row_and_is_excluded_from_aggregates(tmp_path: Path) -> None:
     recorder = record_reports(tmp_path, report(0, present=np.array([True, False, True])), report(1))
     peers = load_run(tmp_path).metrics.groupby("round")["peer"].apply(list).to_dict()
@@ -231,6 +233,7 @@ def test_failed_checkpoint_write_loses_no_rows(tmp_path: Path) -> None:
     assert len((tmp_path / "metrics.csv").read_text(encoding="utf-8").splitlines()) == 1 + 2 * N
 
 
+@pytest.mark.slow
 @needs_resource_limits
 def test_tables_have_no_gap_after_full_disk_recovers(tmp_path: Path) -> None:
     warnings: list[str] = []
@@ -275,6 +278,7 @@ def save_checkpointed_run(folder: Path, round: int, **settings: Any) -> Problem:
     return resolved
 
 
+@pytest.mark.slow
 def test_checkpoint_round_trips_and_later_rows_are_truncated(tmp_path: Path) -> None:
     resolved = save_checkpointed_run(tmp_path, 2)
     layout = module_layout(resolved.build())
@@ -290,6 +294,7 @@ def test_checkpoint_round_trips_and_later_rows_are_truncated(tmp_path: Path) -> 
     assert totals == {"wall_s": 1.0, "bytes_sent": 600, "bytes_received": 600, "steps": 14, "simulated_s": 3.0}
 
 
+@pytest.mark.slow
 def test_truncation_removes_partial_last_line(tmp_path: Path) -> None:
     save_checkpointed_run(tmp_path, 2)
     for name in ("metrics.csv", "events.jsonl"):
@@ -305,6 +310,7 @@ def test_run_without_checkpoint_resumes_from_round_zero(tmp_path: Path) -> None:
     assert checkpoints.read(tmp_path, resolved.recipe, module_layout(resolved.build()), N).round == 0
 
 
+@pytest.mark.slow
 def test_resume_rejects_changed_recipe_but_allows_new_rounds_or_engine(tmp_path: Path) -> None:
     recipe = save_checkpointed_run(tmp_path, 2).recipe
     layout = module_layout(problem().build())
@@ -323,6 +329,7 @@ def test_resume_rejects_changed_recipe_but_allows_new_rounds_or_engine(tmp_path:
         checkpoints.read(tmp_path / "none", Recipe(), layout, N)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("churn", "crash@1=2"), ("epsilon", 8.0), ("robust", "balance")])
 def test_extending_is_not_suggested_when_setting_fixes_round_count(
     tmp_path: Path, name: str, value: str | float
@@ -343,6 +350,7 @@ def test_damaged_tables_are_reported(tmp_path: Path) -> None:
         checkpoints.read_totals(tmp_path, 2, resolved.names)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "intact_lines", "missing_round"),

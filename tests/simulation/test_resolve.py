@@ -32,6 +32,7 @@ def class_counts(resolved: Problem, peer: int) -> Counter[int]:
     return Counter(resolved.examples(peer).targets.tolist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.0, 0.3])
 def test_partitions_match_those_of_live_peers(alpha: float) -> None:
     resolved = problem(alpha=alpha, seed=3)
@@ -40,6 +41,7 @@ def test_partitions_match_those_of_live_peers(alpha: float) -> None:
         assert resolved.examples(peer).fingerprint() == live.train.fingerprint()
 
 
+@pytest.mark.slow
 def test_data_seed_affects_only_split_and_init_seed_only_weights() -> None:
     def partition_and_weights(**seeds: int) -> tuple[list[int], float]:
         resolved = problem(seed=5, **seeds)
@@ -60,6 +62,7 @@ def test_initial_weights_match_live_peers_on_every_build() -> None:
         assert all(torch.equal(a, b) for a, b in zip(built.parameters(), live.parameters(), strict=True))
 
 
+@pytest.mark.slow
 def test_float64_model_has_same_initial_weights_as_float32() -> None:
     single, double = problem().build(), problem(dtype="float64").build()
     for a, b in zip(single.parameters(), double.parameters(), strict=True):
@@ -100,6 +103,7 @@ def test_column_split_gives_each_peer_one_site(tmp_path: Path) -> None:
     assert [*map(len, sites), len(set().union(*sites))] == [1, 1, 1, 3]
 
 
+@pytest.mark.slow
 def test_pooled_baseline_is_one_peer_with_union_of_partitions() -> None:
     assert [part.tolist() for part in problem(algorithm="pooled").parts] == [list(range(8000))]
     sampled = problem(samples=10)
@@ -108,6 +112,7 @@ def test_pooled_baseline_is_one_peer_with_union_of_partitions() -> None:
     assert (pooled.peers, pooled.schedule.nodes, pooled.recipe.peers) == (1, 1, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["alone", "fedavg"])
 def test_local_only_and_fedavg_baselines_keep_partitions(algorithm: str) -> None:
     baseline, network = problem(algorithm=algorithm, alpha=0.5), problem(alpha=0.5)
@@ -115,6 +120,7 @@ def test_local_only_and_fedavg_baselines_keep_partitions(algorithm: str) -> None
         assert baseline_part.tolist() == network_part.tolist()
 
 
+@pytest.mark.slow
 def test_sampled_test_set_does_not_depend_on_split() -> None:
     test = problem(test_samples=50).test
     assert test is not None
@@ -147,6 +153,7 @@ def test_optimum_is_unknown_for_uneven_partitions() -> None:
     assert problem(**uneven, algorithm="pooled").optimum is not None  # the pooled objective averages over samples
 
 
+@pytest.mark.slow
 def test_resolve_is_idempotent() -> None:
     for settings in ({"data": "quadratic:dim=3"}, {"alpha": 0.5}, {"topology": "complete", "samples": 10}):
         resolved = problem(**{"model": "mlp", **settings})
@@ -186,6 +193,7 @@ def test_custom_test_set_is_used_for_evaluation() -> None:
     assert (len(resolved.test), resolved.data.task) == (5, "regression")
 
 
+@pytest.mark.slow
 def test_custom_graph_is_stored_in_recipe() -> None:
     resolved = resolve(Recipe(peers=10), topology=nx.petersen_graph())
     assert len(resolved.schedule.at(0).edges) == 15
@@ -193,6 +201,7 @@ def test_custom_graph_is_stored_in_recipe() -> None:
     assert from_recipe.schedule.at(0).edges == resolved.schedule.at(0).edges
 
 
+@pytest.mark.slow
 def test_topology_file_is_embedded_in_recipe(tmp_path: Path) -> None:
     file = tmp_path / "kite.toml"
     file.write_text('name = "kite"\nedges = [[0, 1], [1, 2], [2, 0], [2, 3]]\n')
@@ -255,6 +264,7 @@ def test_invalid_settings_are_rejected_with_fix(
     assert "\n" not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_column_split_rejects_unknown_column_and_too_few_groups(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(CSV)

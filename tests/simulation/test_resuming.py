@@ -126,6 +126,7 @@ def test_extending_finished_run_restarts_peers_together_and_warns() -> None:
     assert resumed.round == 8
 
 
+@pytest.mark.slow
 def test_unresumable_run_with_churn_reports_reason() -> None:
     ended, recorder = run(pairwise_problem(rounds=4, **CHURN))
     with pytest.raises(RecipeError, match=naming("round 4", "in flight")):

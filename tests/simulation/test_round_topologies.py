@@ -35,6 +35,7 @@ def initial_vectors(run):
     return nn.utils.parameters_to_vector(run.problem.build().parameters()).detach().repeat(6, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 @pytest.mark.parametrize(
     ("settings", "weights"),
@@ -83,6 +84,7 @@ def test_epsilon_counts_only_the_rounds_in_which_a_peer_trained(tmp_path):
     assert trained["epsilon"].to_numpy() == pytest.approx(epsilon_after[trained.groupby("peer").cumcount()], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_participants_depend_only_on_the_seed():
     def steps(**settings):
         return p2pfl.simulate(**SETTINGS, participation=0.3, **settings).metrics["steps"].tolist()
@@ -96,6 +98,7 @@ def test_participation_rejects_methods_that_need_every_peer(setting):
         p2pfl.simulate(**SETTINGS, participation=0.5, **setting)
 
 
+@pytest.mark.slow
 def test_function_sees_names_sizes_and_label_counts(tmp_path):
     seen = {}
 
@@ -109,6 +112,7 @@ def test_function_sees_names_sizes_and_label_counts(tmp_path):
     assert p2pfl.load_topology(tmp_path / "topology.toml").degree(5) == 5
 
 
+@pytest.mark.slow
 def test_parameter_with_a_default_stays_an_option():
     run = p2pfl.simulate(**SETTINGS, topology=lambda n, sizes=2: nx.circulant_graph(n, [1, sizes]))
     assert run.metrics["neighbors"].unique().tolist() == [4]
@@ -118,6 +122,7 @@ HALVES = p2pfl.Topology("halves", 6, [(0, 1), (2, 3), (3, 4), (4, 5)])
 BRIDGE = p2pfl.Topology("bridge", 6, [(1, 2)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "count"),
     [
@@ -147,6 +152,7 @@ def pair_extremes(losses):
     return matrix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"share": "*"}, pytest.param({"workers": 2}, marks=pytest.mark.exhaustive)])
 def test_adaptive_function_sees_the_trained_models_and_losses_of_its_round(settings):
     seen = []
@@ -168,6 +174,7 @@ def test_adaptive_function_sees_the_trained_models_and_losses_of_its_round(setti
     assert len(run.edges) == 2 * 4
 
 
+@pytest.mark.slow
 def test_adaptive_run_resumes_exactly(tmp_path):
     whole = p2pfl.simulate(**SETTINGS, topology=pair_extremes)
     p2pfl.simulate(**{**SETTINGS, "rounds": 2}, topology=pair_extremes, out=tmp_path)
@@ -194,6 +201,7 @@ def test_live_peers_reject_topologies_that_need_all_data(topology, fact):
         p2pfl.Peer("alice", nn.Linear(2, 2), CLIENTS["c4"], topology=topology)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 def test_consensus_distance_covers_only_parameters(engine, tmp_path):
     def normalized():

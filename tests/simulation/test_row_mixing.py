@@ -84,6 +84,7 @@ def test_directed_weights_are_indexed_by_receiver() -> None:
     assert out.tolist() == [[0.5, 0.0, 0.5], [0.5, 0.5, 0.0], [0.0, 0.5, 0.5]]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=30)
 @given(nodes=st.integers(1, 40), size=st.integers(1, 300), cut=st.floats(0, 1))
 def test_mean_and_spread_match_numpy(nodes: int, size: int, cut: float) -> None:

@@ -52,6 +52,7 @@ def within_standard_errors(sample: np.ndarray, expected: float, errors: float = 
     return abs(sample.mean() - expected) <= errors * sample.std(ddof=1) / np.sqrt(len(sample))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("peers", "failure"), [(512, 0.005), (512, 0.001), (900, 0.01)])
 def test_all_reduce_round_count_matches_closed_form(peers: int, failure: float) -> None:
@@ -161,6 +162,7 @@ def test_weight_of_failed_neighbor_goes_to_self_as_in_live_peers() -> None:
         assert mixed[node] == pytest.approx(expected, abs=1e-14)
 
 
+@pytest.mark.slow
 def test_push_sum_converges_to_average_while_raw_sums_are_biased() -> None:
     values = np.arange(25.0)
     result = average("push-sum", ring_and_tree(25), peers=25, rounds=400, values=values)

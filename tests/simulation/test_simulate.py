@@ -56,6 +56,7 @@ def simulate(**overrides: Any) -> SimulatedRun:
     return p2pfl.simulate(**{**SMALL, "engine": LoopEngine(), **overrides})
 
 
+@pytest.mark.slow
 def test_run_has_tables_models_and_live_summary_keys(tmp_path: Path) -> None:
     run = simulate(out=tmp_path, alpha=0.3)
     assert set(run.summary) > SUMMARY_KEYS
@@ -68,6 +69,7 @@ def test_run_has_tables_models_and_live_summary_keys(tmp_path: Path) -> None:
     assert (run.summary["stopped"], run.summary["failures"]) == (False, {"late": 1})
 
 
+@pytest.mark.slow
 def test_saved_run_matches_returned_run(tmp_path: Path) -> None:
     run = simulate(out=tmp_path)
     loaded = p2pfl.load_run(tmp_path)
@@ -88,6 +90,7 @@ def test_saved_run_matches_returned_run(tmp_path: Path) -> None:
     assert torch.allclose(run.mean_vector, run.vectors.mean(dim=0))
 
 
+@pytest.mark.slow
 def test_nothing_is_written_without_output_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     run = simulate()
@@ -123,6 +126,7 @@ def test_recipe_object_file_dict_and_keywords_are_equivalent(tmp_path: Path) -> 
     assert p2pfl.simulate(file, rounds=1, engine=LoopEngine()).summary["rounds"] == 1
 
 
+@pytest.mark.slow
 def test_epochs_argument_overrides_recipe_steps() -> None:
     recipe = Recipe(**SMALL, steps=1)
     assert p2pfl.simulate(recipe, engine=LoopEngine()).metrics["steps"].unique().tolist() == [1]
@@ -196,6 +200,7 @@ def test_custom_model_data_loss_and_graph_train_successfully() -> None:
     assert model.weight.flatten().tolist() == pytest.approx([1.0, -2.0, 0.5], abs=0.2)
 
 
+@pytest.mark.slow
 def test_progress_is_reported_after_every_round_including_baselines() -> None:
     updates: list[SimulationProgress] = []
     p2pfl.simulate(**SMALL, references=["alone"], progress=updates.append)
@@ -315,6 +320,7 @@ def test_folder_of_active_run_is_locked(tmp_path: Path) -> None:
     simulate(out=tmp_path, resume=True, rounds=2)  # the lock is released when the run ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["no folder locks (NFS)", "held by release 0.1.0"])
 @needs_flock
 def test_folder_lock_works_on_nfs_and_against_release_0_1_0(
@@ -357,6 +363,7 @@ def test_failed_summary_write_keeps_previous_summary(tmp_path: Path) -> None:
     assert (tmp_path / "summary.json").read_bytes() == b'{\n  "rounds": 1\n}\n'
 
 
+@pytest.mark.slow
 def test_run_ends_early_when_no_peers_remain() -> None:
     run = p2pfl.simulate(
         **SMALL | {"rounds": 9}, engine="event", churn="crash@0.05=0;crash@0.05=1;crash@0.05=2;crash@0.05=3"
@@ -388,6 +395,7 @@ def test_warnings_are_not_duplicated_on_resume(tmp_path: Path) -> None:
     assert resumed.summary["warnings"] == stopped_run.summary["warnings"] != []
 
 
+@pytest.mark.slow
 def test_first_interrupt_stops_after_current_round_with_message(tmp_path: Path) -> None:
     messages: list[str] = []
     original_handler = signal.getsignal(signal.SIGINT)
@@ -420,6 +428,7 @@ def test_interrupt_raises_without_output_folder() -> None:
         simulate(rounds=5, engine=engine)
 
 
+@pytest.mark.slow
 def test_simulate_works_outside_main_thread() -> None:
     runs: list[SimulatedRun] = []
     thread = threading.Thread(target=lambda: runs.append(simulate()))
@@ -428,12 +437,14 @@ def test_simulate_works_outside_main_thread() -> None:
     assert len(runs) == 1
 
 
+@pytest.mark.slow
 def test_existing_run_folder_is_not_overwritten(tmp_path: Path) -> None:
     simulate(out=tmp_path)
     with pytest.raises(UsageError, match=naming("already", "output folder", "resume")):
         simulate(out=tmp_path)
 
 
+@pytest.mark.slow
 def test_training_failure_closes_files_and_records_error_in_summary(tmp_path: Path) -> None:
     with pytest.raises(TrainingError, match="Lower --lr") as raised:
         simulate(out=tmp_path, lr=1e38, rounds=9)
@@ -463,6 +474,7 @@ def test_invalid_arguments_are_rejected_with_fix(settings: dict[str, Any], facts
     assert mentions(raised.value, *facts)
 
 
+@pytest.mark.slow
 def test_model_of_unknown_peer_is_rejected() -> None:
     with pytest.raises(UsageError, match=naming("peer 'alice'", "0 to 3", "None")):
         simulate().model("alice")
@@ -475,6 +487,7 @@ def engine_choice(**settings: Any) -> tuple[str, str]:
     return select_engine(resolve(Recipe(**{**SMALL, **settings})))[1:]
 
 
+@pytest.mark.slow
 def test_auto_selects_matrix_engine_unless_network_is_simulated() -> None:
     for settings, expected, facts in [
         ({}, "matrix", ("fastest",)),
@@ -511,6 +524,7 @@ def test_second_interrupt_during_stop_message_aborts_immediately() -> None:
         interrupt_and_continue()
 
 
+@pytest.mark.slow
 def test_fixed_size_topology_determines_number_of_peers(tmp_path: Path) -> None:
     assert merge_recipe(None, {"topology": "petersen"}).peers == 10
     # rejected later, when the topology is built

@@ -28,6 +28,7 @@ def test_time_is_that_of_one_and_a_half_models_for_four_peers():
     assert predicted.seconds == pytest.approx(exchange_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gossip", "fedavg"])
 def test_engines_count_the_same_traffic(algorithm):
     case, recorder = problem(peers=3, topology="complete", algorithm=algorithm), EventRecorder()
@@ -36,6 +37,7 @@ def test_engines_count_the_same_traffic(algorithm):
         assert report.bytes_sent.tolist() == report.bytes_received.tolist() == [4 * 59, 4 * 59, 4 * 58]
 
 
+@pytest.mark.slow
 def test_diverged_model_is_left_out_as_with_whole_models(monkeypatch):
     case = problem(peers=4, topology="complete", rounds=1, steps=1)
     case.data.train.inputs[case.parts[3]] *= 1e4
@@ -45,6 +47,7 @@ def test_diverged_model_is_left_out_as_with_whole_models(monkeypatch):
     assert sliced.abs().max() < 1
 
 
+@pytest.mark.slow
 def test_run_with_lost_slices_resumes_exactly():
     case = problem(peers=4, topology="complete", rounds=8, loss_rate=0.05, latency=0.01)
     final, recorder = run(case)

@@ -47,6 +47,7 @@ class UnloadableLoss:
         return int, ("no number",)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("settings", [{"optimizer": "adam"}, {"participation": 0.5}, {"overlap": True}], ids=str)

@@ -172,6 +172,7 @@ def test_workers_need_no_main_guard_and_crash_fails_only_one_run(tmp_path: Path)
     assert mentions(line, in_process["accuracy_mean"][0], "process", "status 3")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not can_fork(), reason="only forks start quickly enough")
 def test_worker_exits_quietly_if_sweep_exits_during_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
@@ -252,6 +253,7 @@ def test_truncated_summary_causes_rerun_and_finished_job_has_no_checkpoint(tmp_p
     assert load_finished_result(job) == rerun
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("max_saved", "start_rounds"), [(resuming._MAX_SAVED_BYTES, [0, 1]), (-1, [0])])
 def test_stopped_job_with_churn_resumes_if_possible_or_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_saved: int, start_rounds: list[int]
@@ -266,6 +268,7 @@ def test_stopped_job_with_churn_resumes_if_possible_or_restarts(
     assert [event.round for event in started if event.peer == SIMULATION] == start_rounds
 
 
+@pytest.mark.slow
 def test_job_locked_by_another_sweep_is_left_untouched(tmp_path: Path) -> None:
     job = create_job(Recipe(**BASE), tmp_path)
     folder = Path(job.folder)
@@ -284,6 +287,7 @@ def test_job_round_trips_through_json() -> None:
     assert msgspec.json.decode(msgspec.json.encode(job), type=SweepJob) == job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("grid", "kind", "facts"),
     [
@@ -301,6 +305,7 @@ def test_invalid_parameter_grid_is_rejected_before_any_run(
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_unknown_baseline_and_invalid_output_folder_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=naming("baseline 'alon'")):
         p2pfl.sweep(BASE, GRID, out=tmp_path, references=["alon"])
@@ -319,12 +324,14 @@ def test_folds_run_separately_and_are_analyzed_as_repetitions(tmp_path: Path) ->
     assert sorted((group.label, len(group.runs)) for group in groups) == [("complete", 3), ("ring", 3)]
 
 
+@pytest.mark.slow
 def test_folds_are_rejected_for_data_without_test_set(tmp_path: Path) -> None:
     frame = p2pfl.sweep({"data": "quadratic:dim=2", "peers": 3, "rounds": 2}, out=tmp_path, workers=1, folds=2)
     assert "quadratic" in frame["error"][0]
     assert "Remove the fold setting" in frame["error"][0]
 
 
+@pytest.mark.slow
 def test_folds_of_custom_data_include_test_samples() -> None:
     x, y = np.eye(6, dtype=np.float32).repeat(2, 0), np.arange(12) % 2
     run = p2pfl.simulate(train=(x[:9], y[:9]), test=(x[9:], y[9:]), fold="1/4", peers=2, rounds=1, model="logistic")
@@ -359,6 +366,7 @@ def test_topology_axis_accepts_names_graphs_matrices_and_schedules(tmp_path: Pat
     assert floors["weighted"] == pytest.approx(1 / 6)
 
 
+@pytest.mark.slow
 def test_results_report_suboptimality_for_quadratic_data(tmp_path: Path) -> None:
     exact = {"data": "quadratic:noise=0", "peers": 2, "steps": 1, "rounds": 3, "dtype": "float64", "workers": 1}
     frame = p2pfl.sweep(exact, {"lr": [0.5, 0.75]}, out=tmp_path, workers=1)

@@ -140,6 +140,7 @@ def test_square_gradient_that_is_zero_during_tracing_is_not_transposed() -> None
     torch.testing.assert_close(step.gradients([weight], [x, y])[0][0], (x @ y).mT)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"reduction": "sum"}, {"pos_weight": torch.tensor(2.0)}])
 def test_traced_logistic_loss_equals_pytorch(options: dict[str, object]) -> None:

@@ -65,6 +65,7 @@ def test_model_that_only_reads_its_state_is_batched() -> None:
     assert batching_failure(problem(partial(Stateful, lambda model: (len(model.history), GLOBAL_RNG)))) is None
 
 
+@pytest.mark.slow
 def test_draws_from_python_and_numpy_depend_only_on_seed_of_run() -> None:
     results = []
     for global_seed in (1, 2):

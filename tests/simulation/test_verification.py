@@ -43,6 +43,7 @@ def simulate(**settings: Any) -> Any:
     return p2pfl.simulate(model=mlp, train=classification_data(), **defaults | settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["matrix", "event"])
 @pytest.mark.parametrize(("round", "error"), [(2, 1e-3), (1, math.nan)])
 def test_mismatch_restarts_run(
@@ -58,6 +59,7 @@ def test_mismatch_restarts_run(
     assert len((tmp_path / "rounds.csv").read_text(encoding="utf-8").splitlines()) == 1 + 3
 
 
+@pytest.mark.slow
 def test_restart_keeps_the_stored_files_of_a_resumed_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     simulate(out=tmp_path)
     stored = (tmp_path / "metrics.csv").read_bytes()
@@ -68,12 +70,14 @@ def test_restart_keeps_the_stored_files_of_a_resumed_run(monkeypatch: pytest.Mon
         assert any(name.startswith("checkpoints/") for name in archive.namelist())
 
 
+@pytest.mark.slow
 def test_restarted_run_resumes_on_reference_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plant_fault(monkeypatch, 2, 1e-3)
     simulate(out=tmp_path)
     assert simulate(out=tmp_path, resume=True, rounds=4).summary["facts"]["path"] == "learners"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forks_have_autograd", [True, False])
 def test_mismatch_is_found_with_workers(forks_have_autograd: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not can_train_in_fork():
@@ -84,11 +88,13 @@ def test_mismatch_is_found_with_workers(forks_have_autograd: bool, monkeypatch: 
         run(problem(rounds=2, workers=2))
 
 
+@pytest.mark.slow
 def test_real_divergence_is_no_mismatch() -> None:
     with pytest.raises(TrainingError):
         run(problem(lambda: mlp(5, 2), regression_data(), lr=1e6, epochs=9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_rounding_that_adam_magnifies_is_no_mismatch(dtype: str) -> None:
     def model() -> nn.Module:  # the gradient of the first bias is only rounding noise

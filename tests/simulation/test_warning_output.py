@@ -23,12 +23,14 @@ def loaders(**second):
     return [DataLoader(TensorDataset(X, Y), **{"batch_size": 32, **options}) for options in ({}, second)]
 
 
+@pytest.mark.slow
 def test_script_sees_a_warning_once_although_the_baseline_repeats_it(caplog):
     run = p2pfl.simulate(**PAIR, optimizer=torch.optim.Adagrad, references="alone")
     assert len(caplog.messages) == 1
     assert caplog.messages == run.summary["warnings"] == run.references["alone"].summary["warnings"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("always::p2pfl.errors.UnusedInput")
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_sweep_shows_each_warning_once(tmp_path, caplog, workers):
@@ -40,18 +42,21 @@ def test_sweep_shows_each_warning_once(tmp_path, caplog, workers):
     assert sum("churn:" in text for text in said) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", [{"batch_size": 4}, {"drop_last": True}, {"collate_fn": lambda batch: batch}])
 def test_clients_with_different_loaders_get_a_warning(option, caplog):
     p2pfl.simulate(**SMALL, clients=loaders(**option))
     assert mentions(caplog.text, "0 and 1", *option)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("churn", "count"), [("crash@50=1", 1), ("leave:rate=1e-9", 1), ("crash@0.001=1", 0)])
 def test_churn_that_never_happens_gets_a_warning(churn, count, caplog):
     p2pfl.simulate(**PAIR, churn=churn)
     assert caplog.text.count("churn:") == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("updates_buffers", [True, False])
 def test_server_optimizer_on_batch_norm_statistics_gets_a_warning(updates_buffers, caplog):
     algorithm = replace(outer_momentum(), name="server", updates_buffers=updates_buffers)
@@ -60,6 +65,7 @@ def test_server_optimizer_on_batch_norm_statistics_gets_a_warning(updates_buffer
     assert ("updates_buffers=False" in caplog.text) == updates_buffers
 
 
+@pytest.mark.slow
 def test_optimizer_function_that_counts_its_calls_gets_a_warning():
     rates = cycle([0.1, 0.5])
     with pytest.warns(UnusedInput, match="LocalNetwork"):
@@ -72,6 +78,7 @@ def running_variances(**settings):
     return p2pfl.simulate(model=model, clients=clients, rounds=1, buffers="mix", **settings).vectors[:, -2:]
 
 
+@pytest.mark.slow
 def test_chebyshev_keeps_running_variances_within_those_of_the_clients():
     assert (running_variances(algorithm="chebyshev") >= 0.999 * X.var(0)).all()
 

@@ -274,6 +274,7 @@ def test_read_only_disk_is_reported_once(tiny_disk: Path) -> None:
     assert disk.names == ["alice.previous.safetensors", "alice.safetensors"]
 
 
+@pytest.mark.slow
 @pytest.mark.fault(32)
 @needs_resource_limits
 def test_file_size_limit_is_reported_once_and_leaves_no_temporary_file(tmp_path: Path) -> None:
@@ -286,6 +287,7 @@ def test_file_size_limit_is_reported_once_and_leaves_no_temporary_file(tmp_path:
     assert latest_round_and_value(tmp_path) == (4, 4.0)
 
 
+@pytest.mark.slow
 @pytest.mark.fault(32)
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="switching users requires root")
 def test_unwritable_folder_is_reported_once() -> None:

@@ -298,6 +298,7 @@ def test_restart_keeps_peer_id_and_increments_incarnation() -> None:
     assert [first.incarnation, second.incarnation] == [1 << 16, 2 << 16]
 
 
+@pytest.mark.slow
 def test_incarnation_increments_after_process_is_killed() -> None:
     program = (
         "import os; from p2pfl.storage.keys.identities import lock_identity; "
@@ -309,6 +310,7 @@ def test_incarnation_increments_after_process_is_killed() -> None:
         assert locked.incarnation == 2 << 16
 
 
+@pytest.mark.slow
 def test_concurrent_peers_with_same_name_get_separate_identities() -> None:
     with (
         lock_identity("home", "alice") as first,
@@ -340,6 +342,7 @@ def test_identity_in_use_by_another_process_is_rejected_with_path(tmp_path: Path
     assert run_in_subprocess(program).returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["file", "peer", "strict"])
 def test_explicitly_requested_identity_has_no_fallback(how: str) -> None:
     with lock_identity("home", "alice") as locked:
@@ -353,6 +356,7 @@ def test_explicitly_requested_identity_has_no_fallback(how: str) -> None:
         assert reopened.identity == locked.identity
 
 
+@pytest.mark.slow
 def test_identity_is_found_by_peer_id_regardless_of_file_name() -> None:
     with lock_identity("home", "alice"), lock_identity("home", "alice") as second:
         pass
@@ -360,6 +364,7 @@ def test_identity_is_found_by_peer_id_regardless_of_file_name() -> None:
         assert (reopened.path.name, reopened.incarnation) == ("alice-2.json", 2 << 16)
 
 
+@pytest.mark.slow
 def test_renewal_changes_identity_but_old_one_can_still_resume() -> None:
     with lock_identity("home", "alice") as locked:
         first = locked.identity.peer

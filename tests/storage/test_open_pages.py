@@ -31,6 +31,7 @@ def test_page_record_is_private_to_user(home: Path) -> None:
         assert has_mode(file.parent, 0o700)
 
 
+@pytest.mark.slow
 def test_page_of_killed_process_is_removed(home: Path) -> None:
     program = (
         "import os, signal; from p2pfl.storage.open_pages import OpenPage, register_page\nwith "

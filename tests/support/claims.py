@@ -9,7 +9,7 @@ MIN_COVERAGE = 0.92
 
 
 def repeated(quick):
-    """Parametrize `studies` with a quick count for the fast tier, and with the full count for the exhaustive tier."""
+    """Parametrize `studies` with a quick count for `.ci/run`, and with the full count for the exhaustive tier."""
     return pytest.mark.parametrize("studies", [quick, pytest.param(FULL_COUNT, marks=pytest.mark.exhaustive)])
 
 

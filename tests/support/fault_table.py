@@ -102,6 +102,8 @@ def find_fault_tests(folder: Path = TESTS) -> list[FaultCase]:
 
 def parse_fault_tests(module: str, source: str) -> Iterator[FaultCase]:
     """Yield one entry for each test and fault number that is marked in a module's source code."""
+    if "mark.fault" not in source:
+        return
     tree = ast.parse(source)
     module_marks = [
         node.value for node in tree.body if isinstance(node, ast.Assign) and _target_names(node) == ["pytestmark"]

@@ -32,7 +32,7 @@ def get_tier(item: pytest.Item) -> str:
         for marker in reversed(node.own_markers):
             if marker.name in TIERS:
                 return marker.name
-    return "system" if needs_system(item) else "fast"
+    return "system" if needs_system(item) or item.get_closest_marker("slow") else "fast"
 
 
 def evenly_spaced(total: int, count: int) -> set[int]:

@@ -72,6 +72,7 @@ def test_resume_finds_escaped_peer_and_metric(tmp_path: Path) -> None:
     assert len(table.read_text(encoding="utf-8").splitlines()) == 2
 
 
+@pytest.mark.slow
 def test_no_other_module_writes_csv() -> None:
     writers = {
         path

@@ -85,6 +85,7 @@ def test_recipe_repr_shows_non_default_settings() -> None:
     assert "epsilon" not in settings
 
 
+@pytest.mark.slow
 def test_run_html_is_same_in_memory_and_from_folder(tmp_path: Path) -> None:
     run = p2pfl.simulate(
         data="digits", model="logistic", peers=2, rounds=1, steps=1, references=["pooled"], out=tmp_path / "R&D"

@@ -240,6 +240,7 @@ def test_token_is_redacted_in_any_format() -> None:
         assert redact_secrets(f"joined by home:{variant}, today") == f"joined by home:{REDACTED}, today"
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=32, max_size=32), st.sampled_from(["lab", "a-b", "büro"]))
 def test_json_log_never_contains_token(secret: bytes, name: str) -> None:
     token = NetworkKey(name, secret).token

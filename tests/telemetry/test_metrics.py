@@ -193,6 +193,7 @@ def test_isolated_gauge_stays_zero_if_min_peers_is_one() -> None:
     assert series_values(metrics)["p2pfl_isolated"] == 0
 
 
+@pytest.mark.slow
 def test_created_series_are_not_exported(metrics: PrometheusMetrics) -> None:
     for query in ("", "?name[]=p2pfl_rounds_total"):
         with serve_metrics(metrics.registry, "127.0.0.1", 0) as address:
@@ -255,6 +256,7 @@ def test_event_loop_lag_is_measured() -> None:
     assert loop.timers == []  # monitoring stops when the context exits
 
 
+@pytest.mark.slow
 def test_event_loop_tasks_are_counted() -> None:
     metrics = PrometheusMetrics()
 
@@ -269,6 +271,7 @@ def test_event_loop_tasks_are_counted() -> None:
     assert series_values(metrics)["p2pfl_tasks"] == 1
 
 
+@pytest.mark.slow
 def test_listener_serves_prometheus_text_format(metrics: PrometheusMetrics) -> None:
     with serve_metrics(metrics.registry, "127.0.0.1", 0) as address:
         assert address.startswith("127.0.0.1:")
@@ -283,6 +286,7 @@ def test_listener_serves_prometheus_text_format(metrics: PrometheusMetrics) -> N
         urlopen(f"http://{address}/metrics", timeout=5 * SLACK)
 
 
+@pytest.mark.slow
 def test_stalled_client_does_not_block_listener(metrics: PrometheusMetrics) -> None:
     with serve_metrics(metrics.registry, "127.0.0.1", 0) as address:
         host, _, port = address.partition(":")
@@ -332,6 +336,7 @@ def test_invalid_listen_address_error_shows_format(text: str) -> None:
         parse_listen_address(text)
 
 
+@pytest.mark.slow
 def test_port_in_use_raises_network_error(metrics: PrometheusMetrics) -> None:
     with (
         serve_metrics(metrics.registry, "127.0.0.1", 0) as address,

@@ -40,6 +40,7 @@ def network(**options: object) -> p2pfl.LocalNetwork:
     return local
 
 
+@pytest.mark.slow
 def test_chart_has_one_curve_per_peer_and_updates_in_place(cell: list[dict]) -> None:
     network().run(rounds=3)
     assert [output["update"] for output in cell] == [False] + [True] * (len(cell) - 1)
@@ -49,6 +50,7 @@ def test_chart_has_one_curve_per_peer_and_updates_in_place(cell: list[dict]) -> 
     assert "&lt;b&gt;ob" in cell[-1]["text/html"]
 
 
+@pytest.mark.slow
 def test_interrupted_run_keeps_chart_and_shows_outcome(cell: list[dict]) -> None:
     interrupts = []
 
@@ -66,6 +68,7 @@ def test_interrupted_run_keeps_chart_and_shows_outcome(cell: list[dict]) -> None
     assert re.match(r"round \d+ of 100000, \d+ s: interrupted; accuracy: ann", cell[-1]["text/plain"])
 
 
+@pytest.mark.slow
 def test_simulation_shows_mean_worst_and_baseline_curves(cell: list[dict]) -> None:
     run = p2pfl.simulate(data="digits", model="logistic", peers=3, rounds=2, steps=1, references=["alone"])
     mean, worst, alone = run.summary["accuracy"]["mean"], run.summary["accuracy"]["worst"], run.summary["alone"]["mean"]
@@ -73,6 +76,7 @@ def test_simulation_shows_mean_worst_and_baseline_curves(cell: list[dict]) -> No
     assert cell[-1]["text/plain"].endswith(f": done; accuracy: {expected}")
 
 
+@pytest.mark.slow
 def test_progress_false_displays_nothing(cell: list[dict], capfd: pytest.CaptureFixture[str]) -> None:
     network(progress=False).run(rounds=1)
     p2pfl.simulate(data="digits", model="logistic", peers=2, rounds=1, steps=1, progress=False)

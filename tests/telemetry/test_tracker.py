@@ -65,6 +65,7 @@ def test_tracker_start_failure_aborts_run_before_first_round(tmp_path: Path) -> 
         run_tracker(lambda run: None)
 
 
+@pytest.mark.slow
 def test_logging_failure_warns_once_and_run_continues() -> None:
     def failing_log(round: int, metrics: object) -> None:
         raise TimeoutError("gone")
@@ -76,6 +77,7 @@ def test_logging_failure_warns_once_and_run_continues() -> None:
     assert mentions(warning, "TimeoutError: gone", "continues without")
 
 
+@pytest.mark.slow
 def test_simulation_logs_network_and_peer_metrics() -> None:
     seen: dict[int, dict[str, float]] = {}
 
@@ -89,6 +91,7 @@ def test_simulation_logs_network_and_peer_metrics() -> None:
     assert seen[2]["norm"] == run.rounds["norm"].iloc[-1]
 
 
+@pytest.mark.slow
 def test_mlflow_tracker_from_guide_logs_settings_and_metrics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the guide's code against a fake `mlflow` module."""
     recorded: dict[str, object] = {"metrics": []}

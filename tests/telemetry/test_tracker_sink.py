@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 import p2pfl
 from p2pfl.events import Finished, Listening, RoundFinished, Started
 from p2pfl.telemetry.trackers.tracker import TrackedRun
@@ -28,6 +30,7 @@ def test_each_peer_is_tracked_as_separate_run() -> None:
     assert seen == {name: [0.5, 3, (4, 0.5, 2.0), "end"] for name in ("lan-ann", "lan-ben")}
 
 
+@pytest.mark.slow
 def test_peers_accept_trackers_and_survive_tracker_failure() -> None:
     seen: list[tuple[int, float]] = []
 

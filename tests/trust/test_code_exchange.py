@@ -49,6 +49,7 @@ def test_wrong_code_ends_exchange_before_inviter_reveals_anything() -> None:
         alice.make_welcome(proof, ALICE, "alice", "home")
 
 
+@pytest.mark.slow
 def test_inviter_with_wrong_code_is_detected() -> None:
     bob, mallory = invitee(), inviter("7-maple-viola")
     proof = bob.make_proof(mallory.make_answer(bob.make_opening()))
@@ -103,6 +104,7 @@ def test_introduction_with_stolen_public_key_is_rejected() -> None:
         alice.encrypt_secret(b"the key")
 
 
+@pytest.mark.slow
 def test_introductions_cannot_be_swapped_between_exchanges() -> None:
     pairs = [(invitee(seed=seed), inviter(seed=seed + 10)) for seed in (1, 2)]
     introductions = []
@@ -138,6 +140,7 @@ def test_garbage_raises_protocol_error_on_both_sides(garbage: bytes) -> None:
         alice.make_welcome(garbage, ALICE, "alice", "home")
 
 
+@pytest.mark.slow
 def test_messages_are_not_determined_by_code() -> None:
     """No 8-byte sequence repeats among the messages of two exchanges that use the same code."""
     seen: list[bytes] = []

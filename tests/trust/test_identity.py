@@ -35,6 +35,7 @@ def test_peer_id_is_base32_sha256_of_public_key_info() -> None:
     assert public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) == info
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=32, max_size=32), st.binary(max_size=64), st.integers(0, 64 * 8 - 1))
 def test_modified_signature_or_message_fails_verification(secret: bytes, message: bytes, bit: int) -> None:
     identity = Identity(secret)

@@ -19,6 +19,7 @@ def test_token_is_name_and_eight_groups_of_seven() -> None:
     assert KEY.token.startswith("home:aaaqeay-eaudaoc-ajbifqy-diob4ib")
 
 
+@pytest.mark.slow
 @given(secrets)
 def test_token_parsing_ignores_case_whitespace_and_dashes(secret: bytes) -> None:
     key = NetworkKey("lab", secret)
@@ -27,6 +28,7 @@ def test_token_parsing_ignores_case_whitespace_and_dashes(secret: bytes) -> None
         assert NetworkKey.of_token(typed) == key
 
 
+@pytest.mark.slow
 @given(secrets, st.integers(0, 51), st.sampled_from("abcdefghijklmnopqrstuvwxyz234567"))
 def test_typo_is_detected_without_echoing_token(secret: bytes, place: int, letter: str) -> None:
     token = NetworkKey("lab", secret).token

@@ -119,12 +119,14 @@ def test_header_length_above_file_size_or_limit_is_rejected(length: int, expecte
         framing.header_bytes(length.to_bytes(8, "little"), size)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300), st.integers(0, 100))
 def test_arbitrary_bytes_parse_or_raise_model_error(text: bytes, data_bytes: int) -> None:
     with contextlib.suppress(ModelError):
         framing.read_header(text, data_bytes)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 200), st.integers(0, 255))
 def test_mutated_header_is_rejected_or_still_covers_data(place: int, value: int) -> None:
     encoded = bytearray(framing.encode_header([("a", "F32", (2,)), ("b", "I64", (1, 1))], {"k": "v"})[8:])
@@ -149,6 +151,7 @@ def largest_header_with_duplicate() -> bytes:
     return largest_header()[:-1] + b',"0":1}'
 
 
+@pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.parametrize("build", [largest_header, largest_header_with_duplicate])
 @pytest.mark.fault(43)
