@@ -1,0 +1,13 @@
+# Settings and functions that the scripts in this folder share.
+
+export CI=true                # a missing browser or network namespace fails a test instead of skipping it
+export STRICT_WARNINGS=true   # any warning fails a test, even another library's deprecation
+unset PYTHONDONTWRITEBYTECODE # hundreds of processes import the same modules
+
+# Makes an environment that sees the packages of .venv. What is installed in it leaves .venv unchanged.
+make_overlay() { # PYTHON FOLDER
+  local packages
+  packages=$(echo .venv/lib/python*/site-packages)
+  rm -rf "$2" && "$1" -m venv --without-pip "$2" &&
+    echo "import site; site.addsitedir('$PWD/$packages')" >"$2/${packages#.venv/}/all.pth"
+}
