@@ -48,6 +48,14 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(autouse=True, scope="module")
+def ray_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep Ray's authentication token out of the user's home folder."""
+    with pytest.MonkeyPatch.context() as environment:
+        environment.setenv("HOME", str(tmp_path_factory.mktemp("ray-home")))
+        yield
+
+
 EXACT_FIELDS = (
     "steps",
     "train_loss",

@@ -69,6 +69,16 @@ def test_local_cluster_is_refused_if_requests_cannot_be_turned_off(ray, monkeypa
         ray.init.assert_called_once()
 
 
+@pytest.mark.parametrize("address", [None, "local", "auto"])
+def test_every_address_that_starts_a_cluster_omits_the_api_server(ray, monkeypatch, address):
+    monkeypatch.setenv("RAY_ADDRESS", "local")
+    node_class = ray._private.node.Node
+    ray.init.side_effect = lambda *_, **__: node_class.start_api_server()
+    with connect_to_cluster(address):
+        ray.init.assert_called_once()
+    node_class.start_api_server.assert_not_called()
+
+
 def test_later_clusters_of_the_user_are_unchanged(ray, monkeypatch):
     def read_state():
         return dict(os.environ), ray._private.node.Node.start_api_server, ray._private.ray_constants.ENABLE_RAY_CLUSTER

@@ -75,7 +75,9 @@ def _connect(ray: Any, address: str | None, cpus: int) -> None:
     paths = os.pathsep.join((*_user_module_paths(), "${PYTHONPATH}"))  # Ray expands this on the worker's machine
     runtime_env = {"env_vars": {"PYTHONPATH": paths}}
     options = {"log_to_driver": False, "logging_level": "error", "runtime_env": runtime_env}
-    if address is not None:
+    if address == "auto":
+        address = os.environ.get("RAY_ADDRESS") or address
+    if address is not None and address != "local":  # for Ray, "local" means a new cluster
         try:
             _probe_address(address)
             ray.init(address, **options)
