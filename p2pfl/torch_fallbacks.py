@@ -1,5 +1,6 @@
 """Wraps private names of PyTorch, and falls back to its public interface in a release that lacks them."""
 
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -8,18 +9,25 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 
+def _shared_base(first: type, second: type) -> tuple[type, ...]:
+    """Return the closest base class of two kinds of layer, or all public classes of their module if they have none."""
+    base = next(kind for kind in first.__mro__ if issubclass(second, kind))
+    if base is not nn.Module:
+        return (base,)
+    module = sys.modules[first.__module__]
+    return tuple(getattr(module, name) for name in module.__all__)
+
+
+_BATCH_NORMS = _shared_base(nn.BatchNorm1d, nn.SyncBatchNorm)
+_LOSSES = _shared_base(nn.MSELoss, nn.CrossEntropyLoss)
+
+
 def is_batch_norm(layer: object) -> bool:
-    return _is_instance(layer, nn.modules.batchnorm, "_BatchNorm")
+    return isinstance(layer, _BATCH_NORMS)
 
 
 def is_loss_module(layer: object) -> bool:
-    return _is_instance(layer, nn.modules.loss, "_Loss")
-
-
-def _is_instance(value: object, module: Any, base_name: str) -> bool:
-    """Return whether a value has a private base class or, without that class, any public class of its module."""
-    classes = getattr(module, base_name, None) or tuple(getattr(module, name) for name in module.__all__)
-    return isinstance(value, classes)
+    return isinstance(layer, _LOSSES)
 
 
 def forward_hooks(layer: nn.Module) -> list[Any]:

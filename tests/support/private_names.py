@@ -26,7 +26,6 @@ EFFECTS = {
     "_python_dispatch": "DP-SGD with secret noise refuses",
     "_forward_hooks _forward_pre_hooks _backward_hooks _post_accumulate_grad_hooks": "a hook's handle finds the hooks",
     "_hooks": "only the comparisons with the reference step keep a model with hooks from the dense paths",
-    "_BatchNorm _Loss": "only the public subclasses are recognized",
     "_apply": "a loop casts the tensors; a sendable model does not warn about a GPU",
     "_parameters _buffers _modules": "safe graphs refuse",
     "_make_wrapper_subclass": "remote tensors refuse",

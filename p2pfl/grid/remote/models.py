@@ -109,7 +109,7 @@ def sendable(thing: nn.Module | torch.Tensor) -> SendableModule | RemoteTensor:
     hook = make_gradient_hook(placement)
     converted: dict[int, nn.Parameter] = {}  # preserves tied parameters
     for module in thing.modules():
-        for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+        for name, parameter in list(nn.Module.named_parameters(module, recurse=False, remove_duplicate=False)):
             if id(parameter) not in converted:
                 sendable_parameter = nn.Parameter(
                     wrap_local_tensor(parameter.detach(), placement), parameter.requires_grad
@@ -118,7 +118,7 @@ def sendable(thing: nn.Module | torch.Tensor) -> SendableModule | RemoteTensor:
                     sendable_parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
                 converted[id(parameter)] = sendable_parameter
             setattr(module, name, converted[id(parameter)])  # a recurrent layer also updates its list of weights
-        for name, buffer in list(module.named_buffers(recurse=False, remove_duplicate=False)):
+        for name, buffer in list(nn.Module.named_buffers(module, recurse=False, remove_duplicate=False)):
             setattr(module, name, wrap_local_tensor(buffer, placement))
         adapt_recurrent_layer(module)
     original_class = type(thing)
@@ -174,12 +174,12 @@ def _onednn_disabled() -> Iterator[None]:
     """Temporarily disable oneDNN, whose fused LSTM operation is not supported by workers."""
     onednn: Any = torch.backends.mkldnn
     with _ONEDNN_LOCK:  # otherwise a thread could save and later restore another thread's temporary value
-        was_enabled = onednn.enabled
-        onednn.enabled = False
+        # Unlike an assignment, this works after `disable_global_flags`. None leaves a flag unchanged.
+        was_enabled, *_ = onednn.set_flags(False, None, None, None)
         try:
             yield
         finally:
-            onednn.enabled = was_enabled
+            onednn.set_flags(was_enabled, None, None, None)
 
 
 def adapt_recurrent_layer(layer: nn.Module) -> None:
