@@ -9,7 +9,6 @@ import importlib.util
 import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
@@ -440,18 +439,13 @@ def _resolve_existing_path(name: str | Path) -> Path:
     )
 
 
-@cache  # decompressing takes longer than a small simulation
-def _read_mnist10k() -> tuple[np.ndarray, np.ndarray]:
+def _load_mnist10k() -> Data:
     with (
         (importlib.resources.files("p2pfl.data.sources") / "mnist10k.npz").open("rb") as file,
         np.load(file, allow_pickle=False) as arrays,
     ):
-        return arrays["x"], arrays["y"]
-
-
-def _load_mnist10k() -> Data:
-    x, y = _read_mnist10k()
-    train, test = fixed_fifth(len(x))  # indexing with these arrays copies the cached data
+        x, y = arrays["x"], arrays["y"]
+    train, test = fixed_fifth(len(x))
     return assemble(_MNIST10K, (x[train], y[train]), (x[test], y[test]))
 
 
