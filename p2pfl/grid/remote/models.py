@@ -115,7 +115,7 @@ def sendable(thing: nn.Module | torch.Tensor) -> SendableModule | RemoteTensor:
                     wrap_local_tensor(parameter.detach(), placement), parameter.requires_grad
                 )
                 if parameter.requires_grad:
-                    sendable_parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+                    sendable_parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]  # untyped in torch
                 converted[id(parameter)] = sendable_parameter
             setattr(module, name, converted[id(parameter)])  # a recurrent layer also updates its list of weights
         for name, buffer in list(nn.Module.named_buffers(module, recurse=False, remove_duplicate=False)):
