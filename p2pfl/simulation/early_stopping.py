@@ -204,7 +204,13 @@ class _Supervisor:
         recipe, models = self._problem.recipe, models.clone()
         shared = select_shared_tensors(self._layout, recipe.share, recipe.buffers)
         values = shared.extract(models[present])
-        common = values[0] if recipe.secure or bool((values == values[0]).all()) else values.mean(0)
+        if recipe.secure or bool((values == values[0]).all()):
+            common = values[0]
+        elif recipe.weighting == "examples":
+            counts = self._problem.counts[present]
+            common = torch.from_numpy(counts / counts.sum()).to(values) @ values
+        else:
+            common = values.mean(0)
         for peer in present:
             shared.copy_into(common, models[peer])
         return models

@@ -91,6 +91,21 @@ def test_large_simulation_stops_by_the_losses_of_the_reporting_seats(monkeypatch
     assert reporters == [reporting_seats([str(seat) for seat in range(15)])]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("engine", ["matrix", "event"])
+@pytest.mark.parametrize("topology", ["ring", "complete"])
+def test_common_model_weighted_by_examples_predicts_the_mean_of_all_rows(topology, engine) -> None:
+    sites = [
+        (torch.zeros(rows, 1), torch.full((rows, 1), y)) for rows, y in [(90, 0.0), (5, 8.0), (3, 10.0), (2, 15.0)]
+    ]
+    training = {"model": lambda: torch.nn.Linear(1, 1), "loss": torch.nn.MSELoss(), "lr": 0.4, "steps": 3, "rounds": 3}
+    run = p2pfl.simulate(
+        clients=sites, topology=topology, engine=engine, weighting="examples", common_model=True, **training
+    )
+    assert [run.model(peer).bias.item() for peer in range(4)] == pytest.approx([1.0] * 4, abs=1e-3)
+
+
 @pytest.mark.exhaustive
 def test_common_model_gives_skewed_ring_the_accuracy_of_its_mean_model() -> None:
     settings = {"data": "mnist10k", "model": "logistic", "peers": 64, "topology": "ring", "alpha": 0.1, "rounds": 10}

@@ -2,6 +2,7 @@
 
 import weakref
 
+import numpy as np
 import pytest
 import torch
 
@@ -20,7 +21,7 @@ def large_models(monkeypatch):
     monkeypatch.setattr(closing, "_LARGE_MODEL_BYTES", 0)
 
 
-def run_and_count_downloads(net):
+def run_and_count_downloads(net, weights=None):
     """Check that all peers end with the mean, and return the number of models that they download for it."""
     tokens = []
 
@@ -30,7 +31,7 @@ def run_and_count_downloads(net):
 
     net.download_filters.append(record)
     net.run()
-    mean = torch.stack([node.core.model for node in net.nodes]).mean(0)
+    mean = torch.tensor(np.average([node.core.model.tolist() for node in net.nodes], 0, weights)).float()
     for node in net.nodes:
         assert outcome(node)["same_at"] == len(net.nodes)
         torch.testing.assert_close(node.core.final_model.vector, mean)
@@ -49,6 +50,35 @@ def test_groups_compute_the_same_bits_and_download_no_result():
 @pytest.mark.slow
 def test_pairs_need_two_downloads_for_four_members(large_models):
     assert run_and_count_downloads(network(4, common_model=True)) == 4 * 2
+
+
+def ring_with_examples(counts):
+    net = network(len(counts), common_model=True, rounds=2)
+    for node, count in zip(net.nodes, counts, strict=True):
+        node.examples = count
+    return net
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("in_pairs", [False, True])
+@pytest.mark.parametrize("peers", [5, 4, 7])
+def test_members_count_by_their_samples(peers, in_pairs, request):
+    if in_pairs:
+        request.getfixturevalue("large_models")
+    counts = [900, 50, 1, 7000, 50, 333, 20][:peers]
+    run_and_count_downloads(ring_with_examples(counts), counts)
+
+
+@pytest.mark.exhaustive
+def test_weighted_groups_download_no_result():
+    counts = [3**index for index in range(12)]
+    assert run_and_count_downloads(ring_with_examples(counts), counts) == 12 * (2 + 3)
+
+
+@pytest.mark.exhaustive
+def test_members_count_alike_if_one_sends_no_number_of_samples():
+    assert run_and_count_downloads(ring_with_examples([900, 50, 0, 50])) == 4 * 3
 
 
 @pytest.mark.exhaustive

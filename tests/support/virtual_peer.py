@@ -130,6 +130,7 @@ class VirtualPeer:
     scale_sums: list[MaskScales] = field(default_factory=list)
     train_s: Callable[[int], float] = lambda round: 1.0
     validation_loss: Callable[[int], float | None] = lambda round: None
+    examples: int = 0  # its number of samples, which only the closing rounds use
     prepare_s: float = 0.0
     start_round: int = 0
     model_round: int | None = None  # the round that the weights of its last checkpoint are from
@@ -275,6 +276,7 @@ def handle_prepare(node: VirtualPeer, settings: Mapping[str, Setting], common: b
         full_share_bytes=MODEL_BYTES if rules.differences else 0,
         slice_bytes=(lambda index, count: MODEL_BYTES // count) if values.get("slices") else None,
         data=node.data,
+        examples=node.examples,
         vector=node.init,
         init=str(node.init.tolist()),
         round=node.start_round,

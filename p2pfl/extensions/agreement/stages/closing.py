@@ -3,11 +3,15 @@
 The rounds follow a Base-k graph, which reaches the exact average of n models in at most 2 logₖ n + 2 rounds. Small
 models use groups of four, which saves rounds. Large models use pairs, so that a member holds only the model that it
 sends and the one that it receives. As in training, the weight of a missing model goes to the peer itself.
+
+To weight the members by their samples, the same rounds average the sample counts nᵢ and the products nᵢ xᵢ. A member
+keeps and sends their ratio, which ends as Σ nᵢ xᵢ / Σ nᵢ, and is an average of models even if a member fails.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from math import fsum
 
 from p2pfl.averaging.mixing.kernel import mix
 from p2pfl.extensions.agreement.consensus.notices import State, Status, Tag, join_tags, short_digest, split_tags
@@ -42,6 +46,15 @@ def _neighbor_weights(closers: tuple[Tag, ...], me: Tag, group_size: int) -> lis
         by_node = mixing_weights(schedule.at(round), node)
         rounds.append({closers[other]: weight for other, weight in by_node.items() if other != node})
     return rounds
+
+
+def _weight_by_examples(weights: dict[Tag, float], models: Mapping[Tag, NamedModel]) -> tuple[dict[Tag, float], float]:
+    """Scale mixing weights by the models' sample counts, if all have one. Also return the count of their average."""
+    if not all(model.examples for model in models.values()):
+        return weights, 0.0
+    scaled = {tag: weight * models[tag].examples for tag, weight in weights.items()}
+    total = fsum(scaled.values())
+    return {tag: part / total for tag, part in scaled.items()}, total
 
 
 @dataclass(frozen=True)
@@ -171,22 +184,25 @@ class ClosingRounds:
         """Return the weighted average of this peer's model and the usable received ones, as a new `NamedModel`."""
         usable = self._prepare_received(own, received)
         if not usable:
-            return NamedModel(own.vector, own.round, own.contributors)  # only a new object counts as a new offer
-        average = self._weighted_sum(own, mixing, usable)
+            return replace(own)  # only a new object counts as a new offer
+        models = {self._me: own, **usable}
+        weights = {tag: mixing[tag] for tag in usable}
+        weights[self._me] = 1 - sum(weights.values())
+        weights, examples = _weight_by_examples(weights, models)
+        average = self._weighted_sum(weights, models)
         self._weights.round_to_dtypes(average)
         self._weights.copy_private(own.vector, average)
-        contributors = (tag for model in (own, *usable.values()) for tag in split_tags(model.contributors))
-        return NamedModel(average, own.round, join_tags(contributors))
+        contributors = (tag for model in models.values() for tag in split_tags(model.contributors))
+        return NamedModel(average, own.round, join_tags(contributors), examples)
 
-    def _weighted_sum(self, own: NamedModel, mixing: Mapping[Tag, float], received: Mapping[Tag, NamedModel]) -> Vector:
+    def _weighted_sum(self, weights: Mapping[Tag, float], models: Mapping[Tag, NamedModel]) -> Vector:
         """Return the weighted sum of the models. To save memory, it overwrites the last received one."""
-        terms = {tag: (mixing[tag], model.vector) for tag, model in received.items()}
-        own_weight = 1 - sum(mixing[tag] for tag in received)
-        terms[self._me] = (own_weight, own.vector)
-        first, *rest = self._summation_order(received.keys())
+        terms = {tag: (weights[tag], model.vector) for tag, model in models.items()}
+        senders = models.keys() - {self._me}
+        first, *rest = self._summation_order(senders)
         first_weight, first_vector = terms[first]
-        last_sender = max(received, key=self._closers.index)
-        out = received[last_sender].vector
+        last_sender = max(senders, key=self._closers.index)
+        out = models[last_sender].vector
         mix(first_vector, first_weight, [terms[tag] for tag in rest], out)
         return out
 

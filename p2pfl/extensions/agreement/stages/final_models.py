@@ -95,7 +95,8 @@ class FinalModels:
         # A model that was downloaded from a member has unknown contributors.
         is_copy = model.vector is context.history.downloaded
         contributors = () if is_copy else context.history.contributors(model.round, context.me)
-        return self.offer(NamedModel(model.vector, model.round, join_tags(map(tag_of, contributors))))
+        tags = join_tags(map(tag_of, contributors))
+        return self.offer(NamedModel(model.vector, model.round, tags, context.prepared.examples))
 
     def offer(self, model: NamedModel) -> list[Effect]:
         """Replace the model that this peer offers, once its hash is known."""

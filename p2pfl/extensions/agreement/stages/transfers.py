@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Annotated
 
 import msgspec
 
@@ -10,7 +11,7 @@ from p2pfl.extensions.agreement.consensus.notices import Tags, decode
 from p2pfl.extensions.agreement.consensus.timing import LONG_AGO
 from p2pfl.protocol.extension.hooks import EXTENSION_TOKEN, TransferStep
 from p2pfl.protocol.messages import Extension, ModelOffer
-from p2pfl.protocol.messages.fields import ShortText
+from p2pfl.protocol.messages.fields import MAX_ROUND, ShortText
 from p2pfl.protocol.participant import AllowSnapshot, Drop, Effect, Fetch, Fetched, FetchFailed, Serve, SnapshotAllowed
 from p2pfl.protocol.peer.components import PeerComponents
 from p2pfl.protocol.rounds.context import RoundContext
@@ -32,15 +33,22 @@ class _Message(msgspec.Struct, array_like=True):
     contributors: Tags = ""  # in the message that precedes an offer
     is_withheld: bool = False  # in that message: whether the sender may send no model to the receiver
     is_discarded: bool = False  # in that message: whether the sender no longer has this model
+    examples: Annotated[float, msgspec.Meta(ge=0, le=MAX_ROUND)] = 0.0  # in that message: see `NamedModel`
 
 
 @dataclass(frozen=True, eq=False)
 class NamedModel:
-    """A model that members request by name, with its round and the members that have contributed to it."""
+    """A model that members request by name, with its round and the members that have contributed to it.
+
+    Attributes:
+        examples: The model's weight in a closing round: its owner's number of samples, averaged over the earlier
+            closing rounds. 0 if the run weights all peers alike, or if a member's release sends no number.
+    """
 
     vector: Vector
     round: int
     contributors: Tags = ""
+    examples: float = 0.0
 
 
 @dataclass
@@ -49,6 +57,7 @@ class _Download:
     asked_at: float = LONG_AGO
     token: str | None = None  # of the offer that is being downloaded
     contributors: Tags = ""
+    examples: float = 0.0
 
     @property
     def is_in_progress(self) -> bool:
@@ -160,6 +169,7 @@ class Transfers:
             self.withholding.add(peer)
         elif download is not None and download.source == peer:
             download.contributors = reply.contributors
+            download.examples = reply.examples
             if reply.is_discarded:
                 self.unavailable.add(reply.name)
 
@@ -187,7 +197,7 @@ class Transfers:
             return
         download.token = None
         if isinstance(step, Fetched) and step.finite:
-            self.received[name] = NamedModel(step.vector, step.offer.round, download.contributors)
+            self.received[name] = NamedModel(step.vector, step.offer.round, download.contributors, download.examples)
             download.source = None  # further offers of this model are ignored
 
     def _on_offer(self, peer: PeerId, offer: ModelOffer) -> None:
@@ -236,7 +246,7 @@ class Transfers:
         if (token, peer) in self._uploads:
             self._send_offer(token, peer)
             return
-        reply = _encode_reply(_Message(request.name, contributors=model.contributors))
+        reply = _encode_reply(_Message(request.name, contributors=model.contributors, examples=model.examples))
         offer = snapshot_offer(self._context.prepared, model.round, token, complete=includes_frozen)
         self._uploads[token, peer] = _Upload(reply, offer)  # both are sent once the gate has answered `AllowSnapshot`
         self._effects.append(Serve(token, model.vector, include_frozen=includes_frozen))
