@@ -464,6 +464,8 @@ class Lifecycle:
         """Discard the buffered offers and round state of a peer that has disconnected."""
         self._early_offers.forget(peer)
         self._early_requests.pop(peer, None)
+        if self.state == "joining":
+            self._joiner.on_disconnected(peer)
         for extension in self._extensions:
             extension.on_disconnected(peer)
         if self.rounds is not None:

@@ -64,6 +64,7 @@ class RunJoiner:
         self._unusable_snapshots = 0
         self._retried_round: int | None = None  # see `take_second_attempt`
         self._have_members_finished = False  # at the last retry
+        self._requested_at = 0.0
         self.retry_at: float | None = None  # None while no request is pending
         self.contact: PeerId | None = None  # the member whose link the latest request needs
 
@@ -132,7 +133,13 @@ class RunJoiner:
             return []
         self.contact = peer = min(members, key=lambda peer: self._request_counts[peer])
         self._request_counts[peer] += 1
+        self._requested_at = now
         return self._messenger.send(peer, request)
+
+    def on_disconnected(self, peer: PeerId) -> None:
+        """Retry early if the pending request went to this member, which will no longer answer it."""
+        if peer == self.contact and self.retry_at is not None:
+            self.retry_at = min(self.retry_at, self._requested_at + FAST_RETRY_S)
 
     def _warn_if_waiting(self, first_round: int, now: float) -> list[Effect]:
         """Periodically warn the user that this peer is ahead and is waiting for the other members to catch up."""
