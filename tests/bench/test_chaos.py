@@ -303,6 +303,24 @@ def test_final_checks_report_missed_recovery_and_incomplete_view() -> None:
     assert checker.violations == {"all views are equal, and whole, in the end": 1, "who had a fault is back in time": 1}
 
 
+@pytest.mark.parametrize(
+    ("kind", "started_s", "recovery_s", "is_late"),
+    [
+        ("pause", 127.8, 11.3, False),
+        ("pause", 127.8, 15.4, True),
+        ("pause", 133.0, 11.3, True),
+        ("pause", 120.0, 11.3, True),
+        ("garbage", 127.8, 11.3, True),
+    ],
+)
+def test_recovery_limit_starts_again_if_another_peer_fails_within_it(kind, started_s, recovery_s, is_late) -> None:
+    checker, _ = make_checker()
+    add_fault(checker, "leave", (0,), 117.7, 122.5).recovery_s = recovery_s
+    add_fault(checker, kind, (1,), started_s, 143.3).recovery_s = 3.0
+    checker.run_final_checks(180.0)
+    assert ("who had a fault is back in time" in checker.violations) == is_late
+
+
 def test_split_recovers_when_all_views_are_complete() -> None:
     checker, processes = make_checker(4)
     split = add_fault(checker, "split", (0, 1), 1.0, 9.0)

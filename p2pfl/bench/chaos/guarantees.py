@@ -278,6 +278,20 @@ class GuaranteeChecker:
         names = {self.names[process.position] for process in healthy}
         return all(names <= set(process.members) for process in healthy)
 
+    def _has_recovered_in_time(self, fault: FaultRecord) -> bool:
+        """Return whether a recovery has met its time limit, which starts again if another disruptive fault begins.
+
+        A peer rejoins in a later round, and rounds wait for a newly frozen member until its failure is detected.
+        """
+        if fault.ended_s is None or fault.recovery_s is None:
+            return False
+        limit_s = self.max_recovery_s
+        delays_s = [
+            other.started_s - fault.ended_s for other in self.faults if FAULT_KINDS[other.injection.kind].is_disruptive
+        ]
+        interrupted_after_s = max((delay_s for delay_s in delays_s if 0 < delay_s < limit_s), default=0.0)
+        return fault.recovery_s <= interrupted_after_s + limit_s
+
     def _affected_positions(self, fault: FaultRecord) -> Sequence[int]:
         return range(len(self.names)) if FAULT_KINDS[fault.injection.kind].affects_all else fault.injection.targets
 
@@ -373,7 +387,7 @@ class GuaranteeChecker:
                 self.record_violation("all views are equal, and whole, in the end", text, at_s)
         for fault in self.faults:
             kind = FAULT_KINDS[fault.injection.kind]
-            if kind.is_disruptive and (fault.recovery_s is None or fault.recovery_s > self.max_recovery_s):
+            if kind.is_disruptive and not self._has_recovered_in_time(fault):
                 outcome = "did not recover" if fault.recovery_s is None else f"recovered after {fault.recovery_s:.1f} s"
                 names = ", ".join(self.names[target] for target in fault.injection.targets)
                 self.record_violation(
