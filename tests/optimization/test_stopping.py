@@ -1,6 +1,6 @@
 """Tests for the rule that selects the best round from the peers' validation losses."""
 
-from p2pfl.optimization.stopping import LOCAL, StoppingRule, reporting_seats
+from p2pfl.optimization.stopping import LOCAL, MAX_GAPS, StoppingRule, reporting_seats
 
 
 def decide(rounds, patience=2, **options) -> tuple[int, bool]:
@@ -21,6 +21,22 @@ def test_converges_after_patience_rounds_without_a_clear_improvement() -> None:
 def test_compares_rounds_only_on_peers_that_reported_both() -> None:
     assert decide([{"a": 1.0, "b": 9.0}, {"a": 2.0}]) == (0, False)
     assert decide([{"a": 2.0}, {"a": 1.0, "b": 9.0}]) == (1, False)
+
+
+def test_progress_of_a_late_joiner_counts() -> None:
+    assert decide([{"a": 1.0}, {"a": 1.1, "b": 9.0}, {"a": 1.5, "b": 2.0}])[0] == 2
+
+
+def test_late_joiner_with_similar_data_does_not_favor_later_rounds() -> None:
+    assert decide([{"a": 1.0}, {"a": 2.0, "b": 20.0}, {"a": 1.1, "b": 11.0}])[0] == 0
+
+
+def test_rule_remembers_the_longest_gaps() -> None:
+    rule = StoppingRule(2)
+    for round in (5, 6, *range(10, 100, 2)):
+        rule.record(round, {}, None)
+    assert rule.gaps[:3] == [(0, 5), (7, 10), (11, 12)]
+    assert len(rule.gaps) == MAX_GAPS
 
 
 def test_round_without_losses_is_only_kept_if_no_round_has_any() -> None:

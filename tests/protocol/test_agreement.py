@@ -63,6 +63,58 @@ def test_peer_that_joins_after_the_best_round_saves_that_round():
     assert outcome(net[3])["contributors"] == ["n0", "n1", "n2"]
 
 
+def lowest_in_round_3(round):
+    return abs(round - 2) + 1
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("peers", "restarted", "round", "stop_after"),
+    [(2, 1, 5, 99), (3, 2, 5, 99), (2, 1, 10, 99), (2, 1, 11, 99), (2, 1, 5, 6), (2, 1, 7, 6), (2, 1, 8, 6)],
+)
+def test_restart_without_a_checkpoint_keeps_the_best_round(peers, restarted, round, stop_after):
+    net = VirtualNetwork(min_peers=peers, topology="complete", rounds=14, stop_after=stop_after, common_model=True)
+    for index in range(peers):
+        net.add(index, validation_loss=lowest_in_round_3)
+    net.run_to_round(round)
+    for index in range(restarted):
+        net.stop(net[index])
+        net.add(index, at=net.now + 3, validation_loss=lowest_in_round_3)
+    net.run()
+    torch.testing.assert_close(common_weights(net.nodes[restarted:]), net[0].saves[3])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("late_loss", "best"), [(lowest_in_round_3, 3), (lambda round: 5 * (14 - round), 14)])
+def test_late_majority_gets_the_round_with_the_lowest_total_loss(late_loss, best):
+    net = VirtualNetwork(min_peers=2, topology="complete", rounds=14, stop_after=99, common_model=True)
+    for index in range(2):
+        net.add(index, validation_loss=lambda round: 20 + lowest_in_round_3(round))
+    for index in range(2, 5):
+        net.add(index, at=5, validation_loss=late_loss)
+    net.run()
+    torch.testing.assert_close(common_weights(net.nodes), net[0].saves[best])
+
+
+@pytest.mark.parametrize(
+    ("offers", "chosen"),
+    [
+        ([(3, ()), (9, [(0, 3)]), (9, [(0, 8)])], 3),
+        ([(3, ()), (9, [(0, 2)]), (9, [(3, 8)])], 9),  # all have seen both rounds
+        ([(6, ()), (2, [(2, 8)]), (2, [(2, 99)])], 6),  # two have resumed old checkpoints
+        ([(2, [(2, 99)]), (9, [(0, 5)])], 9),  # nobody has seen both
+        ([(1, [(1, 2)]), (2, [(2, 3)]), (3, [(0, 1)])], 3),  # each overrules another
+    ],
+)
+def test_member_defers_to_one_that_has_compared_both_rounds(offers, chosen):
+    statuses = {
+        str(index): Status("run", "finished", Record("run", round, "a", bytes([round])), unscored_rounds=tuple(gaps))
+        for index, (round, gaps) in enumerate(offers)
+    }
+    assert propose_result(State("run", "", 3, ""), statuses, may_average=True).record.round == chosen
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True])
 def test_outage_pauses_the_run(silent):

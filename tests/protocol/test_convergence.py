@@ -52,6 +52,13 @@ def test_last_round_is_compared_too(rounds, best) -> None:
     assert not any(node.stopping.rule.has_converged for node in net.nodes)
 
 
+@pytest.mark.slow
+def test_final_exchange_of_overlap_leaves_no_round_unscored() -> None:
+    net = converging(peers=2, rounds=3, overlap=True)
+    net.run()
+    assert [(node.stopping.rule.next_round, node.stopping.rule.gaps) for node in net.nodes] == [(4, ())] * 2
+
+
 @pytest.mark.system
 def test_secure_reports_reveal_no_single_loss() -> None:
     net, reports = converging(topology="complete", secure=True), []

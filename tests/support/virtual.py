@@ -404,7 +404,8 @@ class VirtualNetwork:
                 if changed is not None:
                     average, out = out, out + changed
                 excluded = effect.parties if diverged else ()
-                mixed = Mixed(round, out, distance, 0.1, diverged=excluded, average=average, candidate=out)
+                candidate = out if effect.evaluate else None
+                mixed = Mixed(round, out, distance, 0.1, diverged=excluded, average=average, candidate=candidate)
                 self.feed_later(node, dataclasses.replace(mixed, validation_loss=node.validation_loss(round)), 0.1)
             case AllowSnapshot(token, newcomer):
                 self.feed_later(node, SnapshotAllowed(token, newcomer, payload_hash(node.bodies[token].vector)), 0.001)

@@ -391,6 +391,9 @@ class Ending:
             closes_in_pairs=self._prefers_pairs,
             closing_round=None if self._closing is None else self._closing.round,
         )
+        # With a robust rule, no single member may overrule the others by claiming to have seen more rounds.
+        if status.model is not None and not self._context.rules.is_robust:
+            status = replace(status, unscored_rounds=history.unscored_rounds)
         if self._confirmation is not None:
             status = self._confirmation.add_to_status(status)
         if self._context.rules.is_open_ended and lifecycle.state == "finished":

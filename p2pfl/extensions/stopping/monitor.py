@@ -22,6 +22,7 @@ from p2pfl.privacy.aggregation.masks import MIN_SENDERS, KeyExchange, SecureSumS
 from p2pfl.protocol.loss_reports import LOSS_BYTES, LOSS_TOPICS, VALIDATION_LOSS, LossReport
 from p2pfl.protocol.membership.table import RoundView
 from p2pfl.protocol.messages import Extension
+from p2pfl.protocol.messages.fields import MAX_ROUND
 from p2pfl.protocol.participant import Effect, Mixed
 from p2pfl.protocol.rounds.context import RoundContext
 from p2pfl.types import PeerId
@@ -55,6 +56,9 @@ class ConvergenceMonitor:
         if (saved := context.prepared.selection) is not None:
             self.rule.best_round, self.rule.best_losses = saved.facts["best_round"], saved.facts["best_losses"]
             self.rule.best_model = saved.tensors["best"]
+            self.rule.next_round = saved.facts.get("next_round", context.prepared.round)
+            self.rule.gaps = [(start, stop) for start, stop in saved.facts.get("gaps", ())]
+        self._record_absence()
         self.best_average: Vector | None = None
         self.deadline: float | None = None
         self._reports: dict[int, dict[PeerId, LossReport]] = {}
@@ -90,6 +94,11 @@ class ConvergenceMonitor:
         self.deadline = None
         self._undecided = None
         self.round_start = inf
+        self._record_absence()
+
+    def _record_absence(self) -> None:
+        """Count all further rounds as unscored, until this peer has decided on one."""
+        self._context.history.unscored_rounds = (*self.rule.gaps, (self.rule.next_round, MAX_ROUND))
 
     def advance(self, now: float) -> tuple[list[Effect], Mixed | None]:
         """Decide on the previous round if its reports are complete or overdue, and then report the held round.
@@ -145,7 +154,10 @@ class ConvergenceMonitor:
             return False
         self._late, self._undecided = self._late | missing, None
         local = {} if own_loss is None else {LOCAL: own_loss}
+        if round == self._context.rules.timetable.final_exchange == self.rule.next_round + 1:
+            self.rule.next_round = round  # no gap: with overlap, the last round is only scored in the final exchange
         self.rule.record(round, {**self._losses(round, reports, view), **local}, event.candidate)
+        self._context.history.unscored_rounds = tuple(self.rule.gaps)
         if self._context.rules.secure and self.rule.best_round == round:
             self.best_average = event.vector if event.average is None else event.average
         return True

@@ -46,6 +46,7 @@ def pack_selection(moving_average: MovingAverage, rule: StoppingRule[Vector]) ->
     if moving_average.average is None or rule.best_model is None:
         return None
     facts = {"count": moving_average.count, "best_round": rule.best_round, "best_losses": rule.best_losses}
+    facts |= {"next_round": rule.next_round, "gaps": [list(gap) for gap in rule.gaps]}
     return State({"average": moving_average.average, "best": rule.best_model}, facts)
 
 

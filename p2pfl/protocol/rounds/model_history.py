@@ -44,6 +44,8 @@ class ModelHistory:
         rounds_alone: The number of consecutive latest rounds in which the peer averaged with nobody.
         discarded_rounds: The number of such rounds that were lost because the peer took over a member's model.
         diverged_round: The latest round whose average lacks this peer's training because it has diverged, or 0.
+        unscored_rounds: With `stop_after`, the ranges of zero-based rounds that the peer has not compared with its best
+            round, because it was absent.
         downloaded: The last model that the peer has taken over from a member, until it averages another.
         last_complete_sum: The average of the latest secure sum that had all of its senders. An average without this
             peer's update does not count, because it can differ from a neighbor's by exactly that update.
@@ -57,6 +59,7 @@ class ModelHistory:
         self.round = self.rounds_alone = 0
         self.discarded_rounds = 0
         self.diverged_round = 0
+        self.unscored_rounds: tuple[tuple[int, int], ...] = ()
         self.is_indispensable = False
         self.downloaded: Vector | None = None
         self.partial_sums: list[int] = []

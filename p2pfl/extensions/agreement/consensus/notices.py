@@ -139,6 +139,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
         tolerant_hash: Without a common model, a hash of the final model that ignores rounding errors.
         private_sum: A secure sum that the member knows but does not offer, because it has diverged or is noise.
         sum_digest: A digest of all contributors to the offered secure sum, if the list in `model` may be truncated.
+        unscored_rounds: The ranges of zero-based rounds that the member could not consider for its best round.
     """
 
     run: ShortText
@@ -159,6 +160,11 @@ class Status(msgspec.Struct, frozen=True, array_like=True):
     tolerant_hash: Annotated[bytes, msgspec.Meta(max_length=TOLERANT_HASH_BYTES)] = b""
     private_sum: Record | None = None
     sum_digest: ShortText = ""
+    unscored_rounds: Annotated[tuple[tuple[Count, Count], ...], msgspec.Meta(max_length=MAX_LISTED)] = ()
+
+    def has_considered(self, model: Record) -> bool:
+        """Return whether the member could have chosen the round of a model as its best round."""
+        return not any(start < model.round <= stop for start, stop in self.unscored_rounds)
 
 
 def describe_sum(origin: SumOrigin | None, receiver: PeerId) -> Record | None:

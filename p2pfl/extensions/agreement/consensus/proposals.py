@@ -157,13 +157,13 @@ def _indispensable_rounds(offers: Mapping[Tag, Status], latest_round: int) -> li
 def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average: bool) -> State | None:
     """Return the state with the result, or with the closing rounds that lead to it. None if no model is offered.
 
-    The result is from the round that most members have chosen, or from the later one in a tie. `statuses` is in seat
-    order, which decides all other ties, so that the same seed gives the same result.
+    The result is from the round that most informed members have chosen, or from the later one in a tie. `statuses` is
+    in seat order, which decides all other ties, so that the same seed gives the same result.
     """
     candidates = _candidate_models(state, statuses)
     if not candidates:
         return None
-    chosen_round = _most_offered_round(candidates.values())
+    chosen_round = _most_offered_round(_informed_offers(candidates, statuses))
     models = {tag: model for tag, model in candidates.items() if model.round == chosen_round}
     models_differ = len({model.hash for model in models.values()}) > 1
     has_had_closing_rounds = bool(state.closers)
@@ -171,6 +171,26 @@ def propose_result(state: State, statuses: Mapping[Tag, Status], *, may_average:
         return state.followed_by(closers=_encode_closers(models.keys(), statuses))
     chosen = _choose_model(models.values())
     return state.followed_by(closers="", record=_with_all_contributors(chosen, models.values()))
+
+
+def _informed_offers(offers: Mapping[Tag, Record], statuses: Mapping[Tag, Status]) -> list[Record]:
+    """Return the offers that count in the choice of the round.
+
+    A member that has joined late or restarted offers the best of the rounds that it has seen. That offer does not count
+    if another member has seen its round too, and prefers a round that the first member has missed.
+    """
+
+    def is_overruled(status: Status, own: Record) -> bool:
+        return any(
+            not status.has_considered(other) and statuses[tag].has_considered(own) for tag, other in offers.items()
+        )
+
+    informed = [
+        model
+        for tag, model in offers.items()
+        if not (statuses[tag].unscored_rounds and is_overruled(statuses[tag], model))
+    ]
+    return informed or list(offers.values())
 
 
 def _most_offered_round(models: Collection[Record]) -> int:
